@@ -93,6 +93,16 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
     seen: tuple[SeenView, ...] = ()
     yields_to: int = 0
 
+    @property
+    def removals(self) -> int:
+        """The running number of the latest removal."""
+        return max((number for _, number in self.removed), default=0)
+
+    @property
+    def admissions(self) -> int:
+        """The number of members that have come up or were removed. Unlike up numbers, it never falls."""
+        return self.removals + sum(member.up_number > 0 for member in self.members)
+
     def member(self, uid: int) -> Member | None:
         return _find(self.members, uid)
 
@@ -130,11 +140,7 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
 
     def without(self, uids: Iterable[int]) -> MembershipView:
         """Remove members for good."""
-        number = max((number for _, number in self.removed), default=0)
-        removed = dict(self.removed)
-        for uid in uids:
-            number += 1
-            removed[uid] = number
+        removed = dict(self.removed) | {uid: number for number, uid in enumerate(uids, self.removals + 1)}
         return _drop_removed(msgspec.structs.replace(self, removed=_latest(removed)))
 
 

@@ -65,6 +65,9 @@ from casty_trio.transport import messages as wire
 from casty_trio.transport.connection import BufferedMessage
 from casty_trio.transport.frames import FrameKind
 
+TERMS_PER_ADMISSION: Final = 10**10
+"""Each new member raises the terms of later coordinators by this number. It exceeds the error of any clock, in seconds."""
+
 
 class CoordinatorService:
     """Runs the coordinator of a type: sends the messages of `ShardCoordinator`, publishes its events, and logs them.
@@ -374,6 +377,7 @@ class ShardingService:
         self._node.members = {}
         self._node.sent_to_self.clear()
         self._coordinators.clear()
+        self._last_term = 0  # this node may join another cluster
         self._node.notify()
 
     async def settle(self) -> None:
@@ -477,12 +481,21 @@ class ShardingService:
         if region is not None and not region.over:
             allocation = region.entities.behavior.allocation if region.config == config else None
             term = region.router.assignments.term[0]
-        # A term that only crashed nodes knew may be in a store. The clock lets the new term exceed it in most cases.
-        after = max(term, message.term[0], self._last_term, int(self._runtime.env.wall_time()))
+        after = max(term, message.term[0], self._last_term, self._highest_forgotten_term())
         coordinator = CoordinatorService(self._node, name, config, allocation, after)
         self._coordinators[name] = coordinator
         coordinator.members_changed()
         return coordinator
+
+    def _highest_forgotten_term(self) -> int:
+        """A limit for the terms that no member knows any more. A store may still have them, and would refuse lower ones.
+
+        Each coordinator informs all members that are up. So if its term is forgotten, other members have come up since, or
+        the type has ended on all nodes. The clock matters only in the second case.
+        """
+        view = self._cluster.gossip.view
+        admissions = view.admissions if view is not None else 0
+        return admissions * TERMS_PER_ADMISSION + int(self._runtime.env.wall_time())
 
     # --- Frames of a hand-off -----------------------------------------------------------------------------------------
 

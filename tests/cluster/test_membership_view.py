@@ -120,6 +120,16 @@ def test_only_the_latest_removals_are_remembered(monkeypatch: pytest.MonkeyPatch
     assert [member.uid for member in view.members] == [4]
 
 
+@given(views(), st.sets(UIDS))
+def test_removals_never_lower_the_number_of_admissions(view: MembershipView, uids: set[int]) -> None:
+    assert view.without(sorted(uids)).admissions >= view.admissions
+
+
+def test_member_that_comes_up_raises_the_number_of_admissions() -> None:
+    view = MembershipView(1, (make_member(1, number=1), make_member(2, MemberStatus.JOINING)))
+    assert (view.admissions, view.with_member(make_member(2, number=2)).admissions) == (1, 2)
+
+
 def test_with_status_ignores_earlier_statuses_and_unknown_members() -> None:
     view = MembershipView(1, (make_member(1, MemberStatus.LEAVING),))
     assert view.with_status(1, MemberStatus.UP) is view

@@ -121,6 +121,36 @@ def test_entity_keeps_its_state_on_another_node() -> None:
     simulate(scenario, 1)
 
 
+def test_entity_starts_again_after_the_end_of_a_coordinator_whose_clock_was_ahead() -> None:
+    """D3: only the store knows the term of this coordinator, because all nodes of its time have left."""
+
+    def spawn_accounts(system: ClusteredActorSystem) -> None:
+        system.spawn(Behaviors.sharded(account_entity, num_shards=3, role="accounts"), "account")
+
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, "n1", store=MemoryStore()) as nodes:
+
+            async def deposit_at(name: str) -> int:
+                system = nodes.systems[name]
+                return await system.ask(system.entity_ref("account", "ann"), deposit(5), timeout=30)
+
+            async def replace(old: str, new: str, **keywords: Any) -> None:
+                nodes.start(new, seed_nodes=[nodes.systems[old].self_node.address], **keywords)
+                await nodes.wait_formed(old, new)
+                sim.host(old).terminate()
+                await nodes.wait_formed(new)
+
+            sim.host("n1").skew(365 * 24 * 3600)
+            await nodes.form("n1", roles={"accounts"}, begin=spawn_accounts)
+            assert await deposit_at("n1") == 5
+            await replace("n1", "n2")
+            await replace("n2", "n3")
+            await replace("n3", "n4", roles={"accounts"}, begin=spawn_accounts)
+            assert await deposit_at("n4") == 10
+
+    simulate(scenario, 1)
+
+
 @pytest.mark.parametrize("first_entity", ["before", "after"])
 def test_entities_of_a_killed_node_return_soon_although_the_coordinator_has_run_none(first_entity: str) -> None:
     """It learns from another node that they are durable. Otherwise, it would wait until the killed node is removed."""
