@@ -61,6 +61,7 @@ class AskSlot(ReplySlot):
 
     Attributes:
         copy_reply: copies the reply as if it came from another node; None without ``check_serialization=True``.
+        reply: the reply; unset until it has come.
     """
 
     __slots__ = (
@@ -69,10 +70,10 @@ class AskSlot(ReplySlot):
         "_runtime",
         "_task",
         "_timeout",
-        "_value",
         "copy_reply",
         "error",
         "message",
+        "reply",
         "target",
     )
     message: object
@@ -120,7 +121,7 @@ class AskSlot(ReplySlot):
             except Exception as error:
                 self.fail_unsent(error)
                 raise
-        self._value = message
+        self.reply: Any = message
         self._close()
 
     async def send(self, message: Any) -> None:
@@ -189,8 +190,8 @@ class AskSlot(ReplySlot):
         """
         error = self.error
         if error is None:
-            value, self._value = self._value, None
-            return value
+            reply, self.reply = self.reply, None  # the heap of deadlines may keep this slot
+            return reply
         try:
             raise error
         finally:
@@ -221,30 +222,27 @@ class AskTurn:
     """Lets other tasks run at least once per millisecond while asks are answered without a task switch.
 
     All askers of a system share the millisecond: many of them would otherwise keep the other tasks waiting together.
+
+    Attributes:
+        ends: the end of the present turn, in scheduler time. An ask that begins later has to await `begin_next`.
+        asks_left: the number of asks that may still end in this turn. The asker counts it down.
     """
 
-    __slots__ = ("_asks_left", "_clock", "_ends")
+    __slots__ = ("_clock", "asks_left", "ends")
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._ends = 0.0
-        self._asks_left = 0
-
-    def continues(self, asked_at: float) -> bool:
-        """Whether an ask that began at this time can end without a task switch. Otherwise, await `begin_next`."""
-        if self._asks_left and asked_at < self._ends:
-            self._asks_left -= 1
-            return True
-        return False
+        self.ends: float = 0.0
+        self.asks_left: int = 0
 
     async def begin_next(self) -> None:
         """Let other tasks run, and begin the next turn."""
-        ends = self._ends
-        self._asks_left = 0
+        ends = self.ends
+        self.asks_left = 0
         await checkpoint()
-        if not self._asks_left and ends == self._ends:  # no other asker has begun the next turn
-            self._ends = self._clock() + TURN
-            self._asks_left = ASKS_PER_TURN
+        if not self.asks_left and ends == self.ends:  # no other asker has begun the next turn
+            self.ends = self._clock() + TURN
+            self.asks_left = ASKS_PER_TURN
 
 
 def deadline_of(task: Task) -> float:

@@ -437,7 +437,7 @@ class ActorCell(Generic[M]):
         self.needs_wake = False
         asker.custom_sleep_data = task  # for `running_task`
         try:
-            pending = task.context.run(self._handle_asked, message, slot)
+            pending = task.context.run(ActorCell._handle_asked, self, message, slot)  # faster than a bound method
         except BaseException as error:  # noqa: BLE001 - it is raised again in the actor's task, where supervision decides
             reschedule(task, Error(error))
             return

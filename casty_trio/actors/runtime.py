@@ -304,28 +304,22 @@ class ActorRuntime:
     ) -> Any:
         """Send a message with a reply ref, and wait for the reply; see `ActorSystem.ask`."""
         deliver = getattr(ref, "deliver", None)  # faster than `isinstance`
-        if deliver is None and isinstance(ref, BroadcastRef):
-            return await ref.ask_each(msg_factory, timeout=timeout, watch=watch)
-        if deliver is None and not isinstance(ref, ActorRef):
-            raise UsageError(f"{ref!r:.200} is not an actor of the system {self.name}")
-        if self._nursery_manager is None or self._closed:
+        if deliver is None:
+            if isinstance(ref, BroadcastRef):
+                return await ref.ask_each(msg_factory, timeout=timeout, watch=watch)
+            deliver = self._plain_delivery(ref, watch)
+        if self._closed or running_thread() != self.thread:
             self.check_running()
-        if running_thread() != self.thread:
             self.check_thread()
-        if type(timeout) is not float or not timeout >= 0:  # a fast check of the usual values
+        if type(timeout) is not float or not timeout >= 0.0:  # a fast check of the usual values
             check_seconds("timeout", timeout)
-        if watch and deliver is None:
-            raise UsageError(f"{ref!r} is the reply ref of an ask: no actor stands behind it that could be watched")
         task, now = current_task(), self.clock()
         if is_task_cancelled(task):
             await checkpoint_if_cancelled()  # before the message is sent
         slot = AskSlot(self, ref, timeout, now, watch)
         try:
             message = msg_factory(slot)
-            if deliver is None:
-                ref.tell(message)
-            else:
-                deliver(message, slot)
+            deliver(message, slot)
         except BaseException:  # the caller gets the exception, and does not wait even if an actor has the reply ref
             slot.abandon()
             if not callable(msg_factory):
@@ -341,9 +335,21 @@ class ActorRuntime:
             except BaseException:
                 slot.give_up()
                 raise
-        elif not self._ask_turn.continues(now):
-            await self._ask_turn.begin_next()
-        return slot.result()
+            return slot.result()
+        turn = self._ask_turn
+        if turn.asks_left and now < turn.ends:
+            turn.asks_left -= 1
+        else:
+            await turn.begin_next()
+        return slot.reply if slot.error is None else slot.result()
+
+    def _plain_delivery(self, ref: ActorRef[Any], watch: bool) -> Callable[[Any, ReplySlot], None]:
+        """Stands in for `AskableRef.deliver` if a ref has only `tell`, such as the reply ref of another ask."""
+        if not isinstance(ref, ActorRef):
+            raise UsageError(f"{ref!r:.200} is not an actor of the system {self.name}")
+        if watch:
+            raise UsageError(f"{ref!r} is the reply ref of an ask: no actor stands behind it that could be watched")
+        return lambda message, slot: ref.tell(message)
 
     def number_ask(self, slot: ReplySlot) -> int:
         """Give an ask a number under which its reply ref is found while it waits.

@@ -11,9 +11,9 @@ import sys
 from typing import Any, NamedTuple
 
 from tests.bench.programs.measuring import (
+    ASKS,
     CALLERS,
-    PEER_ASKS,
-    PEER_CALLS,
+    CALLS,
     PEER_REMOTE_ASKS,
     PEER_REMOTE_CALLS,
     PEER_REMOTE_TELLS,
@@ -37,7 +37,7 @@ class Counts(NamedTuple):
     tells: int
 
 
-LOCAL = Counts(PEER_ASKS, PEER_CALLS, PEER_TELLS)
+LOCAL = Counts(ASKS, CALLS, PEER_TELLS)
 REMOTE = Counts(PEER_REMOTE_ASKS, PEER_REMOTE_CALLS, PEER_REMOTE_TELLS)
 
 
