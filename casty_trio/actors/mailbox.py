@@ -122,16 +122,16 @@ class BoundedRef(LocalRef[M]):
     def _make_room(self) -> bool:
         """Discard ended asks if the mailbox is full. Returns whether there is room and no sender waits for it."""
         may_clean = not holding_threads  # else the handler of a durable actor would hold the messages of waiting senders
-        if may_clean and self._occupied >= self._mailbox.capacity and self._cell.runtime.clock() >= self._clean_at:
-            self._clean_at = self._cell.runtime.clock() + CLEAN_INTERVAL
-            self._cell.discard_ended_asks(self._cell.queue)
+        if may_clean and self._occupied >= self._mailbox.capacity and self.cell.runtime.clock() >= self._clean_at:
+            self._clean_at = self.cell.runtime.clock() + CLEAN_INTERVAL
+            self.cell.discard_ended_asks(self.cell.queue)
         return self._occupied < self._mailbox.capacity and not self._waiting
 
     def takes_messages(self) -> bool:
         return self._make_room() or self._mailbox.overflow == "drop_oldest"
 
     def tell(self, message: M) -> None:
-        self._cell.runtime.check_thread()
+        self.cell.runtime.check_thread()
         if not (holding_threads and hold(self.tell, message)):
             self._offer(message)
 
@@ -144,13 +144,13 @@ class BoundedRef(LocalRef[M]):
 
     @delay_ctrl_c
     async def send(self, message: M) -> None:
-        self._cell.runtime.check_thread()
+        self.cell.runtime.check_thread()
         await checkpoint()
-        if self._make_room() or self._cell.ended:
+        if self._make_room() or self.cell.ended:
             self.accept(message)
             return
         task = current_task()
-        if any(outer is self._cell.task for outer in outer_tasks(task)):
+        if any(outer is self.cell.task for outer in outer_tasks(task)):
             raise SelfAskError(f"{self.path} waits for room in its own mailbox: tell() itself, or bound it less tightly")
         self._waiting[task] = message
 
@@ -178,22 +178,22 @@ class BoundedRef(LocalRef[M]):
         super().tell(item)
 
     def _offer(self, item: Any) -> None:
-        if self._make_room() or self._cell.ended:
+        if self._make_room() or self.cell.ended:
             self.accept(item)
             return
-        self._cell.check_queue()  # `tell` checks only at some values of ``sent``, which dropped messages do not change
+        self.cell.check_queue()  # `tell` checks only at some values of ``sent``, which dropped messages do not change
         if self._mailbox.overflow == "drop_oldest":
-            queue = self._cell.queue
+            queue = self.cell.queue
             index = next(index for index, queued in enumerate(queue) if type(queued) not in UNCOUNTED)
             oldest = queue[index]
             del queue[index]
             self._occupied -= 1
             self.accept(item)
-            self._cell.discard(oldest, "the mailbox is full: dropped as the oldest", MailboxFullError)
+            self.cell.discard(oldest, "the mailbox is full: dropped as the oldest", MailboxFullError)
         else:
             self.sent += 1
             is_rejected = self._mailbox.overflow == "reject"
             reason = "the mailbox is full: rejected" if is_rejected else "the mailbox is full"
-            self._cell.discard(item, reason, MailboxFullError)
+            self.cell.discard(item, reason, MailboxFullError)
             if is_rejected:
                 raise MailboxFullError(f"the mailbox of {self.path} is full ({self._occupied} messages wait)")

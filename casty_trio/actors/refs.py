@@ -235,7 +235,7 @@ class WatchableRef(AskableRef[M]):
 class LocalRef(WatchableRef[M]):
     """A ref to an actor of this system with an unbounded mailbox."""
 
-    __slots__ = ("__weakref__", "_cell", "_queue", "incarnation", "mask", "sent", "thread")
+    __slots__ = ("__weakref__", "_queue", "cell", "incarnation", "mask", "sent", "thread")
 
     forwards_messages: ClassVar[bool] = False
     """Whether the ref passes messages on to other actors. True for refs of sharded types and singletons."""
@@ -250,7 +250,7 @@ class LocalRef(WatchableRef[M]):
         """Stashed messages have returned to the mailbox."""
 
     def __init__(self, cell: ActorView, incarnation: int) -> None:
-        self._cell = cell
+        self.cell: ActorView = cell
         self.thread: int = cell.runtime.thread
         self._queue = cell.queue
         self.incarnation: int = incarnation
@@ -258,44 +258,39 @@ class LocalRef(WatchableRef[M]):
         self.mask: int = cell.runtime.high_water_mask
 
     @property
-    def cell(self) -> ActorView:
-        """The actor behind the ref."""
-        return self._cell
-
-    @property
     def address(self) -> ActorAddress:
-        cell = self._cell
+        cell = self.cell
         return cell.runtime.address_of(cell.path, self.incarnation)
 
     def tell(self, message: M) -> None:
         if running_thread() != self.thread:
-            self._cell.runtime.check_thread()
+            self.cell.runtime.check_thread()
         if holding_threads and hold(self.tell, message):  # from a durable actor: sent once its state is stored
             return
         self.sent = sent = self.sent + 1
         self._queue.append(message)
-        if self._cell.needs_wake:
+        if self.cell.needs_wake:
             self._wake()
         if not sent & self.mask:
-            self._cell.check_queue()
+            self.cell.check_queue()
 
     def takes_messages(self) -> bool:
         """Whether the mailbox takes a new message, instead of dropping it."""
         return True
 
     def belongs_to(self, runtime: object) -> bool:
-        return self._cell.runtime is runtime
+        return self.cell.runtime is runtime
 
     def add_watcher(self, watcher: Watcher) -> None:
-        cell = self._cell
+        cell = self.cell
         if cell.ended:
             watcher.on_actor_ended(self, cell.last_failure)
         else:
             cell.extras.watchers[watcher] = None
 
     def remove_watcher(self, watcher: Watcher) -> None:
-        if not self._cell.ended:
-            self._cell.extras.watchers.pop(watcher, None)
+        if not self.cell.ended:
+            self.cell.extras.watchers.pop(watcher, None)
 
     def expected_child(self, name: str) -> WatchableRef[Any] | None:
         """The ref of a child that is about to start and already has messages; None if there is none."""
@@ -304,14 +299,14 @@ class LocalRef(WatchableRef[M]):
     def put(self, item: object) -> None:
         """Put an internal item, such as a timer, into the mailbox."""
         self._queue.append(item)
-        self._cell.wake()
+        self.cell.wake()
 
     def _wake(self) -> None:
         """Wake the actor for the message that was just queued, or discard the message if the actor has ended."""
-        if self._cell.ended:
-            self._cell.discard(self._queue.pop(), "the actor has stopped")
+        if self.cell.ended:
+            self.cell.discard(self._queue.pop(), "the actor has stopped")
         else:
-            self._cell.wake()
+            self.cell.wake()
 
     def accept(self, item: Any) -> None:
         """Deliver a message that was accepted before and has waited elsewhere: a full mailbox does not refuse it."""
@@ -320,7 +315,7 @@ class LocalRef(WatchableRef[M]):
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
         item: Any = message
         if slot is not None:
-            cell = self._cell
+            cell = self.cell
             # The ref may belong to a system of another thread. Then `tell` raises an error below.
             if cell.needs_wake and slot.may_call and not cell.ended and running_thread() == self.thread:
                 self.sent += 1
@@ -342,7 +337,7 @@ class LocalRef(WatchableRef[M]):
         Raises:
             CircularAskError: it waits for the caller, or is the caller.
         """
-        cell = self._cell
+        cell = self.cell
         if cell.busy_since is not None or cell.task is running_task():
             cell.refuse_circular_ask()
 

@@ -303,11 +303,10 @@ class ActorRuntime:
         watch: bool = False,
     ) -> Any:
         """Send a message with a reply ref, and wait for the reply; see `ActorSystem.ask`."""
-        deliver = getattr(ref, "deliver", None)  # faster than `isinstance`
-        if deliver is None:
+        if type(ref) is not LocalRef and not isinstance(ref, AskableRef):  # the first check is faster
             if isinstance(ref, BroadcastRef):
                 return await ref.ask_each(msg_factory, timeout=timeout, watch=watch)
-            deliver = self._plain_delivery(ref, watch)
+            self._check_plain_ref(ref, watch)
         if self._closed or running_thread() != self.thread:
             self.check_running()
             self.check_thread()
@@ -319,7 +318,13 @@ class ActorRuntime:
         slot = AskSlot(self, ref, timeout, now, watch)
         try:
             message = msg_factory(slot)
-            deliver(message, slot)
+            if type(ref) is LocalRef and (cell := ref.cell).needs_wake and cell.runtime is self and not cell.ended:
+                ref.sent += 1  # as `LocalRef.deliver` does for an idle actor, without the cost of a call
+                slot.callee, slot.called_with = cell, message
+            elif isinstance(ref, AskableRef):
+                ref.deliver(message, slot)
+            else:
+                ref.tell(message)
         except BaseException:  # the caller gets the exception, and does not wait even if an actor has the reply ref
             slot.abandon()
             if not callable(msg_factory):
@@ -343,13 +348,12 @@ class ActorRuntime:
             await turn.begin_next()
         return slot.reply if slot.error is None else slot.result()
 
-    def _plain_delivery(self, ref: ActorRef[Any], watch: bool) -> Callable[[Any, ReplySlot], None]:
-        """Stands in for `AskableRef.deliver` if a ref has only `tell`, such as the reply ref of another ask."""
+    def _check_plain_ref(self, ref: ActorRef[Any], watch: bool) -> None:
+        """Check the arguments of an ask to a ref that has only `tell`, such as the reply ref of another ask."""
         if not isinstance(ref, ActorRef):
             raise UsageError(f"{ref!r:.200} is not an actor of the system {self.name}")
         if watch:
             raise UsageError(f"{ref!r} is the reply ref of an ask: no actor stands behind it that could be watched")
-        return lambda message, slot: ref.tell(message)
 
     def number_ask(self, slot: ReplySlot) -> int:
         """Give an ask a number under which its reply ref is found while it waits.

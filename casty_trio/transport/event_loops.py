@@ -45,7 +45,7 @@ def is_task_cancelled(task: Any) -> bool:
     `checkpoint_if_cancelled` would take a tenth of the time of an ask, so it runs only after this check.
     """
     try:
-        return bool(task._cancel_status.effectively_cancelled)
+        return task._cancel_status.effectively_cancelled is True
     except AttributeError:  # another version of Trio
         return True
 
