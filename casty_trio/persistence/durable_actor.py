@@ -126,6 +126,23 @@ class Change(msgspec.Struct, eq=False):
         return self.state is None and self.state_revision != UNCHANGED
 
 
+def combine(changes: list[Change]) -> Change:
+    """Combine the changes of one commit: all events and messages, and the last state and timers."""
+    snapshot = next((change for change in reversed(changes) if change.state_revision != UNCHANGED), changes[-1])
+    return Change(
+        changes[-1].revision,
+        snapshot.state,
+        snapshot.state_revision,
+        events=tuple(event for change in changes for event in change.events),
+        tags=tuple(tags for change in changes for tags in change.tags),
+        messages=[message for change in changes for message in change.messages],
+        timers={name: message for change in changes for name, message in change.timers.items()},
+        handled=[position for change in changes for position in change.handled],
+        failed=[position for change in changes for position in change.failed],
+        answers=[answer for change in changes for answer in change.answers],
+    )
+
+
 Handled: TypeAlias = tuple[Change | None, Behavior[Any], list[HeldCall]]
 """The change that a message has caused, the instruction for the runtime, and the calls that wait for the commit."""
 
@@ -660,31 +677,28 @@ class ChangeQueue:
         self.revision = change.revision
 
     def next_commit(self, at: float, number: int) -> StateCommit:
-        """Begin to commit the waiting changes: all events and messages, and the last state and timers.
+        """Begin to commit the waiting changes.
 
         Parameters:
             at: time in seconds since 1970.
             number: random number of the commit.
         """
-        changes = self._changes
-        self._number, self._sent, self.is_unclear = number, len(changes), True
-        snapshot = next((change for change in reversed(changes) if change.state_revision != UNCHANGED), changes[-1])
-        timers = {name: message for change in changes for name, message in change.timers.items()}
-        messages = [message for change in changes for message in change.messages]
+        self._number, self._sent, self.is_unclear = number, len(self._changes), True
+        change = self._changes[0] if self._sent == 1 else combine(self._changes)
         return StateCommit(
             self.claim,
             self.revision,
             number,
-            snapshot.state,
-            snapshot.state_revision,
-            events=tuple(event for change in changes for event in change.events),
-            tags=tuple(tags for change in changes for tags in change.tags),
+            change.state,
+            change.state_revision,
+            events=change.events,
+            tags=change.tags,
             at=at,
-            messages=(*messages, *filter(None, timers.values())),
-            handled=tuple(position for change in changes for position in change.handled),
-            failed=tuple(position for change in changes for position in change.failed),
-            cancelled=tuple(timers),
-            answers=tuple(answer for change in changes for answer in change.answers),
+            messages=(*change.messages, *filter(None, change.timers.values())),
+            handled=tuple(change.handled),
+            failed=tuple(change.failed),
+            cancelled=tuple(change.timers),
+            answers=tuple(change.answers),
             last_commit=self._last_commit,
         )
 

@@ -11,19 +11,22 @@ row, and every commit has to name this number. So the store refuses all commits 
 loaded the actor.
 
 `SqlStore` has the queries that are the same in SQLite and PostgreSQL. Some contain ``RETURNING``, which MySQL does not have.
-The libraries of both databases block, so `DatabaseConnection` calls them in threads, one at a time.
+The libraries of both databases block, so `DatabaseConnection` calls them in a thread.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from typing import Any, Final, Generic, LiteralString, Protocol, TypeVar, cast
+from contextlib import ExitStack, closing, suppress
+from functools import cache, partial
+from queue import SimpleQueue
+from socket import socket, socketpair  # noqa: TID251 - for the thread of a database, which simulations refuse
+from typing import Any, Final, Generic, LiteralString, Protocol, TypeVar
 
 import msgspec
 import trio
-from outcome import Outcome
+from outcome import Outcome, capture
 
 from casty_trio.env import RealEnv, default_env
 from casty_trio.errors import UsageError
@@ -465,11 +468,11 @@ C = TypeVar("C", bound=Closable)
 
 
 class DatabaseConnection(Generic[C]):
-    """Calls the library of a database in threads.
+    """Calls the library of a database in a thread, one call at a time.
 
     Parameters:
         name: name of the database, for errors.
-        connect: opens a connection; called in a thread.
+        connect: opens a connection; called in the thread.
         timeout: seconds after which a call is given up, because the database or its disk hangs.
     """
 
@@ -478,40 +481,27 @@ class DatabaseConnection(Generic[C]):
         self._connect = connect
         self._timeout = timeout
         self._turn: trio.Lock = trio.Lock()
-        self._connection: C | None = None
-        self._problem = "is not open"  # the reason why there is no connection
+        self._thread: ConnectionThread[C] | None = None
+        self._problem = "is not open"  # the reason why there is no thread
 
     async def open(self, prepare: Callable[[C], T]) -> T:
         """Connect again, and call a function with the new connection. If it fails, the connection is closed."""
         if default_env.get() is not RealEnv:
             raise UsageError("a virtual clock does not wait for the threads of a database: simulate with a MemoryStore")
-        await self.close()
-        has_given_up = False
-
-        def connect() -> C:
-            connection = self._connect()
-            if has_given_up:
-                connection.close()
-            return connection
-
         async with self._turn:
+            await self._disconnect()
+            self._thread = ConnectionThread(self._connect)
             try:
-                self._connection, self._problem = await self._call(connect), "is not open"
-            finally:
-                has_given_up = self._connection is None
-        try:
-            return await self.run(prepare)
-        except Exception:
-            await self.close()
-            raise
+                return await self._call(prepare)
+            except BaseException:
+                await self._disconnect()
+                raise
 
     async def close(self) -> None:
         """Disconnect after the present call. A cancelled caller waits, too: otherwise, the connection would stay open."""
         with trio.CancelScope(shield=True):
             async with self._turn:
-                connection, self._connection = self._connection, None
-                if connection is not None:
-                    await self._call(connection.close)
+                await self._disconnect()
 
     async def run(self, work: Callable[[C], T]) -> T:
         """Call a function with the connection. A caller that is cancelled during the call waits until the function returns.
@@ -520,44 +510,76 @@ class DatabaseConnection(Generic[C]):
             ConnectionError: there is no connection.
             TimeoutError: the function has not returned in time. The connection is closed when the function returns.
         """
+        await trio.lowlevel.checkpoint_if_cancelled()
+        try:
+            self._turn.acquire_nowait()  # `acquire` would delay each commit by a round of the scheduler
+        except trio.WouldBlock:
+            await self._turn.acquire()
+        try:
+            return await self._call(work)
+        finally:
+            self._turn.release()
 
-        def use() -> T:
-            try:
-                return work(connection)
-            finally:
-                if self._connection is not connection:  # the caller has given up
-                    connection.close()
-
-        async with self._turn:
-            if self._connection is None:
-                raise ConnectionError(f"{self._name} {self._problem}")
-            connection = self._connection
-            return await self._call(use)
-
-    async def _call(self, function: Callable[[], T]) -> T:
+    async def _call(self, work: Callable[[C], T]) -> T:
+        if self._thread is None:
+            raise ConnectionError(f"{self._name} {self._problem}")
         with trio.CancelScope(deadline=trio.current_time() + self._timeout, shield=True):
-            return await _run_in_thread(function)
-        self._connection, self._problem = None, f"has not answered for {self._timeout:g} s"
+            return await self._thread.call(work)
+        self._thread.stop()
+        self._thread, self._problem = None, f"has not answered for {self._timeout:g} s"
         raise TimeoutError(f"{self._name} {self._problem}")
 
+    async def _disconnect(self) -> None:
+        """Close the connection, if there is one, and wait for that."""
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            self._problem = "is not open"
+            with trio.CancelScope(deadline=trio.current_time() + self._timeout, shield=True):
+                await thread.aclose()
 
-async def _run_in_thread(function: Callable[[], T]) -> T:
-    """Do what `trio.to_thread.run_sync` does, in half of its time: without a limit, and without the context of the task."""
-    task, token = trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()
-    waits = True
 
-    def deliver(result: Outcome[T]) -> None:
-        with suppress(trio.RunFinishedError):
-            token.run_sync_soon(resume, result)
+class ConnectionThread(Generic[C]):
+    """A thread that owns one connection. It connects for the first call, and disconnects at its end.
 
-    def resume(result: Outcome[T]) -> None:
-        if waits:
-            trio.lowlevel.reschedule(task, result)
+    The thread wakes the caller through a pair of sockets. With `trio.to_thread`, the result would pass through another task,
+    and an ask of a durable actor would take at least a tenth longer.
+    """
 
-    def give_up(_: object) -> trio.lowlevel.Abort:
-        nonlocal waits
-        waits = False
-        return trio.lowlevel.Abort.SUCCEEDED
+    def __init__(self, connect: Callable[[], C]) -> None:
+        self._calls: SimpleQueue[tuple[Callable[[C], Any], list[Outcome[Any]]] | None] = SimpleQueue()
+        self._signals, sender = socketpair()
+        trio.lowlevel.start_thread_soon(partial(self._serve, connect, sender), lambda result: None)
 
-    trio.lowlevel.start_thread_soon(function, deliver)
-    return cast("T", await trio.lowlevel.wait_task_rescheduled(give_up))
+    async def call(self, work: Callable[[C], T]) -> T:
+        """Call a function with the connection. If the caller is cancelled, the function runs nevertheless."""
+        results: list[Outcome[T]] = []
+        self._calls.put((work, results))
+        while not results:
+            await self._receive_signal()
+        return results.pop().unwrap()
+
+    def stop(self) -> None:
+        """Let the thread end after its present call, and do not wait for it."""
+        self._calls.put(None)
+        self._signals.close()
+
+    async def aclose(self) -> None:
+        """Let the thread end after its present call, and wait until it has disconnected."""
+        self._calls.put(None)
+        with self._signals:
+            while await self._receive_signal():
+                pass
+
+    async def _receive_signal(self) -> bool:
+        """Wait until a call has returned. Returns False if the thread has ended instead."""
+        await trio.lowlevel.wait_readable(self._signals)
+        return bool(self._signals.recv(1))
+
+    def _serve(self, connect: Callable[[], C], sender: socket) -> None:
+        with sender, ExitStack() as stack:
+            connected = cache(lambda: stack.enter_context(closing(connect())))
+            while call := self._calls.get():
+                work, results = call
+                results.append(capture(lambda work: work(connected()), work))
+                with suppress(OSError):  # the caller has given up
+                    sender.send(b"\0")
