@@ -31,6 +31,7 @@ PURE = [  # state machines and values; pyproject.toml lists them, too
     *(f"casty_trio/sharding/{name}.py" for name in ("coordinator", "messages", "region_assignments")),
     "casty_trio/sharding/singleton_placement.py",
 ]
+USUAL_TESTS = ["-m", "not long and not servers"]  # they need nothing but packages from PyPI
 PROJECT = nox.project.load_toml(ROOT / "pyproject.toml")
 
 
@@ -73,16 +74,23 @@ def pytest(session: nox.Session, *arguments: str) -> None:
 
 @nox.session
 def tests(session: nox.Session) -> None:
-    """Run all tests except the long ones, with the Python that runs nox."""
+    """Run the tests with the Python that runs nox, except those of the sessions `long` and `servers`."""
     session.install("-e", ".", *group("test"))
-    pytest(session, *(session.posargs or ["-m", "not long"]))
+    pytest(session, *(session.posargs or USUAL_TESTS))
 
 
 @nox.session(python=PYTHONS)
 def matrix(session: nox.Session) -> None:
     """Run the tests with each installed Python version, or with one: `nox -s matrix-3.12`."""
     session.install("-e", ".", *group("test"))
-    pytest(session, *(session.posargs or ["-m", "not long"]))
+    pytest(session, *(session.posargs or USUAL_TESTS))
+
+
+@nox.session(default=False)
+def servers(session: nox.Session) -> None:
+    """Run the tests that need etcd or Azurite. `.ci/run` shows how to install these."""
+    session.install("-e", ".", *group("test"))
+    pytest(session, "-m", "servers", "tests/cli", "tests/discovery", "tests/test_leases.py", *session.posargs)
 
 
 @nox.session(python=newest())
@@ -99,7 +107,7 @@ def long(session: nox.Session) -> None:
 def tests_lowest(session: nox.Session) -> None:
     """Run the tests with the lowest allowed releases of the runtime dependencies."""
     session.install("-e", ".", *lowest(), *group("test"))
-    pytest(session, *(session.posargs or ["-m", "not long"]))
+    pytest(session, *(session.posargs or USUAL_TESTS))
 
 
 @nox.session(python=PYTHONS[-1])
@@ -107,7 +115,7 @@ def tests_newest(session: nox.Session) -> None:
     """Run the tests with the newest releases of all dependencies."""
     eager = () if session.venv_backend == "uv" else ("--upgrade-strategy", "eager")  # the default of uv
     session.install("--upgrade", *eager, "-e", ".", *group("test"))
-    pytest(session, *(session.posargs or ["-m", "not long"]))
+    pytest(session, *(session.posargs or USUAL_TESTS))
 
 
 @nox.session
@@ -277,7 +285,7 @@ def wheel(session: nox.Session) -> None:
         shutil.copy(ROOT / name, folder)
     session.chdir(folder)
     session.run("python", "-c", "import casty_trio; assert 'site-packages' in casty_trio.__file__, casty_trio.__file__")
-    pytest(session, *(session.posargs or ["-m", "not long"]))
+    pytest(session, *(session.posargs or USUAL_TESTS))
 
 
 @nox.session

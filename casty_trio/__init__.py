@@ -3,9 +3,10 @@
 This module re-exports all public names. `docs/design.md` describes the folders and how they work together.
 """
 
-from casty_trio import discovery as discovery, leases as leases
+import importlib as _importlib
+import typing as _typing
+
 from casty_trio.actors.system_shutdown import ShutdownHook as ShutdownHook, SignalScope as SignalScope
-from casty_trio.client.client import ClientStatistics as ClientStatistics, ClusterClient as ClusterClient
 from casty_trio.cluster.downing import (
     Decision as Decision,
     DownAll as DownAll,
@@ -231,3 +232,20 @@ from casty_trio.system import (
     ClusteredActorSystem as ClusteredActorSystem,
     shutdown_on_signals as shutdown_on_signals,
 )
+
+# These names are imported when a program first uses them, because programs with only a local system do not need them.
+if _typing.TYPE_CHECKING:
+    from casty_trio import discovery as discovery, leases as leases
+    from casty_trio.client.client import ClientStatistics as ClientStatistics, ClusterClient as ClusterClient
+else:
+    __all__ = [name for name in globals() if name[0] != "_"] + ["ClientStatistics", "ClusterClient", "discovery", "leases"]
+
+    def __dir__() -> list[str]:
+        return list({*globals(), *__all__})
+
+    def __getattr__(name: str) -> object:
+        if name in ("discovery", "leases"):
+            return _importlib.import_module(f"casty_trio.{name}")
+        if name in ("ClientStatistics", "ClusterClient"):
+            return getattr(_importlib.import_module("casty_trio.client.client"), name)
+        raise AttributeError(f"module 'casty_trio' has no attribute {name!r}")

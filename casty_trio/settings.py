@@ -50,12 +50,28 @@ _LARGEST_CLIENT_BUFFER: Final = 10_000
 
 
 class SettingsSection:
-    """The base class of the sections of `Settings`."""
+    """The base class of the sections of `Settings`.
+
+    `dataclass` could generate its methods for each section, but that would delay the start of each program.
+    """
 
     __slots__ = ()
 
+    def __eq__(self, other: object) -> bool:
+        return type(other) is type(self) and _values(other) == _values(self)
 
-@dataclass(frozen=True, slots=True)
+    def __hash__(self) -> int:
+        return hash(_values(self))
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({', '.join(f'{name}={value!r}' for name, value in _values(self))})"
+
+
+def _values(section: Any) -> tuple[tuple[str, object], ...]:
+    return tuple((each.name, getattr(section, each.name)) for each in fields(section))
+
+
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class ActorSettings(SettingsSection):
     """Actors of a system: batches, limits and timeouts.
 
@@ -88,7 +104,7 @@ class ActorSettings(SettingsSection):
             check_seconds("ActorSettings.blocked_after", self.blocked_after, positive=True)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class LinkSettings(SettingsSection):
     """Connections between nodes, and between clients and nodes: sizes, the queue, and detection of broken connections.
 
@@ -125,7 +141,7 @@ class LinkSettings(SettingsSection):
         check_number("LinkSettings.dead_after", self.dead_after, "seconds, keep_alive or more", self.keep_alive)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class AccessSettings(SettingsSection):
     """Incoming connections of a node: how many it accepts, and what each client may use.
 
@@ -151,7 +167,7 @@ class AccessSettings(SettingsSection):
         check_choice("AccessSettings.client_data", self.client_data, ("change", "read", "none"))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class ShutdownSettings(SettingsSection):
     """Timeouts for the hooks of each shutdown phase, in the order of the phases; see `ActorSystem.on_shutdown`.
 
@@ -177,7 +193,7 @@ class ShutdownSettings(SettingsSection):
         check_fields(self)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class ClusterSettings(SettingsSection):
     """Membership: gossip, and the times for decisions about members. Use the same values on all nodes.
 
@@ -212,7 +228,7 @@ class ClusterSettings(SettingsSection):
                 check_number(f"ClusterSettings.{name}", value, "seconds, 0 or more, or 'auto'", 0, LONGEST_TIME)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class DetectorSettings(SettingsSection):
     """The failure detector: when a node suspects another one. Use the same values on all nodes.
 
@@ -250,7 +266,7 @@ class DetectorSettings(SettingsSection):
         check_number("DetectorSettings.threshold", self.threshold, "a number from 0.1 to 1000", 0.1, 1000)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class ReceptionistSettings(SettingsSection):
     """The receptionist: which nodes accept clients.
 
@@ -268,7 +284,7 @@ class ReceptionistSettings(SettingsSection):
             refuse("ReceptionistSettings.role", self.role, allowed)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class ShardingSettings(SettingsSection):
     """Shards: how they move between nodes, and how many messages wait for them.
 
@@ -300,7 +316,7 @@ class ShardingSettings(SettingsSection):
             refuse("ShardingSettings.drain_timeout", self.drain_timeout, "seconds, less than hand_off_timeout")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class EntitySettings(SettingsSection):
     """Entities: how they stop, and how remembered ones start again.
 
@@ -331,7 +347,7 @@ class EntitySettings(SettingsSection):
             refuse("EntitySettings.restart_least", self.restart_least, f"at most restart_most, {self.restart_most:g} s")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class SingletonSettings(SettingsSection):
     """Singletons: how they move between nodes, and how their leases are renewed.
 
@@ -361,7 +377,7 @@ class SingletonSettings(SettingsSection):
             refuse("SingletonSettings.lease_lost_after", self.lease_lost_after, "seconds, more than lease_interval")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class ClientSettings(SettingsSection):
     """A `ClusterClient`: how it finds nodes, which messages it keeps, and when it gives up.
 

@@ -37,7 +37,6 @@ from casty_trio.model.statistics import (
     SystemStatistics,
 )
 from casty_trio.persistence.event_reader import PersistedEvent
-from casty_trio.persistence.service import PersistenceService
 from casty_trio.persistence.store import MOST_KEY_BYTES, StateStore, is_storable
 from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.serialization import refs
@@ -45,7 +44,6 @@ from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.settings import ASK_TIMEOUT, AccessSettings, LinkSettings, Settings, SettingsSection, merge_settings
 from casty_trio.tls import Config
-from casty_trio.transport.connection import Connector
 from casty_trio.transport.event_loops import delay_ctrl_c
 from casty_trio.validation import check_count, check_flag, check_given, check_instance, check_types, refuse
 
@@ -96,6 +94,8 @@ class ActorSystem(System):
         self._runtime = ActorRuntime(self, name, settings, env)
         check_instance("store", store, StateStore)
         if store is not None:
+            from casty_trio.persistence.service import PersistenceService  # only for programs with a store
+
             codec = StateCodec(Codec(), lambda _: None, _refuse_ref, warn=self._runtime.log.warning)
             messages = _message_codec(self._runtime, codec.codec)
             self._runtime.persistence = PersistenceService(self._runtime, StoreCalls(self._runtime, store), codec, messages)
@@ -466,9 +466,10 @@ class ClusteredActorSystem(ActorSystem):
         env: Env | None = None,
         store: StateStore | None = None,
     ) -> None:
-        # Programs with a local system or a client do not need these, which are a third of the package.
+        # Programs with a local system do not need these, which are a third of the package.
         from casty_trio.cluster_runtime import ClusterRuntime
         from casty_trio.remote.node import NodeAddresses
+        from casty_trio.transport.connection import Connector
 
         addresses = NodeAddresses(host, port, bind_host, bind_port)
         check_name(node_id, "node")

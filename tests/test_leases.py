@@ -117,10 +117,12 @@ async def in_kubernetes(folder: Path) -> AsyncGenerator[MakeLease]:
         yield partial(leases.KubernetesLease, "billing", account=str(folder), env=api.env)
 
 
-servers = pytest.mark.parametrize("server", [in_postgres, in_etcd, in_kubernetes])
+on_each_server = pytest.mark.parametrize(
+    "server", [in_postgres, pytest.param(in_etcd, marks=pytest.mark.servers), in_kubernetes]
+)
 
 
-@servers
+@on_each_server
 async def test_lease_has_one_holder_at_a_time(server: Any, tmp_path: Path) -> None:
     async with server(tmp_path) as make:
         granted: list[str] = []
@@ -145,7 +147,7 @@ async def test_lease_has_one_holder_at_a_time(server: Any, tmp_path: Path) -> No
         assert await make().acquire("another")
 
 
-@servers
+@on_each_server
 async def test_expired_lease_is_taken_over(server: Any, tmp_path: Path) -> None:
     async with server(tmp_path) as make:
         paused, other = make(ttl=2.0), make(ttl=60.0)
@@ -158,6 +160,7 @@ async def test_expired_lease_is_taken_over(server: Any, tmp_path: Path) -> None:
         assert await other.acquire("other")
 
 
+@pytest.mark.servers
 async def test_etcd_lease_is_acquired_in_time_if_the_first_server_is_silent(tmp_path: Path) -> None:
     with etcd_server(tmp_path) as url, closing(socket.create_server(("127.0.0.1", 0))) as silent:
         lease = leases.EtcdLease("billing", f"http://127.0.0.1:{silent.getsockname()[1]},{url}")

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
-from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
@@ -262,12 +261,12 @@ def is_any_within(some: Iterable[Task | None], tasks: Container[object]) -> bool
     return any(outer in tasks for task in some for outer in outer_tasks(task))
 
 
-@dataclass(eq=False, slots=True)
 class Deadlines(Generic[X]):
     """Calls `Expiring.expire` when the deadline of an entry has passed. One task serves all entries."""
 
-    _heap: DeadlineHeap[X] = field(default_factory=lambda: DeadlineHeap())
-    _scope: trio.CancelScope | None = None
+    def __init__(self) -> None:
+        self._heap: DeadlineHeap[X] = DeadlineHeap()
+        self._scope: trio.CancelScope | None = None
 
     def __len__(self) -> int:
         return self._heap.open

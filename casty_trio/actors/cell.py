@@ -204,7 +204,7 @@ LONG_BATCH: Final = 0.005
 """The duration in seconds after which a full batch was too long for the other tasks, so that the next ones are shorter."""
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False, repr=False, slots=True)
 class ActorCell(Generic[M]):
     """The runtime of one actor; programs use its `LocalRef` and its `Context`.
 
@@ -437,7 +437,7 @@ class ActorCell(Generic[M]):
         self.needs_wake = False
         asker.custom_sleep_data = task  # for `running_task`
         try:
-            pending = task.context.run(ActorCell._handle_asked, self, message, slot)  # faster than a bound method
+            pending = task.context.run(type(self)._handle_asked, self, message, slot)  # faster than a bound method
         except BaseException as error:  # noqa: BLE001 - it is raised again in the actor's task, where supervision decides
             reschedule(task, Error(error))
             return

@@ -194,7 +194,7 @@ class Context(ActorContext[M]):
         )
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False, repr=False, slots=True)
 class ActorStash(context.Stash[M]):
     """The stash of one actor; ``ctx.stash``.
 

@@ -295,7 +295,7 @@ class ActorRuntime:
 
     # --- Asks ---------------------------------------------------------------------------------------------------------
 
-    async def ask(  # noqa: C901 - one function, because it runs once per ask
+    async def ask(  # noqa: C901, PLR0915 - one function, because it runs once per ask
         self,
         ref: ActorRef[Any],
         msg_factory: Callable[[ActorRef[Any]], Any],
@@ -303,7 +303,10 @@ class ActorRuntime:
         watch: bool = False,
     ) -> Any:
         """Send a message with a reply ref, and wait for the reply; see `ActorSystem.ask`."""
-        if type(ref) is not LocalRef and not isinstance(ref, AskableRef):  # the first check is faster
+        target: Any = ref
+        kind: object = type(ref)
+        is_askable = kind is LocalRef or hasattr(target, "deliver")  # faster than `isinstance(ref, AskableRef)`
+        if not is_askable:
             if isinstance(ref, BroadcastRef):
                 return await ref.ask_each(msg_factory, timeout=timeout, watch=watch)
             self._check_plain_ref(ref, watch)
@@ -318,11 +321,11 @@ class ActorRuntime:
         slot = AskSlot(self, ref, timeout, now, watch)
         try:
             message = msg_factory(slot)
-            if type(ref) is LocalRef and (cell := ref.cell).needs_wake and cell.runtime is self and not cell.ended:
-                ref.sent += 1  # as `LocalRef.deliver` does for an idle actor, without the cost of a call
+            if kind is LocalRef and (cell := target.cell).needs_wake and cell.runtime is self and not cell.ended:
+                target.sent += 1  # as `LocalRef.deliver` does for an idle actor, without the cost of a call
                 slot.callee, slot.called_with = cell, message
-            elif isinstance(ref, AskableRef):
-                ref.deliver(message, slot)
+            elif is_askable:
+                target.deliver(message, slot)
             else:
                 ref.tell(message)
         except BaseException:  # the caller gets the exception, and does not wait even if an actor has the reply ref

@@ -139,7 +139,7 @@ class BackgroundTask(msgspec.Struct, eq=False):
     task: Task | None = None
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False, repr=False, slots=True)
 class Children:
     """Names, nursery and end of the actors with one parent.
 

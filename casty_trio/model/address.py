@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from urllib.parse import quote, unquote
 
 import msgspec
 
@@ -42,9 +41,11 @@ def check_name(name: str, what: str = "actor") -> str:
     return name
 
 
-def quote_name(text: str) -> str:
-    """Quote any text as one segment of a path. `urllib.parse.unquote` reverses it."""
-    return quote(text, safe="_.~:@$+=,;!*'()&-")
+def quote_name(text: str, safe: str = "_.~:@$+=,;!*'()&-") -> str:
+    """Quote any text as one segment of a path, except for the ``safe`` characters. `urllib.parse.unquote` reverses it."""
+    from urllib.parse import quote  # it would delay the start of programs that have no entities
+
+    return quote(text, safe)
 
 
 class ActorAddress(msgspec.Struct, frozen=True, order=True):
@@ -80,6 +81,8 @@ class ActorAddress(msgspec.Struct, frozen=True, order=True):
     @property
     def name(self) -> str:
         """The unquoted last segment of the path."""
+        from urllib.parse import unquote  # see `quote_name`
+
         return unquote(self.path.rsplit("/", 1)[-1])
 
     @classmethod
@@ -162,7 +165,7 @@ def certificate_uri(system: str, role: str, name: str = "") -> str:
         >>> certificate_uri("shop", "node", "node-1")
         'casty://shop/node/node-1'
     """
-    return "casty://" + "/".join(quote(part, safe="") for part in (system, role, name) if part)
+    return "casty://" + "/".join(quote_name(part, safe="") for part in (system, role, name) if part)
 
 
 def vouches(uris: Iterable[str], system: str, role: str, node_id: str = "") -> bool:

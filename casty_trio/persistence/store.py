@@ -577,9 +577,12 @@ class ConnectionThread(Generic[C]):
 
     def _serve(self, connect: Callable[[], C], sender: socket) -> None:
         with sender, ExitStack() as stack:
-            connected = cache(lambda: stack.enter_context(closing(connect())))
-            while call := self._calls.get():
-                work, results = call
-                results.append(capture(lambda work: work(connected()), work))
+            connection = cache(lambda: stack.enter_context(closing(connect())))
+
+            def perform(work: Callable[[C], T]) -> T:
+                return work(connection())
+
+            for work, results in iter(self._calls.get, None):
+                results.append(capture(perform, work))
                 with suppress(OSError):  # the caller has given up
                     sender.send(b"\0")

@@ -84,6 +84,7 @@ OURS_REMOTE_TLS = Program("casty_trio", "remote", ("tls",))
 OURS_FORMING = tuple(Program("casty_trio", "cluster", ("form", str(count))) for count in CLUSTERS)
 OURS_IDLE = Program("casty_trio", "cluster", ("idle",))
 OURS_CROWD = Program("casty_trio", "crowd")
+OURS_IMPORTS = Program("casty_trio", "importing")
 OURS_DURABLE = Program("casty_trio", "durable", ("sqlite",))
 OURS_DURABLE_POSTGRES = Program("casty_trio", "durable", ("postgres",))
 LIMIT_MESSAGES = Program("limit", "local.py", ("messages",))
@@ -122,6 +123,7 @@ PROGRAMS = (
     XOSCAR_REMOTE,
     OURS_ENTITIES,
     OURS_POPULATION,
+    OURS_IMPORTS,
     *OURS_FORMING,
     OURS_IDLE,
     OURS_CROWD,
@@ -184,6 +186,12 @@ def entity_row(name: str, title: str, key: str) -> Row:
     """A tell to an entity of this node. The limit is a tell to an actor of this node that is not sharded."""
     plain = (OURS_ENTITIES, "plain_tell_per_s")
     return row(name, f"{title}; the limit is a plain actor", ENTITY_GOAL, casty_trio=(OURS_ENTITIES, key), limit=plain)
+
+
+def import_row(name: str, title: str, goal: float | None, key: str) -> Row:
+    """An import in a new process. The limit is the import of trio, anyio, msgspec and cattrs."""
+    libraries = (OURS_IMPORTS, "libraries_ms")
+    return row(name, f"{title}; the limit is its libraries", goal, casty_trio=(OURS_IMPORTS, key), limit=libraries)
 
 
 def remote_rows(ours: Program, suffix: str, over: str, goals: Sequence[float | None]) -> list[Row]:
@@ -344,6 +352,8 @@ ROWS = (
     entity_row("entity_tell_envelope", "tell to an entity of this node, in an envelope", "envelope_tell_per_s"),
     row("entity_start", f"{POPULATION}: first messages", None, casty_trio=(OURS_POPULATION, "entities_per_s")),
     row("entity_memory", f"{POPULATION}: memory of each", None, casty_trio=(OURS_POPULATION, "entity_kib_per_actor")),
+    import_row("import", "import of the package", 1.5, "package_ms"),
+    import_row("import_client", "import of the package with the client", None, "client_ms"),
     *CLUSTER_ROWS,
     *CROWD_ROWS,
     *DURABLE_ROWS,

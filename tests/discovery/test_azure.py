@@ -12,7 +12,7 @@ from casty_trio import DiscoveryError, SettingsError, discovery
 from casty_trio.env import RealEnv
 from tests.discovery.azurite import azure_tables
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.servers]
 
 ONE, OTHER = ("10.0.0.1", 25_520), ("fd00::1", 25_521)
 

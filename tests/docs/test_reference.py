@@ -1,5 +1,6 @@
 """The API reference in docs/api.md, which is built from the docstrings."""
 
+import inspect
 import re
 from pathlib import Path
 from types import FunctionType
@@ -21,7 +22,7 @@ def test_docstrings_call_the_section_examples() -> None:
 
 
 def test_every_public_class_and_function_is_on_the_page() -> None:
-    public = {name for name, value in vars(casty_trio).items() if isinstance(value, type | FunctionType)}
+    public = {name for name, value in inspect.getmembers(casty_trio) if isinstance(value, type | FunctionType)}
     assert {name for name in public if f"::: casty_trio.{name}\n" not in PAGE} == set()
 
 
@@ -39,7 +40,9 @@ def documented_members(cls: type) -> set[str] | None:
 
 
 CLASSES = {
-    name: cls for name, cls in vars(casty_trio).items() if isinstance(cls, type) and documented_members(cls) is not None
+    name: cls
+    for name, cls in inspect.getmembers(casty_trio)
+    if isinstance(cls, type) and documented_members(cls) is not None
 }
 
 
