@@ -23,6 +23,7 @@ def test_docstrings_call_the_section_examples() -> None:
 
 def test_every_public_class_and_function_is_on_the_page() -> None:
     public = {name for name, value in inspect.getmembers(casty_trio) if isinstance(value, type | FunctionType)}
+    public -= {"__dir__", "__getattr__"}
     assert {name for name in public if f"::: casty_trio.{name}\n" not in PAGE} == set()
 
 
