@@ -418,6 +418,7 @@ class ClusterClient(Asker):
 
         Raises:
             UnknownActorError: no node has registered the topic.
+            OverloadedError: the client follows this topic too often at once; see `AccessSettings.client_asks`.
             AskError: the contact has not answered; the subclass says why.
             SystemClosedError: the client is used outside its block.
 

@@ -27,6 +27,7 @@ from casty_trio.errors import (
     LinkClosedError,
     LinkFullError,
     MailboxFullError,
+    OverloadedError,
     ProtocolError,
     RequestRefusedError,
     UnknownActorError,
@@ -472,7 +473,7 @@ class TopicFeed:
     def __init__(self, topics: TopicService, name: str) -> None:
         self._topics = topics
         self._name = name
-        self._followers: dict[ClientActorRef, None] = {}
+        self._followers: dict[int, dict[ClientActorRef, None]] = {}  # by the uid of their client
 
     def behavior(self) -> Behavior[FeedMessage]:
         """The behaviour of its actor. A message that cannot be sent to clients must not end it."""
@@ -485,15 +486,25 @@ class TopicFeed:
     def _receive(self, ctx: ActorContext[FeedMessage], message: FeedMessage) -> None:
         match message:
             case FollowTopic(ClientActorRef() as follower, reply_to):
-                ctx.watch(follower)
-                self._followers[follower] = None
-                reply_to.tell(True)
+                self._add_follower(ctx, follower, reply_to)
             case FollowTopic(reply_to=reply_to):  # another node has passed it on
                 reply_to.tell(False)
             case Publication():
-                for follower in self._followers:
-                    if self._is_contact_of(follower.uid):
-                        follower.tell(message.content)
+                for uid, followers in self._followers.items():
+                    if self._is_contact_of(uid):
+                        for follower in followers:
+                            follower.tell(message.content)
+
+    def _add_follower(self, ctx: ActorContext[FeedMessage], follower: ClientActorRef, reply_to: ActorRef[bool]) -> None:
+        followers = self._followers.setdefault(follower.uid, {})
+        limit = self._topics.cluster.runtime.all_settings.access.client_asks
+        if follower in followers or len(followers) < limit:
+            ctx.watch(follower)
+            followers[follower] = None
+            reply_to.tell(True)
+        elif isinstance(reply_to, RemoteReplyRef):
+            text = f"this client follows {self._name!r} {limit} times already: share the messages, or raise client_asks"
+            reply_to.fail(OverloadedError(text))
 
     def _is_contact_of(self, uid: int) -> bool:
         connections = self._topics.cluster.node.clients.connections_of(uid)
@@ -501,7 +512,10 @@ class TopicFeed:
 
     def _on_signal(self, ctx: ActorContext[FeedMessage], signal: Terminated) -> None:
         if isinstance(signal.ref, ClientActorRef):
-            self._followers.pop(signal.ref, None)
+            followers = self._followers[signal.ref.uid]
+            del followers[signal.ref]
+            if not followers:
+                del self._followers[signal.ref.uid]
 
 
 def _client_key(receptionist: str, target: str, *, topic: bool) -> str:

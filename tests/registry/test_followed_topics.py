@@ -10,11 +10,13 @@ import pytest
 import trio
 
 from casty_trio import (
+    AccessSettings,
     ClientSettings,
     ClusterClient,
     ClusteredActorSystem,
     DeadLetter,
     Lagged,
+    OverloadedError,
     ReconnectTimeoutError,
     SettingsError,
     Topic,
@@ -239,3 +241,16 @@ def test_reserved_names_are_refused() -> None:
             nodes.systems["n1"].client_receptionist().register_topic(Topic[Price]("$prices"))
 
     with_client(program)
+
+
+def test_client_follows_a_topic_only_a_limited_number_of_times_at_once() -> None:
+    async def program(nodes: Cluster, client: ClusterClient) -> None:
+        async with client.follow(PRICES, Price), client.follow(PRICES, Price):
+            with pytest.raises(OverloadedError, match="follows 'prices' 2 times already"):
+                async with client.follow(PRICES, Price):
+                    pass
+        async with client.follow(PRICES, Price) as prices:
+            publish(nodes, "n1", 1)
+            assert await take(prices) == [1]
+
+    with_client(program, access=AccessSettings(client_asks=2))
