@@ -167,7 +167,7 @@ def coverage(session: nox.Session) -> None:
     slow = ["-o", "timeout=600", "-o", "faulthandler_timeout=500"]  # tests take several times as long with coverage
     memory = "test_a_hundred_isolations_leave_no_task_socket_or_memory_behind"  # coverage itself needs memory
     slow.append(f"--deselect=tests/client/test_isolation.py::{memory}")
-    session.run("coverage", "run", "-m", "pytest", "-n", "auto", *slow, *session.posargs)
+    session.run("coverage", "run", "-m", "pytest", "-n", "auto", "-m", "not servers", *slow, *session.posargs)
     session.run("coverage", "combine", "--quiet")
     session.run("coverage", "report")
     session.run("coverage", "report", f"--include={','.join(PURE)}", "--fail-under=100")

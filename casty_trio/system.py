@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 import cattrs
 import trio
 
+from casty_trio.actors.dead_letters import DeadLetterRef
 from casty_trio.actors.interfaces import PersistenceView
-from casty_trio.actors.refs import DeadLetterRef, LocalRef, ReplySlot
+from casty_trio.actors.refs import LocalRef, ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.system_shutdown import Phase, ShutdownHook, SignalScope, termination_signals
 from casty_trio.cluster.downing import DowningStrategy, KeepMajority

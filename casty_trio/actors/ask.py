@@ -60,7 +60,6 @@ class AskSlot(ReplySlot):
 
     Attributes:
         copy_reply: copies the reply as if it came from another node; None without ``check_serialization=True``.
-        reply: the reply; unset until it has come.
     """
 
     __slots__ = (
@@ -69,10 +68,10 @@ class AskSlot(ReplySlot):
         "_runtime",
         "_task",
         "_timeout",
+        "_value",
         "copy_reply",
         "error",
         "message",
-        "reply",
         "target",
     )
     message: object
@@ -120,7 +119,7 @@ class AskSlot(ReplySlot):
             except Exception as error:
                 self.fail_unsent(error)
                 raise
-        self.reply: Any = message
+        self._value = message
         self._close()
 
     async def send(self, message: Any) -> None:
@@ -189,8 +188,8 @@ class AskSlot(ReplySlot):
         """
         error = self.error
         if error is None:
-            reply, self.reply = self.reply, None  # the heap of deadlines may keep this slot
-            return reply
+            value, self._value = self._value, None
+            return value
         try:
             raise error
         finally:

@@ -19,7 +19,7 @@ import msgspec
 from trio.lowlevel import Task, checkpoint, current_task, in_trio_task
 
 from casty_trio.env import running_thread
-from casty_trio.errors import ActorStoppedError, AskError, UnknownActorError
+from casty_trio.errors import ActorStoppedError, AskError
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.ref import ActorRef
 
@@ -390,25 +390,6 @@ class AdapterRef(WatchableRef[M]):
         """The ref with which a watch ends: for an `own_adapter`, that of its actor."""
         own: LocalRef[Any] = self.cell.ref
         return own if self._incarnation == own.incarnation else self
-
-
-class DeadLetterRef(AskableRef[Any]):
-    """A ref that turns every message into a `DeadLetter`; see `ActorSystem.dead_letters`."""
-
-    __slots__ = ("_runtime",)
-
-    def __init__(self, runtime: RuntimeView) -> None:
-        self._runtime = runtime
-
-    @property
-    def address(self) -> ActorAddress:
-        return self._runtime.address_of("/$dead-letters", 0)
-
-    def deliver(self, message: Any, slot: ReplySlot | None) -> None:
-        self._runtime.check_thread()
-        if slot is not None:
-            slot.fail(UnknownActorError(f"{self.path} answers nothing: it only counts and publishes messages"))
-        self._runtime.dead_letter(message, self, "sent to the dead letters")
 
 
 # --- Refs that outlive their actors ------------------------------------------------------------------------------------

@@ -21,24 +21,23 @@ from trio.lowlevel import checkpoint, checkpoint_if_cancelled, current_task, in_
 
 from casty_trio.actors.ask import AskSlot, AskTurn, Deadlines, refuse_self_wait
 from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetters
 from casty_trio.actors.interfaces import ActorView, PersistenceView
-from casty_trio.actors.mailbox import MessagesWaiting
-from casty_trio.actors.refs import AskableRef, DeadLetterRef, LocalRef, ReplySlot
+from casty_trio.actors.refs import AskableRef, LocalRef, ReplySlot
 from casty_trio.actors.subscriptions import LocalReceptionist, SystemEventStream
 from casty_trio.actors.supervision import Children, draw
 from casty_trio.actors.system_shutdown import Shutdown
 from casty_trio.actors.watchdog import Watchdog, log_busy_actors
 from casty_trio.env import Env, default_env, entered, running_thread
 from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
-from casty_trio.logs import LossLog, PrefixedLog, enable_loggers, library_logger
+from casty_trio.logs import PrefixedLog, enable_loggers, library_logger
 from casty_trio.model.address import ActorAddress, check_name
 from casty_trio.model.context import Behavior, Mailbox, System
 from casty_trio.model.deadlines import Expiring
-from casty_trio.model.events import DeadLetter, Event
-from casty_trio.model.failures import escaped, exit_nursery
+from casty_trio.model.events import Event
+from casty_trio.model.failures import exit_nursery
 from casty_trio.model.ref import ActorRef, BroadcastRef
 from casty_trio.model.statistics import SystemStatistics
-from casty_trio.serialization.refs import EncodedMessage, decode_for_logs
 from casty_trio.settings import ASK_TIMEOUT, ActorSettings, Settings, SettingsSection, merge_settings
 from casty_trio.transport.event_loops import is_task_cancelled
 from casty_trio.validation import check_instance, check_seconds, message_factory_error
@@ -93,7 +92,7 @@ class ActorRuntime:
         self.uid: int = self.env.uid()
         self._process = os.getpid()
         self.log: PrefixedLog = PrefixedLog(library_logger("actors"), "node", self.node_id)
-        self._loss_log = LossLog(self.log, self.env.now, self.settings.logged_dead_letters)
+        self._dead_letters = DeadLetters(self)
         self.event_stream: SystemEventStream = SystemEventStream(self)
         self._root = Children("")
         self.services: LocalReceptionist = LocalReceptionist(self)
@@ -110,7 +109,7 @@ class ActorRuntime:
         self.persistence: PersistenceView | None = None
         self.takes_signals: bool = False
         self._incarnation = 0
-        self._retired_sent = self._retired_handled = self._dead = self._dead_letters = 0
+        self._retired_sent = self._retired_handled = 0
         self.dead_letters: ActorRef[Any] = DeadLetterRef(self)
 
     @property
@@ -343,13 +342,11 @@ class ActorRuntime:
             except BaseException:
                 slot.give_up()
                 raise
-            return slot.result()
-        turn = self._ask_turn
-        if turn.asks_left and now < turn.ends:
+        elif (turn := self._ask_turn).asks_left and now < turn.ends:
             turn.asks_left -= 1
         else:
             await turn.begin_next()
-        return slot.reply if slot.error is None else slot.result()
+        return slot.result()
 
     def _check_plain_ref(self, ref: ActorRef[Any], watch: bool) -> None:
         """Check the arguments of an ask to a ref that has only `tell`, such as the reply ref of another ask."""
@@ -400,42 +397,20 @@ class ActorRuntime:
     def dead_letter(
         self, message: object, recipient: ActorRef[Any], reason: str, *, sent: bool = False, late: bool = False
     ) -> None:
-        """Count, log and publish a message that no actor will handle.
-
-        Parameters:
-            message: the message.
-            recipient: the ref to which it was sent.
-            reason: why it was not delivered.
-            sent: whether the statistics count it as ``sent`` and ``dead``, because no handler of a local actor got it.
-            late: whether it is a late or second reply. That is harmless, and must not use up the log lines for losses.
-        """
-        self._dead += sent
-        if type(message) is MessagesWaiting:
-            return  # the message itself stays in the store
-        self._dead_letters += 1
-        message = decode_for_logs(message)
-        if isinstance(message, Event):
-            return  # else an event that cannot be delivered would cause another one
-        kind = type(message).__name__
-        if isinstance(message, EncodedMessage):  # its class is unknown here
-            kind = escaped(message.name)
-        if late:
-            self.log.debug("late reply for %s (%s): %s", recipient.path, reason, kind)
-        else:
-            self._loss_log.info("dead letter for %s (%s): %s", recipient.path, reason, kind)
-        self.publish(DeadLetter, message, recipient, reason)
+        """Report a message that no actor will handle; see `DeadLetters.add`."""
+        self._dead_letters.add(message, recipient, reason, sent=sent, late=late)
 
     def statistics(self) -> SystemStatistics:
         """Count actors and messages; see `ActorSystem.statistics`."""
         cells = list(self._root.descendants())
         return SystemStatistics(
             actors=len(cells),
-            sent=self._retired_sent + self._dead + sum(cell.ref.sent for cell in cells),
+            sent=self._retired_sent + self._dead_letters.sent + sum(cell.ref.sent for cell in cells),
             handled=self._retired_handled + sum(cell.handled for cell in cells),
-            dead=self._dead,
+            dead=self._dead_letters.sent,
             queued=sum(cell.queued for cell in cells),
             asks=len(self.asks),
-            dead_letters=self._dead_letters,
+            dead_letters=self._dead_letters.count,
         )
 
     def tree(self) -> str:

@@ -95,13 +95,13 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def removals(self) -> int:
-        """The running number of the latest removal."""
-        return max((number for _, number in self.removed), default=0)
+        """The number of members that were removed. Two leaders may have given the same running number to two of them."""
+        return max([len(self.removed), *(number for _, number in self.removed)])
 
     @property
-    def admissions(self) -> int:
-        """The number of members that have come up or were removed. Unlike up numbers, it never falls."""
-        return self.removals + sum(member.up_number > 0 for member in self.members)
+    def generation(self) -> int:
+        """A number that grows whenever a member comes up or is removed. Up numbers may be used again instead."""
+        return 2 * self.removals + sum(member.up_number > 0 for member in self.members)
 
     def member(self, uid: int) -> Member | None:
         return _find(self.members, uid)

@@ -79,7 +79,7 @@ class EntityInfo(msgspec.Struct, frozen=True):
         shard: number of the shard that contains the id.
         fencing_token: orders the owners that the shard has had in this cluster. A later owner has a greater token. An entity
             that keeps its state in a store writes the token there when it reads the state. Then the store can refuse writes
-            of earlier owners: see "Fencing tokens" in the documentation of sharding.
+            of earlier owners: see "Fencing tokens" in the documentation of sharding. Both numbers need 64 bits.
         cluster: id of the cluster. A cluster that is founded later, after all nodes were down, may have smaller tokens.
             So a store accepts a write from another cluster than the last one as a new beginning.
     """

@@ -16,13 +16,14 @@ The libraries of both databases block, so `DatabaseConnection` calls them in a t
 
 from __future__ import annotations
 
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
-from functools import cache, partial
+from functools import partial
 from queue import SimpleQueue
 from socket import socket, socketpair  # noqa: TID251 - for the thread of a database, which simulations refuse
-from typing import Any, Final, Generic, LiteralString, Protocol, TypeVar
+from typing import Any, Final, Generic, LiteralString, Protocol, TypeAlias, TypeVar
 
 import msgspec
 import trio
@@ -74,7 +75,7 @@ class StateClaim(msgspec.Struct, frozen=True):
             For a shard, it is the number of the shard and the number of shards.
         number: random number that every commit has to name.
         cluster: id of the cluster; 0 without one.
-        token: fencing token of the owner. In the same cluster, an earlier owner cannot claim again.
+        token: fencing token of the owner, two numbers of 64 bits. In the same cluster, an earlier owner cannot claim again.
         former: number of the claim that this one renews; 0 if the owner is new. See `StateStore.claim`.
     """
 
@@ -481,8 +482,9 @@ class DatabaseConnection(Generic[C]):
         self._connect = connect
         self._timeout = timeout
         self._turn: trio.Lock = trio.Lock()
-        self._thread: ConnectionThread[C] | None = None
-        self._problem = "is not open"  # the reason why there is no thread
+        self._thread: DatabaseThread | None = None
+        self._connection: C | None = None
+        self._problem = "is not open"  # the reason why there is no connection
 
     async def open(self, prepare: Callable[[C], T]) -> T:
         """Connect again, and call a function with the new connection. If it fails, the connection is closed."""
@@ -490,9 +492,10 @@ class DatabaseConnection(Generic[C]):
             raise UsageError("a virtual clock does not wait for the threads of a database: simulate with a MemoryStore")
         async with self._turn:
             await self._disconnect()
-            self._thread = ConnectionThread(self._connect)
+            thread = self._thread = DatabaseThread()
             try:
-                return await self._call(prepare)
+                self._connection = await self._call(lambda: thread.resources.enter_context(closing(self._connect())))
+                return await self._call(partial(prepare, self._connection))
             except BaseException:
                 await self._disconnect()
                 raise
@@ -516,73 +519,75 @@ class DatabaseConnection(Generic[C]):
         except trio.WouldBlock:
             await self._turn.acquire()
         try:
-            return await self._call(work)
+            if self._connection is None:
+                raise ConnectionError(f"{self._name} {self._problem}")
+            return await self._call(partial(work, self._connection))
         finally:
             self._turn.release()
 
-    async def _call(self, work: Callable[[C], T]) -> T:
-        if self._thread is None:
-            raise ConnectionError(f"{self._name} {self._problem}")
+    async def _call(self, function: Callable[[], T]) -> T:
+        assert self._thread is not None  # the callers have checked it
         with trio.CancelScope(deadline=trio.current_time() + self._timeout, shield=True):
-            return await self._thread.call(work)
-        self._thread.stop()
-        self._thread, self._problem = None, f"has not answered for {self._timeout:g} s"
+            return await self._thread.call(function)
+        self._stop_thread(f"has not answered for {self._timeout:g} s")
         raise TimeoutError(f"{self._name} {self._problem}")
 
     async def _disconnect(self) -> None:
-        """Close the connection, if there is one, and wait for that."""
-        thread, self._thread = self._thread, None
-        if thread is not None:
-            self._problem = "is not open"
-            with trio.CancelScope(deadline=trio.current_time() + self._timeout, shield=True):
-                await thread.aclose()
+        if self._thread is not None:
+            try:
+                await self._call(self._thread.resources.close)
+            finally:
+                self._stop_thread("is not open")
+
+    def _stop_thread(self, problem: str) -> None:
+        if self._thread is not None:
+            self._thread.stop()
+            self._thread, self._connection, self._problem = None, None, problem
 
 
-class ConnectionThread(Generic[C]):
-    """A thread that owns one connection. It connects for the first call, and disconnects at its end.
+ThreadCall: TypeAlias = tuple[Callable[[], Any], list[Outcome[Any]]]
+"""A function, and the list to which the thread adds its result."""
 
-    The thread wakes the caller through a pair of sockets. With `trio.to_thread`, the result would pass through another task,
-    and an ask of a durable actor would take at least a tenth longer.
+
+class DatabaseThread:
+    """A thread that calls functions, one after the other.
+
+    It wakes the caller through a pair of sockets. With `trio.to_thread`, the result would pass through another task, and an
+    ask of a durable actor would take at least a tenth longer.
+
+    Attributes:
+        resources: the thread closes them at its end, also if nobody waits for it any more.
+        stop: lets the thread end after its present call. The garbage collector calls it, too.
     """
 
-    def __init__(self, connect: Callable[[], C]) -> None:
-        self._calls: SimpleQueue[tuple[Callable[[C], Any], list[Outcome[Any]]] | None] = SimpleQueue()
+    def __init__(self) -> None:
+        self.resources: ExitStack = ExitStack()
+        self._calls: SimpleQueue[ThreadCall | None] = SimpleQueue()
         self._signals, sender = socketpair()
-        trio.lowlevel.start_thread_soon(partial(self._serve, connect, sender), lambda result: None)
+        self.stop: Callable[[], object] = weakref.finalize(self, _stop_serving, self._calls, self._signals)
+        trio.lowlevel.start_thread_soon(partial(_serve, self._calls, sender, self.resources), lambda result: None)
 
-    async def call(self, work: Callable[[C], T]) -> T:
-        """Call a function with the connection. If the caller is cancelled, the function runs nevertheless."""
+    async def call(self, function: Callable[[], T]) -> T:
+        """Call a function in the thread. If the caller is cancelled, the function runs nevertheless."""
         results: list[Outcome[T]] = []
-        self._calls.put((work, results))
-        while not results:
-            await self._receive_signal()
-        return results.pop().unwrap()
+        self._calls.put((function, results))
+        while True:  # there may still be a signal for a caller that was cancelled
+            await trio.lowlevel.wait_readable(self._signals)
+            self._signals.recv(1)
+            if results:
+                return results.pop().unwrap()
 
-    def stop(self) -> None:
-        """Let the thread end after its present call, and do not wait for it."""
-        self._calls.put(None)
-        self._signals.close()
 
-    async def aclose(self) -> None:
-        """Let the thread end after its present call, and wait until it has disconnected."""
-        self._calls.put(None)
-        with self._signals:
-            while await self._receive_signal():
-                pass
+def _serve(calls: SimpleQueue[ThreadCall | None], sender: socket, resources: ExitStack) -> None:
+    """The work of a `DatabaseThread`."""
+    with sender, resources:
+        for function, results in iter(calls.get, None):
+            results.append(capture(function))
+            del function  # it may refer to the store, which would then never be collected
+            with suppress(OSError):  # the caller has given up
+                sender.send(b"\0")
 
-    async def _receive_signal(self) -> bool:
-        """Wait until a call has returned. Returns False if the thread has ended instead."""
-        await trio.lowlevel.wait_readable(self._signals)
-        return bool(self._signals.recv(1))
 
-    def _serve(self, connect: Callable[[], C], sender: socket) -> None:
-        with sender, ExitStack() as stack:
-            connection = cache(lambda: stack.enter_context(closing(connect())))
-
-            def perform(work: Callable[[C], T]) -> T:
-                return work(connection())
-
-            for work, results in iter(self._calls.get, None):
-                results.append(capture(perform, work))
-                with suppress(OSError):  # the caller has given up
-                    sender.send(b"\0")
+def _stop_serving(calls: SimpleQueue[ThreadCall | None], signals: socket) -> None:
+    calls.put(None)
+    signals.close()

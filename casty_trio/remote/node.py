@@ -61,10 +61,9 @@ from casty_trio.remote.connection import (
     read_undelivered,
 )
 from casty_trio.remote.peers import ClusterHooks, Peer, Peers, RemoteRef, on_reply
-from casty_trio.remote.serialization_check import SerializationCheck
 from casty_trio.serialization import refs
-from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.serialization.codec import Codec, check_copy
+from casty_trio.serialization.refs import REPLY, EncodedMessage, pack_reply, unpack_reply
 from casty_trio.settings import LinkSettings
 from casty_trio.transport import messages as wire
 from casty_trio.transport.connection import RETRY, Connector, Link, describe_dial_error, dial_error_cause
@@ -755,3 +754,48 @@ class CircularAskDetector:
 
     def _name(self, path: str) -> str:
         return f"{path} on {self._runtime.node_id}"
+
+
+class SerializationCheck:
+    """Copies messages by encoding and decoding them. The reply to a copied message is copied, too.
+
+    With ``check_serialization=True``, local messages pass through it, so that tests find types that cannot be sent.
+
+    Parameters:
+        codec: the codec of the node.
+        max_message: the size limit of a message in bytes.
+        enabled: if false, `copy` returns the message itself.
+    """
+
+    def __init__(self, codec: Codec, max_message: int, *, enabled: bool) -> None:
+        self._codec = codec
+        self._max_message = max_message
+        self.enabled: bool = enabled
+
+    def copy(self, message: Any) -> Any:
+        """Return the message as another node would receive it.
+
+        Raises:
+            EncodeError: the message cannot be sent.
+            DecodeError: it cannot be received.
+        """
+        if not self.enabled:
+            return message
+        found: list[ActorRef[Any]] = []
+
+        def write(ref: ActorRef[Any]) -> tuple[int, bytes]:
+            if isinstance(ref, AskSlot):
+                ref.copy_reply = self.copy
+            found.append(ref)
+            return pack_reply(len(found) - 1)
+
+        def read(code: int, payload: memoryview) -> ActorRef[Any]:
+            assert code == REPLY  # written above
+            return found[unpack_reply(payload)]
+
+        name, body = self._codec.encode(message, write)
+        if len(body) > self._max_message:
+            raise MessageTooLargeError(f"{name} of {len(body)} bytes exceeds the limit of {self._max_message} bytes")
+        copy = self._codec.decode(name, body, read)
+        check_copy(message, copy)
+        return copy

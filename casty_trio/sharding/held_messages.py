@@ -239,7 +239,7 @@ class OutgoingHandOff:
         """Send the messages of a shard that were not sent yet, and then `HandOffComplete`, as fast as the connection allows.
 
         It is called repeatedly until the new owner hosts the shard. On another connection, all messages are sent again,
-        except asks: those have failed with the connection. Messages that can never be sent become dead letters.
+        except asks that have failed with the connection. Messages that can never be sent become dead letters.
 
         Parameters:
             uid: the new owner.

@@ -15,8 +15,8 @@ the number of the assignment that made the present owner its owner.
 | `FlushMarker` | every region | owner of a shard that moves |
 | `ForwardedMessage`, `HandOffComplete` | former owner | new owner |
 
-All of these may be lost with a connection. The sender repeats them until they are answered. The order of fields is the wire
-format: add new fields at the end, with a default.
+All of these may be lost with a connection. The sender repeats them until they are answered, and the last three as long as
+the shard is MOVING. The order of fields is the wire format: add new fields at the end, with a default.
 """
 
 from __future__ import annotations

@@ -13,8 +13,8 @@ Messages do not pass through the mailbox of the `RegionCell`. Its ref (`RegionRe
 deliver them synchronously, in the task of the sender. If the entity runs here, its mailbox gets the message at once.
 Otherwise, the `ShardRouter` gets it.
 
-No move of a shard loses a message while the nodes live and their buffers have room. New messages wait on the nodes of their
-senders (`ShardRouter.held`). Messages that the entities have not handled go from the former owner to the new one
+No move of a shard loses a message while the nodes stay connected and their buffers have room. New messages wait on the nodes
+of their senders (`ShardRouter.held`). Messages that the entities have not handled go from the former owner to the new one
 (`OutgoingHandOff`, `IncomingHandOff`). But the message of a handler that is still running after `drain_timeout` and the
 grace period is lost. `region_assignments` describes the steps of a move.
 

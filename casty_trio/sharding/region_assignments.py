@@ -10,9 +10,9 @@ How a shard moves from node A to node B (`coordinator` describes the same from i
    messages otherwise reach running entities without the router. The closed route also ends this direct delivery.
 2. When A has the markers of all regions, no message for the shard is on its way any more. A lets the entities finish what
    they have accepted and stops them (`DrainShard`, answered by `on_drained`).
-3. A sends the remaining messages to B, and then `HandOffComplete` (`SendRemaining`). Messages remain if an entity ended by
-   itself or was being passivated, if its id was not stored yet, or if its time was over. In a repeated attempt, entities
-   also leave the messages in their mailboxes.
+3. A sends the remaining messages to B, and then `HandOffComplete` (`SendRemaining`). Messages remain if an entity has ended
+   by itself, was being passivated, or needed more than `drain_timeout`, or if a remembered entity was waiting until the
+   store had its id. If an earlier move of the shard was cancelled, entities leave all messages in their mailboxes.
 4. B starts the shard, with these messages first (`StartShard`), and confirms it to the coordinator.
 5. Every region receives the assignment HOSTED and sends the messages that it holds to B (`RouteTo`). A forgets the messages
    that it has forwarded (`ForgetShard`).

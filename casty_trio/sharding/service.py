@@ -65,8 +65,8 @@ from casty_trio.transport import messages as wire
 from casty_trio.transport.connection import BufferedMessage
 from casty_trio.transport.frames import FrameKind
 
-TERMS_PER_ADMISSION: Final = 10**10
-"""Each new member raises the terms of later coordinators by this number. It exceeds the error of any clock, in seconds."""
+TERMS_PER_GENERATION: Final = 10**10
+"""Each change of the members raises the terms of later coordinators by this number: more seconds than a clock is wrong."""
 
 
 class CoordinatorService:
@@ -481,21 +481,21 @@ class ShardingService:
         if region is not None and not region.over:
             allocation = region.entities.behavior.allocation if region.config == config else None
             term = region.router.assignments.term[0]
-        after = max(term, message.term[0], self._last_term, self._highest_forgotten_term())
+        after = max(term, message.term[0], self._last_term, self._limit_of_forgotten_terms())
         coordinator = CoordinatorService(self._node, name, config, allocation, after)
         self._coordinators[name] = coordinator
         coordinator.members_changed()
         return coordinator
 
-    def _highest_forgotten_term(self) -> int:
-        """A limit for the terms that no member knows any more. A store may still have them, and would refuse lower ones.
+    def _limit_of_forgotten_terms(self) -> int:
+        """A number above the terms that no member remembers. A store may still contain them, and would refuse lower ones.
 
-        Each coordinator informs all members that are up. So if its term is forgotten, other members have come up since, or
-        the type has ended on all nodes. The clock matters only in the second case.
+        Each coordinator informs all members that are up. So if its term is forgotten, the members have changed since, or the
+        type was stopped on all nodes. The clock matters only in the second case.
         """
         view = self._cluster.gossip.view
-        admissions = view.admissions if view is not None else 0
-        return admissions * TERMS_PER_ADMISSION + int(self._runtime.env.wall_time())
+        generation = view.generation if view is not None else 0
+        return generation * TERMS_PER_GENERATION + int(self._runtime.env.wall_time())
 
     # --- Frames of a hand-off -----------------------------------------------------------------------------------------
 

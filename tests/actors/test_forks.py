@@ -7,6 +7,7 @@ import sys
 import warnings
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,6 +24,7 @@ from casty_trio import (
     ClusteredActorSystem,
     Mailbox,
     ShardEnvelope,
+    SqliteStore,
 )
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")
@@ -220,3 +222,15 @@ def test_node_that_two_forked_processes_enter_has_another_uid_in_each() -> None:
 
     one, other = results_of_two_forks(partial(trio.run, enter))
     assert one != other
+
+
+async def test_store_is_closed_at_once_while_a_forked_process_has_copies_of_its_sockets(tmp_path: Path) -> None:
+    context, store = multiprocessing.get_context("fork"), SqliteStore(tmp_path / "state.db")
+    is_closed = context.Event()
+    await store.open()
+    process = context.Process(target=lambda: sys.exit(not is_closed.wait(10)))
+    start(process)
+    await store.close()
+    is_closed.set()
+    await trio.to_thread.run_sync(process.join)
+    assert process.exitcode == 0

@@ -120,14 +120,19 @@ def test_only_the_latest_removals_are_remembered(monkeypatch: pytest.MonkeyPatch
     assert [member.uid for member in view.members] == [4]
 
 
-@given(views(), st.sets(UIDS))
-def test_removals_never_lower_the_number_of_admissions(view: MembershipView, uids: set[int]) -> None:
-    assert view.without(sorted(uids)).admissions >= view.admissions
+@given(views())
+def test_removal_raises_the_generation(view: MembershipView) -> None:
+    assert all(view.without([member.uid]).generation > view.generation for member in view.members)
 
 
-def test_member_that_comes_up_raises_the_number_of_admissions() -> None:
+def test_member_that_comes_up_raises_the_generation() -> None:
     view = MembershipView(1, (make_member(1, number=1), make_member(2, MemberStatus.JOINING)))
-    assert (view.admissions, view.with_member(make_member(2, number=2)).admissions) == (1, 2)
+    assert view.with_member(make_member(2, number=2)).generation > view.generation
+
+
+def test_removals_of_two_leaders_both_raise_the_generation() -> None:
+    view = MembershipView(1, tuple(make_member(uid, number=uid) for uid in range(1, 5)))
+    assert merge(view.without([3]), view.without([4])).generation == view.without([3, 4]).generation
 
 
 def test_with_status_ignores_earlier_statuses_and_unknown_members() -> None:

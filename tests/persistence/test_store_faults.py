@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import gc
 import logging
 import re
 import sqlite3
@@ -188,6 +189,34 @@ async def test_connection_is_closed_although_the_caller_does_not_wait_for_a_slow
         with trio.move_on_after(0.01):
             await connection.close()
     assert is_closed.is_set()
+
+
+async def test_connection_that_is_late_is_not_prepared() -> None:
+    may_connect, is_closed, prepared = threading.Event(), threading.Event(), list[object]()
+    connection = DatabaseConnection[Any](
+        "SlowSQL", lambda: may_connect.wait(10) and SimpleNamespace(close=is_closed.set), 0.01
+    )
+    with pytest.raises(TimeoutError):
+        await connection.open(prepared.append)
+    may_connect.set()
+    assert is_closed.wait(10)
+    assert prepared == []
+
+
+async def test_failure_to_disconnect_is_raised() -> None:
+    connection = DatabaseConnection[Any]("BadSQL", lambda: SimpleNamespace(close=lambda: 1 / 0), 10)
+    await connection.open(lambda connected: None)
+    with pytest.raises(ZeroDivisionError):
+        await connection.close()
+
+
+async def test_connection_that_the_program_forgets_is_closed() -> None:
+    is_closed = threading.Event()
+    connection = DatabaseConnection[Any]("SQL", lambda: SimpleNamespace(close=is_closed.set), 10)
+    await connection.open(lambda connected: None)
+    del connection
+    gc.collect()
+    assert is_closed.wait(10)
 
 
 async def test_call_of_a_hanging_store_is_cancelled(autojump_clock: MockClock) -> None:

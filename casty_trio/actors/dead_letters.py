@@ -1,0 +1,82 @@
+"""Messages that no actor will handle. Each one is counted, logged, and published as a `DeadLetter`.
+
+The part that cannot deliver a message gives the reason. For the messages that an actor leaves when it stops, this is
+`ActorCell.discard`. Clients have no dead letters: they publish `MessageDropped`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from casty_trio.actors.mailbox import MessagesWaiting
+from casty_trio.actors.refs import AskableRef, ReplySlot
+from casty_trio.errors import UnknownActorError
+from casty_trio.logs import LossLog
+from casty_trio.model.address import ActorAddress
+from casty_trio.model.events import DeadLetter, Event
+from casty_trio.model.failures import escaped
+from casty_trio.model.ref import ActorRef
+from casty_trio.serialization.refs import EncodedMessage, decode_for_logs
+
+if TYPE_CHECKING:
+    from casty_trio.actors.interfaces import RuntimeView
+
+
+class DeadLetters:
+    """The dead letters of one system.
+
+    Attributes:
+        count: the number of all dead letters.
+        sent: the number of messages that were sent to local actors and reached no handler.
+    """
+
+    def __init__(self, runtime: RuntimeView) -> None:
+        self._runtime = runtime
+        self._loss_log = LossLog(runtime.log, runtime.env.now, runtime.settings.logged_dead_letters)
+        self.count: int = 0
+        self.sent: int = 0
+
+    def add(self, message: object, recipient: ActorRef[Any], reason: str, *, sent: bool, late: bool) -> None:
+        """Count, log and publish a message that no actor will handle.
+
+        Parameters:
+            message: the message.
+            recipient: the ref to which it was sent.
+            reason: why it was not delivered.
+            sent: whether the statistics count it as ``sent`` and ``dead``, because no handler of a local actor got it.
+            late: whether it is a late or second reply. That is harmless, and must not use up the log lines for losses.
+        """
+        self.sent += sent
+        if type(message) is MessagesWaiting:
+            return  # the message itself stays in the store
+        self.count += 1
+        message = decode_for_logs(message)
+        if isinstance(message, Event):
+            return  # else an event that cannot be delivered would cause another one
+        kind = type(message).__name__
+        if isinstance(message, EncodedMessage):  # its class is unknown here
+            kind = escaped(message.name)
+        if late:
+            self._runtime.log.debug("late reply for %s (%s): %s", recipient.path, reason, kind)
+        else:
+            self._loss_log.info("dead letter for %s (%s): %s", recipient.path, reason, kind)
+        self._runtime.publish(DeadLetter, message, recipient, reason)
+
+
+class DeadLetterRef(AskableRef[Any]):
+    """A ref that turns every message into a `DeadLetter`; see `ActorSystem.dead_letters`."""
+
+    __slots__ = ("_runtime",)
+
+    def __init__(self, runtime: RuntimeView) -> None:
+        self._runtime = runtime
+
+    @property
+    def address(self) -> ActorAddress:
+        return self._runtime.address_of("/$dead-letters", 0)
+
+    def deliver(self, message: Any, slot: ReplySlot | None) -> None:
+        self._runtime.check_thread()
+        if slot is not None:
+            slot.fail(UnknownActorError(f"{self.path} answers nothing: it only counts and publishes messages"))
+        self._runtime.dead_letter(message, self, "sent to the dead letters")
