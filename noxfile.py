@@ -161,7 +161,7 @@ def examples(session: nox.Session) -> None:
 def coverage(session: nox.Session) -> None:
     """Measure the coverage of lines and branches. The pure modules must have 100 %."""
     session.install("-e", ".", *group("coverage"))
-    session.env["COVERAGE_FILE"] = str(Path(session.create_tmp()) / "coverage")
+    session.env["COVERAGE_FILE"] = str(session.cache_dir.resolve() / "coverage")  # PostgreSQL cannot use `create_tmp`
     session.env["PYTHONHASHSEED"] = "0"  # as in `pytest` above
     session.run("coverage", "erase")
     slow = ["-o", "timeout=600", "-o", "faulthandler_timeout=500"]  # tests take several times as long with coverage
