@@ -100,7 +100,10 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def generation(self) -> int:
-        """A number that grows whenever a member comes up or is removed. Up numbers may be used again instead."""
+        """A number that grows whenever a member comes up or is removed.
+
+        A removal counts twice, because it also lowers the number of members by one.
+        """
         return 2 * self.removals + sum(member.up_number > 0 for member in self.members)
 
     def member(self, uid: int) -> Member | None:
