@@ -95,21 +95,52 @@ RETURNING kind, id, revision, last_commit, state, state_revision,
     EXISTS (SELECT FROM message WHERE (message.kind, message.id) = (e.kind, e.id))
 """
 
-ACCEPTED: Final = """
+BEGIN_COMMIT: Final = """
 WITH answered AS MATERIALIZED (
     SELECT * FROM unnest(?::int[], ?::text[], ?::bytea[]) AS a(n, ask, reply)
-), accepted AS MATERIALIZED (
-    SELECT w.*
-    FROM unnest(?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bytea[], ?::bigint[], ?::bigint[])
-        AS w(n, kind, id, claim, revision, number, state, state_revision, last_commit)
-    JOIN entity e ON (e.kind, e.id, e.claim) = (w.kind, w.id, w.claim) AND w.last_commit IN (-1, e.last_commit)
-    WHERE NOT EXISTS (SELECT FROM answered a WHERE a.n = w.n AND (SELECT true FROM answer x WHERE x.ask = a.ask))
-    ORDER BY e.kind, e.id
-    FOR UPDATE OF e
 )
 """
-"""Locks the rows in one order, so that nodes cannot wait for each other. The subquery is three times as fast as a join with
-``answer``."""
+"""The first part of the statement of a commit. ``n`` is the place of an actor in the batch. The second part is `CHANGE_ROW`
+or `CHANGE_ROWS`, which returns the actors that are ``accepted``. Further parts store something only for these actors."""
+
+ROW_COLUMNS: Final = "n, kind, id, claim, revision, number, state, state_revision, last_commit"
+
+MAY_COMMIT: Final = """
+(e.kind, e.id, e.claim) = (w.kind, w.id, w.claim) AND w.last_commit IN (-1, e.last_commit)
+AND NOT EXISTS (SELECT FROM answered a WHERE a.n = w.n AND (SELECT true FROM answer x WHERE x.ask = a.ask))
+"""
+"""Whether the change ``w`` of the row ``e`` is accepted. The subquery is three times as fast as a join with ``answer``."""
+
+UPDATE_ROW: Final = """
+UPDATE entity e
+SET revision = w.revision, last_commit = w.number,
+    state = CASE w.state_revision WHEN -1 THEN e.state ELSE w.state END,
+    state_revision = CASE w.state_revision WHEN -1 THEN e.state_revision ELSE w.state_revision END
+"""
+
+CHANGE_ROWS: Final = f"""
+, locked AS MATERIALIZED (
+    SELECT w.*
+    FROM unnest(?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bytea[], ?::bigint[], ?::bigint[])
+        AS w({ROW_COLUMNS})
+    JOIN entity e ON {MAY_COMMIT}
+    ORDER BY e.kind, e.id
+    FOR UPDATE OF e
+), accepted AS (
+    {UPDATE_ROW} FROM locked w WHERE (e.kind, e.id) = (w.kind, w.id) RETURNING w.n, e.kind, e.id
+)
+"""
+"""Locks the rows in one order first, so that nodes cannot wait for each other."""
+
+CHANGE_ROW: Final = f"""
+, accepted AS (
+    {UPDATE_ROW}
+    FROM (VALUES (?::int, ?::text, ?::text, ?::bigint, ?::bigint, ?::bigint, ?::bytea, ?::bigint, ?::bigint))
+        AS w({ROW_COLUMNS})
+    WHERE {MAY_COMMIT} RETURNING w.n, e.kind, e.id
+)
+"""
+"""For a single actor, which is usual on a node that is not busy. It takes a fifth less time than `CHANGE_ROWS`."""
 
 ADD_ANSWERS: Final = """
 , stored_answers AS (
@@ -167,15 +198,6 @@ CHANGE_RUNNING: Final = """
     DELETE FROM running USING unnest(?::int[], ?::text[]) AS w(n, id) JOIN accepted USING (n)
     WHERE (running.kind, running.id) = (accepted.kind, w.id)
 )
-"""
-
-UPDATE: Final = """
-UPDATE entity e
-SET revision = accepted.revision, last_commit = accepted.number,
-    state = CASE accepted.state_revision WHEN -1 THEN e.state ELSE accepted.state END,
-    state_revision = CASE accepted.state_revision WHEN -1 THEN e.state_revision ELSE accepted.state_revision END
-FROM accepted WHERE (e.kind, e.id) = (accepted.kind, accepted.id)
-RETURNING accepted.n
 """
 
 DELETE: Final = """
@@ -288,8 +310,9 @@ class PostgresStore(SqlStore):
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         changes = [(n, *_row_change(commit)) for n, commit in enumerate(commits)]
         answers = [(n, ask_id, reply) for n, c in enumerate(commits) for ask_id, reply in c.answers]
-        statement = ACCEPTED + ADD_ANSWERS if answers else ACCEPTED
-        arguments: list[Any] = [*_columns(3, answers), *_columns(9, changes)]
+        change_rows, values = (CHANGE_ROW, changes[0]) if len(commits) == 1 else (CHANGE_ROWS, _columns(9, changes))
+        statement = BEGIN_COMMIT + change_rows + (ADD_ANSWERS if answers else "")
+        arguments: list[Any] = [*_columns(3, answers), *values]
         events = [
             (n, c.revision - len(c.events) + place, c.at, event, tags)
             for n, c in enumerate(commits)
@@ -314,7 +337,7 @@ class PostgresStore(SqlStore):
             statement += CHANGE_RUNNING
             arguments += _columns(3, [(n, each, hash_of(each)) for n, c in enumerate(commits) for each in c.started])
             arguments += _columns(2, [(n, each) for n, c in enumerate(commits) for each in c.stopped])
-        accepted = {n for (n,) in await self._execute(statement + UPDATE, *arguments)}
+        accepted = {n for (n,) in await self._execute(statement + "SELECT n FROM accepted", *arguments)}
         return [n in accepted for n in range(len(commits))]
 
     async def release(self, claims: Sequence[StateClaim]) -> None:
@@ -348,7 +371,7 @@ class PostgresStore(SqlStore):
         return await self._connection.run(run)
 
     async def _execute(self, statement: LiteralString, *arguments: object) -> list[tuple[Any, ...]]:
-        query = statement.replace("%", "%%").replace("?", "%s")
+        query = statement.replace("%", "%%").replace("?", "%b")  # as text, arrays take twice as long to encode
         return await self._connection.run(lambda connection: connection.execute(query, arguments, prepare=True).fetchall())
 
 
@@ -358,7 +381,7 @@ def _columns(count: int, rows: Sequence[tuple[Any, ...]]) -> list[list[Any]]:
 
 
 def _row_change(commit: StateCommit) -> tuple[Any, ...]:
-    """The values of a commit for `ACCEPTED`, from ``kind`` on."""
+    """The values of a commit for `ROW_COLUMNS`, from ``kind`` on."""
     claim = commit.claim
     state = commit.revision, commit.number, commit.state, commit.state_revision, commit.last_commit
     return claim.kind, claim.entity_id, claim.number, *state

@@ -282,6 +282,28 @@ async def _check_answers(one: StateStore, other: StateStore) -> None:
     _require(await other.answer("a.0.1") is None, "forget_answers() deletes old answers")
 
 
+async def _check_refusals(one: StateStore, other: StateStore) -> None:
+    """Each reason to refuse a change, alone and in a batch: a store may have different statements for the two."""
+    claim, beside = _claim("refused", 1, kind="refusing"), _claim("beside", 2, kind="refusing")
+    key = claim.kind, claim.entity_id
+    await one.claim([claim, beside])
+    await _commit(one, replace(_state(claim, 1, b"1"), answers=(("b.0.1", b""),)))
+    change = StateCommit(claim, 2, 2, b"2", 2, (b"event",), ((),), messages=(StoredMessage(*key, b"letter"),))
+    refused = {
+        "another claim": replace(change, claim=replace(claim, number=3)),
+        "another last_commit": replace(change, last_commit=100),
+        "an answered ask": replace(change, answers=(("b.0.2", b""), ("b.0.1", b""))),
+    }
+    for reason, commit in refused.items():
+        _expect(await one.commit([commit]), [False], f"a single change with {reason} is refused")
+        accepted = await one.commit([StateCommit(beside, 0, 1), commit])
+        _expect(accepted, [True, False], f"a change with {reason} is refused in a batch")
+    _expect(await other.read(*key), StoredState(1, 101, b"1", 1), "a refused change leaves the row as it is")
+    _expect(await other.replay(*key, 0, 10), [], "a refused change stores no event")
+    _expect(await other.messages([key], 10), [], "a refused change stores no message")
+    _expect(await other.answer("b.0.2"), None, "a refused change stores no answer")
+
+
 async def _check_due_messages(one: StateStore, other: StateStore) -> None:
     bob, key = _claim("bob", 1, kind="due"), ("due", "bob")
     timers = StoredMessage(*key, b"soon", "soon", 0.1), StoredMessage(*key, b"late", "late", 1e6)
@@ -418,6 +440,7 @@ CHECKS: Final = (
     _check_due_messages,
     _check_failed_messages,
     _check_running,
+    _check_refusals,
     _check_concurrent_claims,
     _check_concurrent_events,
 )
