@@ -26,7 +26,17 @@ from trio.lowlevel import (
     wait_task_rescheduled,
 )
 
-from casty_trio.actors.refs import Carrier, LocalRef, ReplySlot, SentAsk, hold, holding_threads, outer_tasks, running_task
+from casty_trio.actors.refs import (
+    AskId,
+    Carrier,
+    LocalRef,
+    ReplySlot,
+    SentAsk,
+    hold,
+    holding_threads,
+    outer_tasks,
+    running_task,
+)
 from casty_trio.env import running_thread
 from casty_trio.errors import AskError, AskTimeoutError, ReplyNotSentError, UsageError
 from casty_trio.model.address import ActorAddress
@@ -92,6 +102,7 @@ class AskSlot(ReplySlot):
         self.copy_reply: Callable[[Any], Any] | None = None
         self.may_call: bool = True
         self.repeated: int = 0
+        self.given_id: AskId | None = None
         self.callee: ActorView | None = None
 
     @property

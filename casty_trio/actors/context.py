@@ -24,6 +24,7 @@ from casty_trio.actors.refs import (
     LocalRef,
     ReplySlot,
     WatchableRef,
+    format_ask_id,
     held_timer,
     hold,
     holding_threads,
@@ -128,7 +129,7 @@ class Context(ActorContext[M]):
         ask_id = slot.ask_id
         if ask_id is None:  # the ask has not left this node
             ask_id = slot.address.uid, slot.address.uid, slot.address.incarnation
-        return "{:x}.{:x}.{:x}".format(*ask_id)
+        return format_ask_id(ask_id)
 
     def adapter(self, adapt: Callable[[N], M]) -> ActorRef[N]:
         check_callable("the function of an adapter", adapt)

@@ -54,6 +54,11 @@ AskId: TypeAlias = tuple[int, int, int]
 """The uid of the asker, the uid of the node that got the ask first (0 for an ask of a client), and the number of the ask."""
 
 
+def format_ask_id(ask_id: AskId) -> str:
+    """The id of an ask as programs and stores see it."""
+    return "{:x}.{:x}.{:x}".format(*ask_id)
+
+
 class ReplySlot(ActorRef[Any]):
     """The reply ref of an ask. It travels with the message, so any part that cannot deliver the message fails the ask."""
 
@@ -98,15 +103,15 @@ class ReplySlot(ActorRef[Any]):
     before."""
     durable: bool
     """Whether a durable entity replies; unset for asks of this node until the reply has come."""
-    given_id: AskId
-    """The value of `ask_id`, if this node has set one; else unset."""
+    given_id: AskId | None
+    """The value of `ask_id`, if this node has set one; else None."""
     sent: SentAsk | None
     """The message that was sent to an entity on another node; unset before that, and None when the ask is over."""
 
     @property
     def ask_id(self) -> AskId | None:
         """Identifies the ask for durable entities when it is repeated; None for an ask that has not left its node."""
-        return getattr(self, "given_id", None)
+        return self.given_id
 
     @property
     def waits_until(self) -> float:

@@ -22,7 +22,7 @@ the actor. The claimed row shows whether the changes are stored, have to be comm
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
@@ -33,7 +33,16 @@ from msgspec.structs import replace
 from trio.lowlevel import ParkingLot
 
 from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, StoredItem
-from casty_trio.actors.refs import AskedMessage, HeldCall, HeldMessage, HeldTimer, drop_calls, held_reply, holding_threads
+from casty_trio.actors.refs import (
+    AskedMessage,
+    HeldCall,
+    HeldMessage,
+    HeldTimer,
+    drop_calls,
+    format_ask_id,
+    held_reply,
+    holding_threads,
+)
 from casty_trio.actors.supervision import StoredMessageFailure
 from casty_trio.env import running_thread
 from casty_trio.errors import (
@@ -65,7 +74,7 @@ from casty_trio.transport.event_loops import as_failure
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import ActorView
-    from casty_trio.actors.refs import ReplySlot
+    from casty_trio.actors.refs import AskId, ReplySlot
     from casty_trio.model.ref import ActorRef
     from casty_trio.persistence.store_calls import StoreCalls
 
@@ -200,19 +209,19 @@ class DurableActor:
         if type(message) is MessagesWaiting:  # from a timer of the actor; `ActorCell` handles the requests of others
             return self.inbox.read()
         slot: ReplySlot | None = self.cell.slot
-        ask_id = ""
-        if slot is not None and slot.ask_id is not None:
-            slot.durable, ask_id = True, ctx.ask_id
+        ask_id = None if slot is None else slot.ask_id
+        if slot is not None and ask_id is not None:
+            slot.durable = True
             if slot.repeated:
                 self.cell.extras.stash.drop_repeated(slot)
-            if slot.repeated or ask_id in self._answering:
+            if slot.repeated or (self._answering and format_ask_id(ask_id) in self._answering):
                 return self._answer_again(ctx, message, slot, ask_id)
         return self._handle(ctx, message, slot, ask_id)
 
-    async def _answer_again(self, ctx: Any, message: Any, slot: ReplySlot, ask_id: str) -> Result:
+    async def _answer_again(self, ctx: Any, message: Any, slot: ReplySlot, ask_id: AskId) -> Result:
         """Repeat the reply to an ask that was handled before, or handle it now."""
         await self.wait_stored()
-        reply = await self._calls.retry(partial(self._calls.store.answer, ask_id))
+        reply = await self._calls.retry(partial(self._calls.store.answer, format_ask_id(ask_id)))
         if slot.closed:  # the asker has given up, or repeats the message once more
             return None
         if self._loss is not None:
@@ -226,15 +235,15 @@ class DurableActor:
                 slot.fail(ReplyNotSentError(f"{self.cell.path} has handled the message, but its reply was lost"))
         return None
 
-    def _handle(self, ctx: Any, message: Any, slot: ReplySlot | None, ask_id: str) -> Result:
+    def _handle(self, ctx: Any, message: Any, slot: ReplySlot | None, ask_id: AskId | None) -> Result:
         """Run the program's handler, queue its change for the store, and keep its calls until the change is stored."""
-        item = self.inbox.take_current()
-        if item is None:
+        if self.inbox.current is None:
             change, result, calls = self.state.handle(ctx, message, self.changes.revision, self._add_to_change)
         else:
-            change, result, calls = self._handle_stored(ctx, item)
-        if slot is not None:
-            self._add_answer(slot, ask_id, change, calls)
+            change, result, calls = self._handle_stored(ctx, self.inbox.current)
+        if slot is not None and (slot.held_by is not self.cell.ref or self._answers_stashed(slot, calls)):
+            if change is not None and ask_id is not None:
+                self._add_answer(change, format_ask_id(ask_id), held_reply(slot, calls))
             if result is UNHANDLED and slot.held_by is self.cell:
                 fail: Callable[[AskError], object] = slot.fail
                 calls.append(HeldCall(fail, unhandled_error(self.cell.path)))
@@ -242,10 +251,10 @@ class DurableActor:
             if change.timers:
                 calls = self._change_timers(calls)
             self._add(change)
-        newest = self.changes.newest
-        if newest is None:  # the handler has seen nothing that is not stored
+        if not self.changes:  # the handler has seen nothing that is not stored
             self._make_calls(calls)
             return result
+        newest = self.changes[-1]
         newest.held += calls
         if slot is not None:
             newest.asks.append(slot)
@@ -264,7 +273,7 @@ class DurableActor:
             StoredMessageFailure: contains the failure.
         """
         stash = self.cell.extras.stash
-        stash.stored = item
+        stash.stored, self.inbox.current = item, None
         try:
             if isinstance(item.message, CastyError):  # it cannot be decoded
                 raise item.message
@@ -290,10 +299,10 @@ class DurableActor:
         if change is not None and change.deletes_state:  # cancel the earlier timers, but not those of this handler
             calls[:0] = [HeldTimer(self.cell.extras.timers.cancel, name) for name in self.inbox.timers]
         for place, call in enumerate(calls):
-            if isinstance(call, HeldMessage):
+            if type(call) is HeldMessage:
                 change = change or Change(self.changes.revision)
                 calls[place] = self._store_message(change, call)
-            elif isinstance(call, HeldTimer):
+            elif type(call) is HeldTimer:
                 change = change or Change(self.changes.revision)
                 calls[place] = self._store_timer(change, call)
         if change is not None and change.timers:
@@ -342,24 +351,22 @@ class DurableActor:
         self.changes.add(change)
         self._on_changed(self)
 
-    def _add_answer(self, slot: ReplySlot, ask_id: str, change: Change | None, calls: list[HeldCall]) -> None:
-        """Store the answer to an ask with the change, unless the ask waits for a later answer in the stash."""
-        if slot.held_by is self.cell.ref:  # the handler has put the message into the stash
-            if held_reply(slot, calls) is None:
-                return
-            self.cell.extras.stash.detach(slot)
-            slot.held_by = self.cell
-        if change is not None and ask_id:
-            self._answering.add(ask_id)
-            change.answers.append((ask_id, self._encode_reply(calls, slot)))
+    def _answers_stashed(self, slot: ReplySlot, calls: list[HeldCall]) -> bool:
+        """The handler has put the message of an ask into the stash. Returns whether it has replied nevertheless."""
+        if held_reply(slot, calls) is None:
+            return False
+        self.cell.extras.stash.detach(slot)
+        slot.held_by = self.cell
+        return True
 
-    def _encode_reply(self, calls: list[HeldCall], slot: ReplySlot) -> bytes:
-        """Encode the reply among the calls of a handler; empty if there is none, or if it cannot be stored."""
-        reply = held_reply(slot, calls)
+    def _add_answer(self, change: Change, ask_id: str, reply: HeldCall | None) -> None:
+        """Store the answer to an ask with the change. It is empty if there is no reply, or if the reply cannot be stored."""
+        encoded = b""
         if reply is not None:
             with suppress(EncodeError):
-                return self._codec.encode(reply.args[0], check=False)  # `_answer_again` reports what cannot be read
-        return b""
+                encoded = self._codec.encode(reply.args[0], check=False)  # `_answer_again` reports what cannot be read
+        self._answering.add(ask_id)
+        change.answers.append((ask_id, encoded))
 
     def has_timer(self, name: str) -> bool:
         """Whether a timer waits in the store, or will wait there after the commit."""
@@ -387,8 +394,10 @@ class DurableActor:
         for change in changes:
             if change.held:
                 self._context.run(self._make_calls, change.held)
-            self._answering.difference_update([ask_id for ask_id, _ in change.answers])
-        self._waiting.unpark_all()
+            for ask_id, _ in change.answers:
+                self._answering.discard(ask_id)
+        if self._waiting:
+            self._waiting.unpark_all()
 
     def lose(self, error: AskError) -> None:
         """The changes cannot be stored. All asks that wait fail, and the actor stops, or restarts if it is a singleton."""
@@ -503,10 +512,12 @@ class DurableState:
         try:
             result = self._behavior.on_command(ctx, self.value, message)
             value, change = self.value, None
-            if isinstance(result, Persisted):
+            if result is SAME or result is STOPPED or result is UNHANDLED:
+                pass
+            elif isinstance(result, Persisted):
                 persisted: Persisted[Any] = result  # pyright: ignore[reportUnknownVariableType] # a handler may return anything
                 value, change, result = self._persist(persisted, revision)
-            elif result is not SAME and result is not STOPPED and result is not UNHANDLED:
+            else:
                 value, change = self._change(result, revision + 1)
                 result = SAME
             change = add_to_change(change, calls)
@@ -637,8 +648,8 @@ class DurableState:
                 self._keep(self._encode(self.value), self._snapshot_revision)
 
 
-class ChangeQueue:
-    """The changes of one actor that are not stored yet.
+class ChangeQueue(list[Change]):
+    """The changes of one actor that are not stored yet, the oldest one first.
 
     Parameters:
         claim: the right to write.
@@ -651,29 +662,18 @@ class ChangeQueue:
     """
 
     def __init__(self, claim: StateClaim, stored: StoredState) -> None:
+        super().__init__()
         self.claim: StateClaim = claim
         self.revision: int = stored.revision
         self.is_unclear: bool = False
         self.is_lost: bool = False
         self._last_commit = stored.last_commit
         self._number = 0  # of the present commit
-        self._changes: list[Change] = []
         self._sent = 0  # the number of changes in the present commit
-
-    def __len__(self) -> int:
-        return len(self._changes)
-
-    def __iter__(self) -> Iterator[Change]:
-        return iter(self._changes)
-
-    @property
-    def newest(self) -> Change | None:
-        """The change on which all later messages depend; None if everything is stored."""
-        return self._changes[-1] if self._changes else None
 
     def add(self, change: Change) -> None:
         """Add a change."""
-        self._changes.append(change)
+        self.append(change)
         self.revision = change.revision
 
     def next_commit(self, at: float, number: int) -> StateCommit:
@@ -683,8 +683,8 @@ class ChangeQueue:
             at: time in seconds since 1970.
             number: random number of the commit.
         """
-        self._number, self._sent, self.is_unclear = number, len(self._changes), True
-        change = self._changes[0] if self._sent == 1 else combine(self._changes)
+        self._number, self._sent, self.is_unclear = number, len(self), True
+        change = self[0] if self._sent == 1 else combine(self)
         return StateCommit(
             self.claim,
             self.revision,
@@ -704,7 +704,8 @@ class ChangeQueue:
 
     def accepted(self) -> list[Change]:
         """The commit was accepted. Returns its changes."""
-        changes, self._changes = self._changes[: self._sent], self._changes[self._sent :]
+        changes = self[: self._sent]
+        del self[: self._sent]
         self._last_commit, self.is_unclear = self._number, False
         return changes
 
@@ -730,7 +731,8 @@ class ChangeQueue:
 
     def lose(self) -> list[Change]:
         """The changes cannot be stored any more. Returns all of them."""
-        changes, self._changes, self.is_lost = self._changes, [], True
+        changes, self.is_lost = self.copy(), True
+        self.clear()
         return changes
 
 
@@ -821,11 +823,6 @@ class ActorInbox:
         return True
 
     # --- Results of the handler ---------------------------------------------------------------------------------------
-
-    def take_current(self) -> StoredItem | None:
-        """The message that the actor handles now, if it comes from the store. Its result has to follow."""
-        item, self.current = self.current, None
-        return item
 
     def succeeded(self, item: StoredItem, change: Change) -> None:
         """The actor has handled a message. The change also deletes it from the store."""

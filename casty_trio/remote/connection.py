@@ -91,6 +91,7 @@ class RemoteReplyRef(ReplySlot):
         self.watched: bool = False
         self.may_call: bool = False
         self.repeated: int = 0
+        self.given_id: AskId | None = None
         self.durable: bool = False
         self.callee: ActorView | None = None
         self._asked = asked
@@ -113,7 +114,7 @@ class RemoteReplyRef(ReplySlot):
     def ask_id(self) -> AskId:
         connection = self.connection
         receiver = 0 if connection.peer is None else connection.runtime.uid  # a node numbers its asks for each other node
-        return getattr(self, "given_id", None) or (connection.link.peer.uid, receiver, self.number)
+        return self.given_id or (connection.link.peer.uid, receiver, self.number)
 
     def tell(self, message: Any) -> None:
         if holding_threads and hold(self.tell, message):
