@@ -174,9 +174,9 @@ class ClusterRuntime:
             self.node.handlers[kind] = lambda connection, body: None
         self.node.handlers[FrameKind.LEAVING] = self._on_client_drained
         runtime.event_stream.initial_events = self._initial_events
-        runtime.shutdown.add_step("drain", self._hand_over, limited=False)
-        runtime.shutdown.add_step("leave", self._leave_at_end)
-        runtime.shutdown.add_step("actors", self._singletons.release_leases, limited=False)
+        runtime.shutdown.add_step("drain", self._hand_over)
+        runtime.shutdown.add_limited_step("leave", "leaving the cluster", self._leave_at_end)
+        runtime.shutdown.add_step("actors", self._singletons.release_leases)
 
     def _create_data_service(self) -> DataService:
         """Create the service of the shared values and, if there is a store, that of the durable actors."""

@@ -100,7 +100,7 @@ class ActorRuntime:
         self._numbered_asks: WeakValueDictionary[int, ReplySlot] = WeakValueDictionary()
         self.deadlines: Deadlines[Expiring] = Deadlines()
         self.shutdown: Shutdown = Shutdown(self)
-        self.shutdown.add_step("actors", self._stop_actors, limited=False)
+        self.shutdown.add_step("actors", self._stop_actors)
         self.clock: Callable[[], float] = trio.current_time
         self._nursery_manager: AbstractAsyncContextManager[trio.Nursery] | None = None
         self._closed = False

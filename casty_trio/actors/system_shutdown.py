@@ -88,16 +88,16 @@ class Shutdown:
             raise SystemClosedError(f"{self._runtime.name} ends, and its phase {phase!r} has begun: it takes no more hooks")
         return ShutdownHook(hook, timeout, waiting)
 
-    def add_step(self, phase: Phase, step: Callable[[], Awaitable[object]], *, limited: bool = True) -> None:
+    def add_step(self, phase: Phase, step: Callable[[], Awaitable[object]]) -> None:
         """Add a step of the system itself. It runs after the hooks of the phase and after all steps that were added before.
 
-        Parameters:
-            phase: the phase.
-            step: the coroutine function. A cancellation of the block reaches it, and the block raises its exceptions.
-            limited: whether the step is cancelled after the time limit of the phase, counted from the start of the step.
-                False for steps that have limits of their own.
+        The step has time limits of its own. A cancellation of the block reaches it, and the block raises its exceptions.
         """
-        self._steps[phase].append(partial(self._run_limited, phase, step) if limited else step)
+        self._steps[phase].append(step)
+
+    def add_limited_step(self, phase: Phase, name: str, step: Callable[[], Awaitable[object]]) -> None:
+        """Add a step that is cancelled after the time limit of the phase. ``name`` says in the log what it does."""
+        self.add_step(phase, partial(self._run_limited, phase, name, step))
 
     async def run(self) -> None:
         """Run all phases.
@@ -122,12 +122,12 @@ class Shutdown:
         finally:
             del raised  # a traceback refers to this frame: leave no cycle
 
-    async def _run_limited(self, phase: Phase, step: Callable[[], Awaitable[object]]) -> None:
+    async def _run_limited(self, phase: Phase, name: str, step: Callable[[], Awaitable[object]]) -> None:
         limit = PHASES[phase](self._runtime.all_settings.shutdown)
         with trio.move_on_after(limit) as scope:
             await step()
         if scope.cancelled_caught:
-            self._failed(phase, "the system's own work", TimeoutError(f"it took more than {limit:g} s"))
+            self._failed(phase, name, TimeoutError(f"it took more than {limit:g} s"))
 
     async def _run_hooks(self, phase: Phase, hooks: WaitingHooks) -> None:
         limit = PHASES[phase](self._runtime.all_settings.shutdown)

@@ -128,7 +128,7 @@ class DataService(DataAccess):
         self._clients = ClientRequests(cluster.runtime, self, codec)
         self._timer = WakeupTimer(self._now, self._next_wakeup, self._tick)
         cluster.node.handlers[FrameKind.DATA] = self._on_frame
-        self._runtime.shutdown.add_step("connections", self._close)
+        self._runtime.shutdown.add_limited_step("connections", "storing shared data", self._close)
 
     async def run(self) -> None:
         """Follow the members, send changes, and compare the data with other nodes."""

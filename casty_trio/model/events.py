@@ -185,7 +185,7 @@ class ShutdownHookFailed(Event, frozen=True):
 
     Attributes:
         phase: phase of the shutdown.
-        hook: name of the function, or ``the system's own work`` if that took too long.
+        hook: name of the function, or the step of the system that took too long, such as ``leaving the cluster``.
         failure: the exception; a `TimeoutError` after a timeout.
     """
 

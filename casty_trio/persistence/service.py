@@ -119,7 +119,7 @@ class PersistenceService:
         self._wakeup = trio.Event()
         self._commits = self._stored = 0
         self._commit_time = 0.0
-        runtime.shutdown.add_step("actors", self._wait_stored)
+        runtime.shutdown.add_limited_step("actors", "storing the last changes", self._wait_stored)
 
     def statistics(self) -> StoreStatistics:
         """See `ActorSystem.store_statistics`."""

@@ -186,7 +186,7 @@ class Node:
             FrameKind.UNWATCH: lambda connection, body: connection.peer.watches.on_unwatch(body),
             FrameKind.TERMINATED: self._on_terminated,
         }
-        runtime.shutdown.add_step("connections", self._close_connections, limited=False)
+        runtime.shutdown.add_step("connections", self._close_connections)
 
     @property
     def address(self) -> tuple[str, int]:

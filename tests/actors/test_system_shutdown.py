@@ -242,11 +242,11 @@ async def test_steps_of_the_system_have_the_deadline_of_their_phase(
     async with ActorSystem(settings=Settings(shutdown=ShutdownSettings(before_leave=2.5))) as system:
         events = collect_events(system, ShutdownHookFailed)
         await wait_all_tasks_blocked()
-        runtime_of(system).shutdown.add_step("before-leave", trio.sleep_forever)
+        runtime_of(system).shutdown.add_limited_step("before-leave", "waiting for ever", trio.sleep_forever)
         system.on_shutdown("drain", partial(trio.sleep, 1))
     failures = [(event.hook, str(event.failure)) for event in events]
-    assert failures == [("the system's own work", "it took more than 2.5 s")]
-    assert "shutdown: the system's own work failed in the phase 'before-leave'" in caplog.text
+    assert failures == [("waiting for ever", "it took more than 2.5 s")]
+    assert "shutdown: waiting for ever failed in the phase 'before-leave'" in caplog.text
     assert trio.current_time() == 3.5
 
 
