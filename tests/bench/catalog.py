@@ -87,6 +87,7 @@ OURS_CROWD = Program("casty_trio", "crowd")
 OURS_IMPORTS = Program("casty_trio", "importing")
 OURS_DURABLE = Program("casty_trio", "durable", ("sqlite",))
 OURS_DURABLE_POSTGRES = Program("casty_trio", "durable", ("postgres",))
+OURS_DURABLE_READS = Program("casty_trio", "durable_reads")
 LIMIT_MESSAGES = Program("limit", "local.py", ("messages",))
 LIMIT_ACTORS = Program("limit", "local.py", ("actors",))
 LIMIT_STOPPABLE = Program("limit", "local.py", ("stoppable",))
@@ -132,6 +133,7 @@ PROGRAMS = (
     LIMIT_DURABLE,
     OURS_DURABLE_POSTGRES,
     CASTY_DURABLE_POSTGRES,
+    OURS_DURABLE_READS,
 )
 
 
@@ -272,8 +274,15 @@ DURABLE_ROWS = (
         casty=(CASTY_DURABLE, ASK),
     ),
     row(
+        "durable_ask_first",
+        "one caller, the first 1 000 asks in a new file of SQLite",
+        None,
+        casty_trio=(OURS_DURABLE, "first_ask_per_s"),
+        casty=(CASTY_DURABLE, "first_ask_per_s"),
+    ),
+    row(
         "durable_ask_64",
-        "64 callers on 64 actors, SQLite",
+        "64 callers on 64 entities, SQLite",
         None,
         casty_trio=(OURS_DURABLE, ASK_64),
         limit=(LIMIT_DURABLE, "rows_per_s_64"),
@@ -281,7 +290,7 @@ DURABLE_ROWS = (
     ),
     row(
         "durable_ask_busy",
-        "64 callers on one actor, SQLite",
+        "64 callers on one entity, SQLite",
         None,
         casty_trio=(OURS_DURABLE, BUSY),
         casty=(CASTY_DURABLE, BUSY),
@@ -296,12 +305,22 @@ DURABLE_ROWS = (
         )
         for name, title, key in (
             ("durable_ask", "one caller", ASK),
-            ("durable_ask_64", "64 callers on 64 actors", ASK_64),
-            ("durable_ask_busy", "64 callers on one actor", BUSY),
+            ("durable_ask_64", "64 callers on 64 entities", ASK_64),
+            ("durable_ask_busy", "64 callers on one entity", BUSY),
         )
     ),
+    *(
+        row(
+            f"durable_read_{place}",
+            f"read {title}; the limit is an entity that is not durable",
+            None,
+            casty_trio=(OURS_DURABLE_READS, f"{place}_durable_per_s"),
+            limit=(OURS_DURABLE_READS, f"{place}_plain_per_s"),
+        )
+        for place, title in (("local", "on the same node"), ("client", "by a client"))
+    ),
 )
-"""Asks whose replies wait until the state of a durable actor is stored."""
+"""Asks whose replies wait until the state of a durable entity is stored, and asks that only read it."""
 
 ROWS = (
     tell_row("tell", "plain handler", 0.50, OURS_MESSAGES),

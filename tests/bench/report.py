@@ -90,7 +90,7 @@ def promised(row: RowResult) -> str:
 
 def to_peer(row: RowResult, peer: Source) -> str:
     ratio = row.ratio(peer)
-    return NOTHING if ratio is None else f"{ratio.of_medians:.{1 if ratio.of_medians >= 1 else 2}f} ×"  # noqa: RUF001
+    return NOTHING if ratio is None else f"{ratio.of_medians:.{1 if ratio.of_medians >= 2 else 2}f} ×"  # noqa: RUF001
 
 
 def cells(row: RowResult) -> tuple[str, ...]:

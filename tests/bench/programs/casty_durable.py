@@ -50,8 +50,9 @@ async def measure(url: str) -> Result:
         one, busy, *many = [system.ref(counter, f"counter-{number}") for number in range(2 + CALLERS)]
         for ref in (one, busy, *many):
             await add(ref, 1)
-        with timed(result, "ask_per_s", DURABLE_ASKS):
-            await add(one, DURABLE_ASKS)
+        for key in ("first_ask_per_s", "ask_per_s"):
+            with timed(result, key, DURABLE_ASKS):
+                await add(one, DURABLE_ASKS)
         with timed(result, "ask_64_per_s", CALLERS * PEER_DURABLE_CALLS):
             await asyncio.gather(*(add(ref, PEER_DURABLE_CALLS) for ref in many))
         with timed(result, "busy_ask_per_s", CALLERS * PEER_DURABLE_CALLS):

@@ -1,4 +1,4 @@
-"""Asks that change durable actors. Each reply waits until the new state is stored.
+"""Asks that change durable entities on one node. Each reply waits until the new state is stored.
 
 python -m tests.bench.programs.durable {sqlite,postgres}
 """
@@ -13,7 +13,16 @@ from pathlib import Path
 
 import trio
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, PostgresStore, SqliteStore, StateStore
+from casty_trio import (
+    ActorContext,
+    ActorRef,
+    Behavior,
+    Behaviors,
+    ClusteredActorSystem,
+    PostgresStore,
+    SqliteStore,
+    StateStore,
+)
 from tests.bench.programs.measuring import (
     CALLERS,
     DURABLE_ASKS,
@@ -33,13 +42,13 @@ class Add:
     reply_to: ActorRef[int]
 
 
-def counter(name: str) -> Behavior[Add]:
+def counter(entity_id: str) -> Behavior[Add]:
     def on_command(ctx: ActorContext[Add], total: int, message: Add) -> int:
         total += message.amount
         message.reply_to.tell(total)
         return total
 
-    return Behaviors.durable_state(initial_state=0, on_command=on_command, entity_id=name)
+    return Behaviors.durable_state(initial_state=0, on_command=on_command)
 
 
 def add_one(reply_to: ActorRef[int]) -> Add:
@@ -48,17 +57,20 @@ def add_one(reply_to: ActorRef[int]) -> Add:
 
 async def measure(store: StateStore) -> Result:
     result: Result = {}
-    async with ActorSystem("bench", store=store) as system:
+    async with ClusteredActorSystem("bench", "127.0.0.1", 0, "node-1", store=store) as system:
+        system.spawn(Behaviors.sharded(counter), "counter")
 
         async def add(ref: ActorRef[Add], count: int) -> None:
             for _ in range(count):
                 await system.ask(ref, add_one, timeout=60.0)
 
-        one, busy, *many = [system.spawn(counter(f"counter-{number}")) for number in range(2 + CALLERS)]
-        for ref in (one, busy, *many):
+        refs: list[ActorRef[Add]] = [system.entity_ref("counter", f"counter-{number}") for number in range(2 + CALLERS)]
+        one, busy, *many = refs
+        for ref in refs:
             await add(ref, 1)  # loads the state
-        with timed(result, "ask_per_s", DURABLE_ASKS):
-            await add(one, DURABLE_ASKS)
+        for key in ("first_ask_per_s", "ask_per_s"):
+            with timed(result, key, DURABLE_ASKS):
+                await add(one, DURABLE_ASKS)
         with timed(result, "ask_64_per_s", CALLERS * DURABLE_CALLS):
             async with trio.open_nursery() as nursery:
                 for ref in many:

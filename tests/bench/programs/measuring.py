@@ -32,8 +32,10 @@ CROWD_ENTITIES = 64
 CROWD_ASKS = 20
 
 DURABLE_ASKS = 1_000
+"""These asks are measured twice: the log of a new file of SQLite grows for up to 1 000 commits, which are slower."""
 DURABLE_CALLS = 100
 DURABLE_BUSY_CALLS = 300
+READ_TURNS = 50
 
 PEER_TELLS = 50_000
 PEER_ASKS = 10_000
