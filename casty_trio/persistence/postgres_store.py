@@ -92,7 +92,7 @@ SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, 
 WHERE (e.cluster <> excluded.cluster OR (e.term, e.number) <= (excluded.term, excluded.number))
     AND EXISTS (SELECT FROM w WHERE (w.kind, w.id) = (e.kind, e.id) AND (w.former = 0 OR e.claim IN (w.former, w.claim)))
 RETURNING kind, id, revision, last_commit, state, state_revision,
-    EXISTS (SELECT FROM message WHERE (message.kind, message.id) = (e.kind, e.id))
+    (SELECT 1 FROM message WHERE (message.kind, message.id) = (e.kind, e.id) LIMIT 1) IS NOT NULL -- EXISTS may read all rows
 """
 
 BEGIN_COMMIT: Final = """
@@ -167,18 +167,20 @@ ADD_EVENTS: Final = """
 """
 
 CHANGE_MESSAGES: Final = """
-, handled AS (
-    DELETE FROM message USING unnest(?::int[], ?::bigint[]) AS w(n, position) JOIN accepted USING (n)
-    WHERE (message.position, message.kind, message.id) = (w.position, accepted.kind, accepted.id)
-), cancelled AS (
-    SELECT accepted.kind, accepted.id, w.name FROM unnest(?::int[], ?::text[]) AS w(n, name) JOIN accepted USING (n)
+, own AS MATERIALIZED (
+    SELECT w.position, w.has_failed FROM unnest(?::int[], ?::bigint[], ?::bool[]) AS w(n, position, has_failed)
+    JOIN accepted a USING (n)
+    WHERE (SELECT (m.kind, m.id) = (a.kind, a.id) FROM message m WHERE m.position = w.position)
+), ended AS MATERIALIZED (
+    SELECT position FROM own WHERE NOT has_failed
+    UNION ALL
+    SELECT unnest(ARRAY(SELECT position FROM message m WHERE (m.kind, m.id, m.name) = (a.kind, a.id, w.name)))
+    FROM unnest(?::int[], ?::text[]) AS w(n, name) JOIN accepted a USING (n)
+), removed AS (
+    DELETE FROM message WHERE position = ANY(ARRAY(SELECT position FROM ended))
 ), failed AS (
     UPDATE message SET failures = failures + 1, due = now() + ? * interval '1 second'
-    FROM unnest(?::int[], ?::bigint[]) AS w(n, position) JOIN accepted USING (n)
-    WHERE (message.position, message.kind, message.id) = (w.position, accepted.kind, accepted.id)
-        AND NOT EXISTS (SELECT FROM cancelled c WHERE (c.kind, c.id, c.name) = (message.kind, message.id, message.name))
-), removed AS (
-    DELETE FROM message USING cancelled c WHERE (message.kind, message.id, message.name) = (c.kind, c.id, c.name)
+    WHERE position = ANY(ARRAY(SELECT position FROM own EXCEPT SELECT position FROM ended))
 ), sent AS (
     INSERT INTO message (kind, id, message, name, due)
     SELECT w.kind, w.id, w.message, w.name, now() + least(w.delay, 1e11) * interval '1 second' -- a limit of timestamptz
@@ -187,6 +189,8 @@ CHANGE_MESSAGES: Final = """
     JOIN accepted USING (n) ORDER BY w.m
 )
 """
+"""Deletes handled messages and cancelled timers, counts failures, and adds new messages. It has no join with ``message``: if
+the table is empty when the server plans a join, each later commit may read all its rows."""
 
 CHANGE_RUNNING: Final = """
 , started AS (
@@ -329,10 +333,11 @@ class PostgresStore(SqlStore):
                 for n, c in enumerate(commits)
                 for each in c.messages
             ]
-            arguments += _columns(2, [(n, position) for n, c in enumerate(commits) for position in c.handled])
+            own = [(n, position, False) for n, c in enumerate(commits) for position in c.handled]
+            own += [(n, position, True) for n, c in enumerate(commits) for position in c.failed]
+            arguments += _columns(3, own)
             arguments += _columns(2, [(n, name) for n, c in enumerate(commits) for name in c.cancelled])
-            arguments += [RETRY_DELAY, *_columns(2, [(n, position) for n, c in enumerate(commits) for position in c.failed])]
-            arguments += [list(range(len(sent))), *_columns(6, sent)]
+            arguments += [RETRY_DELAY, list(range(len(sent))), *_columns(6, sent)]
         if any(c.started or c.stopped for c in commits):
             statement += CHANGE_RUNNING
             arguments += _columns(3, [(n, each, hash_of(each)) for n, c in enumerate(commits) for each in c.started])

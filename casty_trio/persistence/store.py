@@ -414,11 +414,10 @@ class SqlStore(StateStore):
         return [DueMessage(*row) for row in await self._execute(query, MOST_FAILURES, *place, limit)]
 
     async def take_messages(self, kind: str, entity_id: str, limit: int) -> list[StoredMessage]:
-        statement = (
-            "DELETE FROM message WHERE position IN (SELECT position FROM message WHERE kind = ? AND id = ? AND failures < ? "
-            f"AND due <= now() ORDER BY position LIMIT ?) RETURNING {COLUMNS}"
-        )
-        rows = await self._execute(statement, kind, entity_id, MOST_FAILURES, limit)
+        due = "FROM message WHERE kind = ? AND id = ? AND failures < ? AND due <= now()"
+        last = f"SELECT max(position) FROM (SELECT position {due} ORDER BY position LIMIT ?) AS taken"
+        given = kind, entity_id, MOST_FAILURES
+        rows = await self._execute(f"DELETE {due} AND position <= ({last}) RETURNING {COLUMNS}", *given, *given, limit)
         return sorted((StoredMessage(*row) for row in rows), key=lambda message: message.position)
 
     async def set_aside(self, after: int, limit: int) -> list[StoredMessage]:

@@ -573,3 +573,47 @@ async def test_cancelled_caller_starts_no_database_call(tmp_path: Path) -> None:
         await store.states(None, ("", ""), 10)
     assert scope.cancelled_caught
     await store.close()
+
+
+def committing(**change: Any) -> Callable[[PostgresStore, list[StateClaim]], Awaitable[object]]:
+    return lambda store, claims: store.commit([StateCommit(claim, 1, **change) for claim in claims])
+
+
+CALLS: dict[str, Callable[[PostgresStore, list[StateClaim]], Awaitable[object]]] = {
+    "state": committing(state=b"", state_revision=1),
+    "handled": committing(handled=(1,)),
+    "failed": committing(failed=(1,)),
+    "cancelled": committing(cancelled=("timer",)),
+    "stopped": committing(stopped=("ann",)),
+    "claim": PostgresStore.claim,
+    "messages": lambda store, claims: store.messages([(claim.kind, claim.entity_id) for claim in claims], 10),
+    "take_messages": lambda store, claims: store.take_messages("account", "ann", 10),
+    "waiting": lambda store, claims: store.waiting(None, 10),
+}
+
+MANY_ROWS = """
+INSERT INTO entity SELECT 'account', n::text, 0, 0, 0, 1 FROM generate_series(1, 3000) n;
+INSERT INTO running SELECT 'account', n::text, n FROM generate_series(1, 3000) n;
+INSERT INTO message (kind, id, message, name, due)
+SELECT 'account', n::text, '', 'timer', now() + n % 2 * interval '1 day' FROM generate_series(1, 3000) n;
+"""
+
+READ_ROWS = "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_xact_user_tables"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("names", [["ann"], ["ann", "bob"]], ids=["one actor", "batch"])
+@pytest.mark.parametrize("call", CALLS)
+async def test_postgres_reads_few_rows_of_tables_that_were_empty_before(call: str, names: list[str]) -> None:
+    """The server keeps the plan that it has made for the empty tables."""
+    claims = [StateClaim("account", name, 1) for name in names]
+    async with postgres_store() as (store, connection):
+        connection.execute("VACUUM ANALYZE")
+        await store.claim(claims)
+        await CALLS[call](store, claims)
+        connection.execute(MANY_ROWS)
+        await store._connection.run(lambda own: own.execute("BEGIN"))  # the server resets the counters after a transaction
+        [(before,)] = await store._execute(READ_ROWS)
+        await CALLS[call](store, claims)
+        [(after,)] = await store._execute(READ_ROWS)
+    assert after - before < 50
