@@ -241,9 +241,8 @@ class DurableActor:
             change, result, calls = self.state.handle(ctx, message, self.changes.revision, self._add_to_change)
         else:
             change, result, calls = self._handle_stored(ctx, self.inbox.current)
-        if slot is not None and (slot.held_by is not self.cell.ref or self._answers_stashed(slot, calls)):
-            if change is not None and ask_id is not None:
-                self._add_answer(change, format_ask_id(ask_id), held_reply(slot, calls))
+        if slot is not None:
+            self._add_answer(slot, ask_id, change, calls)
             if result is UNHANDLED and slot.held_by is self.cell:
                 fail: Callable[[AskError], object] = slot.fail
                 calls.append(HeldCall(fail, unhandled_error(self.cell.path)))
@@ -272,8 +271,9 @@ class DurableActor:
         Raises:
             StoredMessageFailure: contains the failure.
         """
+        self.inbox.current = None  # the next message may come from the mailbox
         stash = self.cell.extras.stash
-        stash.stored, self.inbox.current = item, None
+        stash.stored = item
         try:
             if isinstance(item.message, CastyError):  # it cannot be decoded
                 raise item.message
@@ -351,22 +351,25 @@ class DurableActor:
         self.changes.add(change)
         self._on_changed(self)
 
-    def _answers_stashed(self, slot: ReplySlot, calls: list[HeldCall]) -> bool:
-        """The handler has put the message of an ask into the stash. Returns whether it has replied nevertheless."""
-        if held_reply(slot, calls) is None:
-            return False
-        self.cell.extras.stash.detach(slot)
-        slot.held_by = self.cell
-        return True
+    def _add_answer(self, slot: ReplySlot, ask_id: AskId | None, change: Change | None, calls: list[HeldCall]) -> None:
+        """Store the answer to an ask with the change, unless the ask waits for a later answer in the stash."""
+        if slot.held_by is self.cell.ref:  # the handler has put the message into the stash
+            if held_reply(slot, calls) is None:
+                return
+            self.cell.extras.stash.detach(slot)
+            slot.held_by = self.cell
+        if change is not None and ask_id is not None:
+            stored_id = format_ask_id(ask_id)
+            self._answering.add(stored_id)
+            change.answers.append((stored_id, self._encode_reply(calls, slot)))
 
-    def _add_answer(self, change: Change, ask_id: str, reply: HeldCall | None) -> None:
-        """Store the answer to an ask with the change. It is empty if there is no reply, or if the reply cannot be stored."""
-        encoded = b""
+    def _encode_reply(self, calls: list[HeldCall], slot: ReplySlot) -> bytes:
+        """Encode the reply among the calls of a handler; empty if there is none, or if it cannot be stored."""
+        reply = held_reply(slot, calls)
         if reply is not None:
             with suppress(EncodeError):
-                encoded = self._codec.encode(reply.args[0], check=False)  # `_answer_again` reports what cannot be read
-        self._answering.add(ask_id)
-        change.answers.append((ask_id, encoded))
+                return self._codec.encode(reply.args[0], check=False)  # `_answer_again` reports what cannot be read
+        return b""
 
     def has_timer(self, name: str) -> bool:
         """Whether a timer waits in the store, or will wait there after the commit."""
@@ -513,7 +516,7 @@ class DurableState:
             result = self._behavior.on_command(ctx, self.value, message)
             value, change = self.value, None
             if result is SAME or result is STOPPED or result is UNHANDLED:
-                pass
+                pass  # this case comes first, so that reads are fast
             elif isinstance(result, Persisted):
                 persisted: Persisted[Any] = result  # pyright: ignore[reportUnknownVariableType] # a handler may return anything
                 value, change, result = self._persist(persisted, revision)
@@ -650,6 +653,8 @@ class DurableState:
 
 class ChangeQueue(list[Change]):
     """The changes of one actor that are not stored yet, the oldest one first.
+
+    It is a list, because each message needs its length. Change it only through the methods of this class.
 
     Parameters:
         claim: the right to write.

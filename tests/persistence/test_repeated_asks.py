@@ -16,6 +16,7 @@ from casty_trio import (
     ActorContext,
     ActorRef,
     ActorStoppedError,
+    ActorSystem,
     Behavior,
     Behaviors,
     ClientSettings,
@@ -29,6 +30,7 @@ from casty_trio import (
     StateCommit,
     UnknownActorError,
 )
+from casty_trio.actors.refs import LocalRef, ReplySlot
 from casty_trio.client import runtime
 from casty_trio.persistence import service
 from casty_trio.serialization.state_codec import encode
@@ -788,3 +790,32 @@ def test_repeated_ask_fails_if_a_newer_version_has_stored_the_reply(monkeypatch:
     with pytest.raises(ExceptionGroup) as caught:
         ask_around_crash(counter, "after")
     assert caught.group_contains(ReplyNotSentError)
+
+
+def deposit_with_id(reply_to: ActorRef[int]) -> Command:
+    """A deposit of 5 that seems to come from another node. All these asks have the same id."""
+    assert isinstance(reply_to, ReplySlot)
+    reply_to.given_id = 1, 2, 3
+    return deposit(5)(reply_to)
+
+
+async def test_second_copy_of_an_ask_that_arrives_before_the_commit_gets_the_first_reply() -> None:
+    """D6: the original is not marked as repeated, and may arrive after its repetition."""
+    replies: list[int] = []
+
+    async def ask() -> None:
+        replies.append(await system.ask(ref, deposit_with_id))
+
+    async with ActorSystem(store=MemoryStore()) as system, trio.open_nursery() as nursery:
+        ref = system.spawn(account("ann"))
+        nursery.start_soon(ask)
+        nursery.start_soon(ask)
+    assert replies == [5, 5]
+
+
+async def test_actor_does_not_keep_the_ids_of_answered_asks() -> None:
+    async with ActorSystem(store=MemoryStore()) as system:
+        ref = system.spawn(account("ann"))
+        await system.ask(ref, deposit_with_id)
+        assert isinstance(ref, LocalRef)
+        assert not ref.cell.extras.durable._answering
