@@ -55,7 +55,7 @@ AskId: TypeAlias = tuple[int, int, int]
 
 
 def format_ask_id(ask_id: AskId) -> str:
-    """The id of an ask as programs and stores see it."""
+    """The id of an ask as text, for `ActorContext.ask_id` and the store."""
     return "{:x}.{:x}.{:x}".format(*ask_id)
 
 

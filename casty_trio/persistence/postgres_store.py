@@ -95,13 +95,14 @@ RETURNING kind, id, revision, last_commit, state, state_revision,
     (SELECT 1 FROM message WHERE (message.kind, message.id) = (e.kind, e.id) LIMIT 1) IS NOT NULL -- EXISTS may read all rows
 """
 
-BEGIN_COMMIT: Final = """
+LIST_ANSWERS: Final = """
 WITH answered AS MATERIALIZED (
     SELECT * FROM unnest(?::int[], ?::text[], ?::bytea[]) AS a(n, ask, reply)
 )
 """
-"""The first part of the statement of a commit. ``n`` is the place of an actor in the batch. The second part is `CHANGE_ROW`
-or `CHANGE_ROWS`, which returns the actors that are ``accepted``. Further parts store something only for these actors."""
+"""The first part of the statement of a commit. ``n`` is the place of an actor in the batch. The second part is
+`CHANGE_ONE_ROW` or `CHANGE_ROWS`, which returns the actors that are ``accepted``. Further parts store something only for
+these actors."""
 
 ROW_COLUMNS: Final = "n, kind, id, claim, revision, number, state, state_revision, last_commit"
 
@@ -132,7 +133,7 @@ CHANGE_ROWS: Final = f"""
 """
 """Locks the rows in one order first, so that nodes cannot wait for each other."""
 
-CHANGE_ROW: Final = f"""
+CHANGE_ONE_ROW: Final = f"""
 , accepted AS (
     {UPDATE_ROW}
     FROM (VALUES (?::int, ?::text, ?::text, ?::bigint, ?::bigint, ?::bigint, ?::bytea, ?::bigint, ?::bigint))
@@ -167,11 +168,11 @@ ADD_EVENTS: Final = """
 """
 
 CHANGE_MESSAGES: Final = """
-, own AS MATERIALIZED (
+, own AS MATERIALIZED ( -- the handled and failed messages, if they belong to the committing actor
     SELECT w.position, w.has_failed FROM unnest(?::int[], ?::bigint[], ?::bool[]) AS w(n, position, has_failed)
     JOIN accepted a USING (n)
     WHERE (SELECT (m.kind, m.id) = (a.kind, a.id) FROM message m WHERE m.position = w.position)
-), ended AS MATERIALIZED (
+), ended AS MATERIALIZED ( -- the handled messages and the cancelled timers
     SELECT position FROM own WHERE NOT has_failed
     UNION ALL
     SELECT unnest(ARRAY(SELECT position FROM message m WHERE (m.kind, m.id, m.name) = (a.kind, a.id, w.name)))
@@ -314,8 +315,8 @@ class PostgresStore(SqlStore):
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         changes = [(n, *_row_change(commit)) for n, commit in enumerate(commits)]
         answers = [(n, ask_id, reply) for n, c in enumerate(commits) for ask_id, reply in c.answers]
-        change_rows, values = (CHANGE_ROW, changes[0]) if len(commits) == 1 else (CHANGE_ROWS, _columns(9, changes))
-        statement = BEGIN_COMMIT + change_rows + (ADD_ANSWERS if answers else "")
+        change_rows, values = (CHANGE_ONE_ROW, changes[0]) if len(commits) == 1 else (CHANGE_ROWS, _columns(9, changes))
+        statement = LIST_ANSWERS + change_rows + (ADD_ANSWERS if answers else "")
         arguments: list[Any] = [*_columns(3, answers), *values]
         events = [
             (n, c.revision - len(c.events) + place, c.at, event, tags)
@@ -376,7 +377,7 @@ class PostgresStore(SqlStore):
         return await self._connection.run(run)
 
     async def _execute(self, statement: LiteralString, *arguments: object) -> list[tuple[Any, ...]]:
-        query = statement.replace("%", "%%").replace("?", "%b")  # as text, arrays take twice as long to encode
+        query = statement.replace("%", "%%").replace("?", "%b")  # %b is binary: text takes twice as long for arrays
         return await self._connection.run(lambda connection: connection.execute(query, arguments, prepare=True).fetchall())
 
 

@@ -414,6 +414,7 @@ class SqlStore(StateStore):
         return [DueMessage(*row) for row in await self._execute(query, MOST_FAILURES, *place, limit)]
 
     async def take_messages(self, kind: str, entity_id: str, limit: int) -> list[StoredMessage]:
+        # With "position IN (SELECT ...)", PostgreSQL may read all rows of a table that was empty when it made its plan.
         due = "FROM message WHERE kind = ? AND id = ? AND failures < ? AND due <= now()"
         last = f"SELECT max(position) FROM (SELECT position {due} ORDER BY position LIMIT ?) AS taken"
         given = kind, entity_id, MOST_FAILURES
