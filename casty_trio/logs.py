@@ -1,18 +1,35 @@
-"""Loggers of the package. They use the program's configuration of `logging`."""
+"""Loggers of the package. They use the program's configuration of `logging`.
+
+Almost any record may contain text from a peer: an id, a path, a name, or an exception that repeats one. So each logger has a
+filter that escapes and truncates all its records, and a log call need not do that itself.
+"""
 
 from __future__ import annotations
 
 import logging
 import math
+import re
 import traceback
-from collections.abc import Callable, Hashable, Mapping
-from typing import Any, Final, TypeAlias
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final, TypeAlias, cast
 
 LOG_PERIOD: Final = 60.0
 """Seconds in which each warning is logged only once."""
 
 MAX_WARNINGS: Final = 100
 """How many different warnings are logged in a period. Further ones are counted."""
+
+MAX_MESSAGE: Final = 2_000
+"""Maximum number of characters in the message of a record, and in the text of an exception."""
+
+MAX_TRACEBACK: Final = 10_000
+"""Maximum number of characters in a traceback that had to be escaped or truncated."""
+
+MAX_NAME: Final = 200
+"""Maximum number of characters in a path, and in each word of a message that is too long."""
+
+_LONG_WORD: Final = re.compile(rf"(?<!\S)\S{{{MAX_NAME + 1},}}")
 
 
 class PrefixedLog(logging.LoggerAdapter[logging.Logger]):
@@ -25,8 +42,8 @@ class PrefixedLog(logging.LoggerAdapter[logging.Logger]):
     """
 
     def __init__(self, logger: logging.Logger, key: str, prefix: str) -> None:
-        super().__init__(logger, {key: prefix})
-        self._prefix = prefix
+        self._prefix = _one_line(prefix, MAX_NAME)
+        super().__init__(logger, {key: self._prefix})
 
     def log(
         self,
@@ -65,7 +82,7 @@ class ThrottledLogger:
         self._logged: set[Hashable] = set()
         self._suppressed = 0
 
-    def warning(self, key: Hashable, text: str, *values: object) -> None:
+    def warning(self, key: Hashable, text: str, *values: object, exc_info: BaseException | None = None) -> None:
         """Log a warning, unless one with the same key was logged in this period."""
         now = self._now()
         if now - self._period_start >= LOG_PERIOD:
@@ -77,7 +94,7 @@ class ThrottledLogger:
             self._suppressed += 1
             return
         self._logged.add(key)
-        self._log.warning(text, *values)
+        self._log.warning(text, *values, exc_info=exc_info)
 
 
 class LossLog:
@@ -109,8 +126,10 @@ class LossLog:
 
 
 def library_logger(name: str) -> logging.Logger:
-    """Return the logger ``casty_trio.<name>``."""
-    return logging.getLogger(f"casty_trio.{name}")
+    """Return the logger ``casty_trio.<name>``, which escapes and truncates its records."""
+    logger = logging.getLogger(f"casty_trio.{name}")
+    logger.addFilter(_clean_record)
+    return logger
 
 
 def enable_loggers() -> None:
@@ -121,3 +140,67 @@ def enable_loggers() -> None:
     for name in list(logging.root.manager.loggerDict):
         if name.startswith("casty_trio."):
             logging.getLogger(name).disabled = False
+
+
+def _clean_record(record: logging.LogRecord) -> bool:
+    """Escape and truncate the message and the traceback of a record. A harmless record stays as it is."""
+    with suppress(Exception):  # the handlers of `logging` report arguments that do not match the message
+        message = record.getMessage()
+        if len(message) > MAX_MESSAGE or not message.isprintable():
+            record.msg, record.args = _one_line(message, MAX_MESSAGE), ()
+    error = record.exc_info[1] if record.exc_info else None
+    if error is not None:
+        texts = list(_exception_texts(error))
+        is_long = any(len(text) > MAX_MESSAGE for text in texts)
+        if is_long or not all(map(str.isprintable, texts)):
+            record.exc_text = _quoted_traceback(error)
+        if is_long:
+            record.exc_info = None  # some formatters ignore `exc_text` if they have the exception
+    return True
+
+
+def _exception_texts(error: BaseException) -> Iterator[str]:
+    """Yield the texts and notes of all exceptions in a traceback."""
+    todo: list[BaseException | None] = [error]
+    seen = set[int]()
+    while todo:
+        each = todo.pop()
+        if each is None or id(each) in seen:
+            continue
+        seen.add(id(each))
+        with suppress(Exception):  # the `__str__` of a program may raise anything
+            yield from map(str, (*getattr(each, "__notes__", ()), each))
+        todo.append(each.__cause__ if each.__suppress_context__ else each.__context__)
+        if isinstance(each, BaseExceptionGroup):
+            todo += cast("BaseExceptionGroup[BaseException]", each).exceptions
+
+
+def _quoted_traceback(error: BaseException) -> str:
+    """Format a traceback with a bar before each line, so that no line of an exception's text looks like a record."""
+    text = "".join(_shorten(part, MAX_MESSAGE) for part in traceback.format_exception(error))
+    lines = _cut(text, MAX_TRACEBACK).removesuffix("\n").split("\n")
+    return _cut("\n".join(f"  | {_one_line(line, MAX_MESSAGE)}" for line in lines), MAX_TRACEBACK)
+
+
+def _one_line(text: str, limit: int) -> str:
+    """Shorten a text, and escape line breaks and other characters that are not printable."""
+    text = _shorten(text, limit)
+    if text.isprintable():
+        return text
+    return _cut("".join(each if each.isprintable() else ascii(each)[1:-1] for each in text), limit)
+
+
+def _shorten(text: str, limit: int) -> str:
+    """Shorten a text that is too long. Long words, such as ids, are cut first, so that the sentence around them stays."""
+    if len(text) <= limit:
+        return text
+    return _cut(_LONG_WORD.sub(lambda word: _cut(word[0], MAX_NAME), text), limit)
+
+
+def _cut(text: str, limit: int) -> str:
+    """Replace the middle of a text that is too long by a mark."""
+    if len(text) <= limit:
+        return text
+    mark = "[...]"
+    kept = (limit - len(mark)) // 2
+    return f"{text[:kept]}{mark}{text[-kept:]}"

@@ -7,9 +7,10 @@ from typing import Any, NoReturn
 import pytest
 import trio
 import trio.testing
+from hypothesis import given, strategies as st
 
 from casty_trio import ActorContext, ActorSystem, Behavior, Behaviors
-from casty_trio.logs import LOG_PERIOD, MAX_WARNINGS, LossLog, ThrottledLogger
+from casty_trio.logs import LOG_PERIOD, MAX_MESSAGE, MAX_TRACEBACK, MAX_WARNINGS, LossLog, ThrottledLogger, library_logger
 from casty_trio.testing import BehaviorTestKit, Simulation, simulate
 from tests.actors.helpers import Get, counter
 from tests.sim.shop import make_client, make_node
@@ -138,3 +139,73 @@ def test_some_lost_messages_are_logged_in_each_minute(caplog: pytest.LogCaptureF
     time[0] = LOG_PERIOD
     loss_log.info("lost %d", 5)
     assert caplog.messages == ["lost 0", "lost 1; further ones are only counted and published for a minute", "lost 5"]
+
+
+FORGED = "a\nCRITICAL forged\r\x1b[2J\u2028"
+HOSTILE_TEXTS = {"long": "x" * 100_000, "words": "x " * 50_000, "lines": FORGED, "many lines": FORGED * 10_000}
+
+
+def check_harmless(records: list[logging.LogRecord]) -> None:
+    for record in records:
+        first, *others = logging.Formatter().format(record).split("\n")
+        assert first == record.getMessage()
+        assert len(first) <= MAX_MESSAGE
+        assert len("\n".join(others)) <= MAX_TRACEBACK
+        assert all(line.isprintable() and not line.startswith("CRITICAL") for line in (first, *others))
+        assert len(getattr(record, "actor", "")) <= MAX_MESSAGE
+
+
+def failing_entity(entity_id: str) -> Behavior[int]:
+    def receive(ctx: ActorContext[int], message: int) -> None:
+        ctx.log.warning("no account %s was found", entity_id)
+        raise LookupError(entity_id)
+
+    return Behaviors.receive(receive)
+
+
+@pytest.mark.parametrize("name", HOSTILE_TEXTS)
+def test_id_from_a_client_neither_floods_nor_forges_the_log(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG)
+
+    async def scenario(sim: Simulation) -> None:
+        async with make_node(sim, 1) as node:
+            node.spawn(Behaviors.sharded(failing_entity), "account")
+            async with make_client(sim) as client:
+                client.entity_ref("account", HOSTILE_TEXTS[name]).tell(1)
+                await trio.sleep(5)
+
+    simulate(scenario, 1)
+    check_harmless(caplog.records)
+    assert "was found" in caplog.text
+    assert "raise LookupError(entity_id)" in caplog.text
+
+
+@pytest.mark.parametrize("name", HOSTILE_TEXTS)
+@pytest.mark.parametrize("place", ["note", "cause", "context", "group"])
+def test_text_anywhere_in_a_traceback_is_harmless(name: str, place: str, caplog: pytest.LogCaptureFixture) -> None:
+    inner = ValueError(HOSTILE_TEXTS[name])
+    error = ExceptionGroup("outer", [inner if place == "group" else KeyError()])
+    if place == "note":
+        error.add_note(HOSTILE_TEXTS[name])
+    elif place != "group":
+        setattr(error, f"__{place}__", inner)
+    library_logger("client").error("failed", exc_info=error)
+    check_harmless(caplog.records)
+    assert "ExceptionGroup: outer" in caplog.text
+
+
+@given(st.text(st.characters()), st.integers(1, 1_000))
+def test_every_message_becomes_one_short_line(text: str, repeats: int) -> None:
+    record = logging.makeLogRecord({"msg": "from %s: refused", "args": (text * repeats,)})
+    assert library_logger("client").filter(record)
+    check_harmless([record])
+    assert record.getMessage().startswith("from ")
+    assert record.getMessage().endswith(": refused")
+
+
+def test_harmless_record_keeps_its_arguments_and_its_exception(caplog: pytest.LogCaptureFixture) -> None:
+    error = ValueError("größer")
+    library_logger("client").error("%s failed", "/café", exc_info=error)
+    [record] = caplog.records
+    assert (record.msg, record.args, record.exc_info) == ("%s failed", ("/café",), (ValueError, error, None))
+    assert caplog.text.endswith("\nValueError: größer\n")

@@ -355,7 +355,10 @@ class ActorContext(Asker, Generic[M]):
     @property
     @abstractmethod
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
-        """The logger ``casty_trio.actor``. Each message starts with the path of the actor, also in ``record.actor``."""
+        """The logger ``casty_trio.actor``. Each message starts with the path of the actor, also in ``record.actor``.
+
+        Ids and messages may come from peers. So line breaks are escaped, and a message is cut to 2 000 characters.
+        """
 
     @abstractmethod
     def spawn(self, behavior: Behavior[N], name: str | None = None, *, mailbox: Mailbox | None = None) -> ActorRef[N]:

@@ -10,7 +10,6 @@ a message cannot be decoded, only this message is refused.
 from __future__ import annotations
 
 import math
-import traceback
 from collections import deque
 from contextlib import suppress
 from functools import partial
@@ -342,9 +341,8 @@ class Node:
             if connection.peer is not None:  # another node would connect again, and send the same
                 raise
             self.protocol_errors += 1
-            details = "".join(traceback.format_exception(error))
-            text = "cannot handle what %s has sent: its connection ends\n%s"
-            self.throttled_log.warning(("failed", type(error).__name__), text, link.peer_name, details)
+            text = "cannot handle what %s has sent: its connection ends"
+            self.throttled_log.warning(("failed", type(error).__name__), text, link.peer_name, exc_info=error)
         finally:
             del self.connections[connection]
             if connection.peer is None:  # first, because events of the next steps may be for actors of the client
