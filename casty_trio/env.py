@@ -36,6 +36,9 @@ T = TypeVar("T")
 running_thread: Callable[[], int] = threading.get_ident
 """Returns the number of the running thread."""
 
+real_time: Callable[[], float] = time.perf_counter
+"""Returns seconds, to measure how long code runs. Use it only in an `Env` without virtual time."""
+
 
 class ThreadOwned(Protocol):
     """A system or client whose block was entered. Only the thread that has entered it may use it."""
@@ -75,6 +78,9 @@ class Env(ABC):
 
     check_serialization: bool = False
     """Whether messages between clustered actors on the same node are encoded and decoded, too."""
+
+    has_virtual_time: bool = False
+    """Whether the clocks stand still while code runs, as in a simulation."""
 
     @property
     @abstractmethod

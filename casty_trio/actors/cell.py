@@ -66,6 +66,7 @@ from casty_trio.actors.supervision import (
     apply_strategies,
     expected_directive,
 )
+from casty_trio.env import real_time
 from casty_trio.errors import (
     ActorFailedError,
     ActorStoppedError,
@@ -433,6 +434,12 @@ class ActorCell(Generic[M]):
         """
         task = self.task
         assert task is not None  # it waits
+        gate, began = self.runtime.gate, 0.0
+        if gate is not None:
+            if gate.time_left <= 0:
+                self._answer_later(slot)
+                return
+            began = real_time()
         message, slot.called_with = slot.called_with, None  # leave no cycle
         self.needs_wake = False
         asker.custom_sleep_data = task  # for `running_task`
@@ -443,11 +450,19 @@ class ActorCell(Generic[M]):
             return
         finally:
             asker.custom_sleep_data = None
+            if gate is not None:
+                gate.charge(began)
         if pending is not None or self.queue or self._signals:
             reschedule(task, Value(pending))
         else:
             self.end_message()
             self.needs_wake = True
+
+    def _answer_later(self, slot: ReplySlot) -> None:
+        """Queue the message of an ask that `answer` must not handle now."""
+        slot.held_by = self.ref
+        message, slot.called_with = slot.called_with, None  # leave no cycle
+        self.put_front([AskedMessage(message, slot)])  # unlike `put`, this takes a place in a bounded mailbox
 
     def _check_cancelled(self, pending: Pending) -> None:
         """Check why the scope of the loop ended: the actor stops, or a signal cancelled the handler.
@@ -522,11 +537,11 @@ class ActorCell(Generic[M]):
 
     def _work(self, left: int) -> Pending:
         """Handle up to ``left`` messages. Returns early if the queue is empty or a result has to be awaited."""
-        queue = self.queue
+        queue, gate = self.queue, self.runtime.gate
         while left > 0:
             if self._signals:
                 return self._take_signal()
-            if not queue:
+            if not queue or (gate is not None and real_time() >= gate.closes_at):
                 break
             left -= 1
             item = queue.popleft()

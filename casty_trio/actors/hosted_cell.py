@@ -219,9 +219,7 @@ class HostedCell(ActorCell[Any]):
 
     def answer(self, slot: ReplySlot, asker: trio.lowlevel.Task) -> None:
         if self.host.is_unconfirmed():
-            slot.held_by = self.ref
-            message, slot.called_with = slot.called_with, None  # leave no cycle
-            self.put_front([AskedMessage(message, slot)])  # unlike `put`, this takes a place in a bounded mailbox
+            self._answer_later(slot)
         else:
             super().answer(slot, asker)
 

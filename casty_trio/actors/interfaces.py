@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
     from trio.lowlevel import Task
 
+    from casty_trio.actors.gate import HandlerGate
     from casty_trio.env import Env
     from casty_trio.errors import AskError
     from casty_trio.logs import PrefixedLog
@@ -58,6 +59,7 @@ class RuntimeView(Protocol):
     clustered: bool
     persistence: PersistenceView | None
     env: Env
+    gate: HandlerGate | None
     high_water_mask: int
     log: PrefixedLog
     name: str

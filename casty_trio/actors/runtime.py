@@ -22,6 +22,7 @@ from trio.lowlevel import checkpoint, checkpoint_if_cancelled, current_task, in_
 from casty_trio.actors.ask import AskSlot, AskTurn, Deadlines, refuse_self_wait
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetters
+from casty_trio.actors.gate import HandlerGate
 from casty_trio.actors.interfaces import ActorView, PersistenceView
 from casty_trio.actors.refs import AskableRef, LocalRef, ReplySlot
 from casty_trio.actors.subscriptions import LocalReceptionist, SystemEventStream
@@ -66,6 +67,7 @@ class ActorRuntime:
         deadlines: all other entries with a deadline, such as timers.
         clock: returns the scheduler's time.
         thread: the thread that has entered the block, and no other, may use the system; 0 before that.
+        gate: keeps busy actors from delaying heartbeats; None without a cluster, and in simulations.
         persistence: the durable actors; None without a store.
     """
 
@@ -90,6 +92,7 @@ class ActorRuntime:
         self.high_water_mask: int = min(1 << (self.settings.high_water.bit_length() - 1), 1024) - 1
         self.env: Env = env if env is not None else default_env.get()()
         self.uid: int = self.env.uid()
+        self.gate: HandlerGate | None = HandlerGate() if self.clustered and not self.env.has_virtual_time else None
         self._process = os.getpid()
         self.log: PrefixedLog = PrefixedLog(library_logger("actors"), "node", self.node_id)
         self._dead_letters = DeadLetters(self)
@@ -184,6 +187,8 @@ class ActorRuntime:
         self._ask_turn = AskTurn(self.clock)
         self.start_service(self.asks.run, "asks")
         self.start_service(self.deadlines.run, "timers")
+        if self.gate is not None:
+            self.start_service(self.gate.run, "gate")
         if self.persistence is not None:
             self.start_service(self.persistence.run, "store")
         nursery.start_soon(self._root.supervise, name="/ (supervisor)")

@@ -14,12 +14,12 @@ before their messages.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, MutableMapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, MutableMapping
 from contextlib import suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -125,6 +125,12 @@ def _others(cell: ActorView, strategy: SupervisionStrategy) -> list[ActorView]:
 # --- Children ---------------------------------------------------------------------------------------------------------
 
 
+def _guarded(cell: ActorView, run: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Awaitable[None]]:
+    """The function for a task of an actor. On a node, it passes the `HandlerGate`."""
+    gate = cell.runtime.gate
+    return run if gate is None else partial(gate.guard, run)
+
+
 class BackgroundTask(msgspec.Struct, eq=False):
     """A task that an actor runs beside its handlers.
 
@@ -208,7 +214,7 @@ class Children:
         services = cell.blueprint.services
         if services:
             cell.runtime.services.remote.check(cell, cell.initial, services)
-        self._start(cell.run, name=cell.path)
+        self._start(_guarded(cell, cell.run), name=cell.path)
         self.cells[cell.name] = cell
         if services:
             cell.runtime.services.offer(cell, services)
@@ -237,7 +243,8 @@ class Children:
         if self._closing.is_set():
             raise SystemClosedError(f"{self.path} is stopping: nothing can be started in it")
         task = BackgroundTask(patience)
-        self._start(self._run_task, run, task, name=f"{self.path} ({name})")
+        assert self._owner is not None  # only actors have background tasks
+        self._start(_guarded(self._owner, self._run_task), run, task, name=f"{self.path} ({name})")
         self._tasks[task] = None
 
     def _start(self, run: Callable[..., Awaitable[object]], *args: object, name: str) -> None:

@@ -89,6 +89,8 @@ class SimulatedEnv(Env):
     check_serialization: bool = True
     """Messages on the same node are encoded, too: what works on one node has to work on two."""
 
+    has_virtual_time: bool = True
+
     def __init__(self, name: str, seed: int, network: Network) -> None:
         self.name: str = name
         self.clock: Clock = Clock()

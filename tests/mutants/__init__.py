@@ -163,6 +163,12 @@ MUTANTS = [
         ("ActorCell._run_post_stop", "....settings.hook_timeout", "1.0"),
     ),
     _mutant(
+        "C5-busy",
+        "all actors that are ready run before the next heartbeat",
+        "actors/test_busy_node.py::test_other_tasks_run_between_the_jobs_of_actors",
+        ("GuardedCoroutine.send", "gate.time_left <= 0", "False"),
+    ),
+    _mutant(
         "W3-secret",
         "any proof of the shared secret is accepted",
         "transport/test_secret.py::test_wrong_or_missing_secret_is_refused_on_both_sides",

@@ -1,0 +1,133 @@
+"""Gives heartbeats and connections their turn, however many actors of a node are ready to run.
+
+Trio runs all tasks that are ready before it looks at sockets and timers again. If a thousand handlers are ready, the node
+would answer no heartbeat until the last one has run. So the tasks of actors pass a `HandlerGate` whenever they continue.
+
+The gate adds up the time that actors take. After `TURN` seconds it closes, and their tasks wait in a queue. It stays closed
+for some rounds of the scheduler, in which only other tasks run. Then the waiting tasks continue, the oldest first.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Coroutine, Generator
+from typing import Any, Final
+
+from trio.lowlevel import Abort, ParkingLot, Task, checkpoint, current_task, reschedule, wait_task_rescheduled
+
+from casty_trio.env import real_time
+from casty_trio.transport.event_loops import delay_ctrl_c
+
+TURN: Final = 0.05
+"""Seconds for which actors may run before the other tasks of the node get their turn, and the length of that turn."""
+
+FREE_ROUNDS: Final = 10
+"""The most rounds of the scheduler without actors. A heartbeat needs several from the socket to its answer."""
+
+
+class HandlerGate:
+    """Limits the time that the actors of a node take before its other tasks run.
+
+    Attributes:
+        time_left: seconds that actors may still take in this turn. The gate is closed if there are none.
+        closes_at: the `real_time` at which the running task will have used them up.
+    """
+
+    def __init__(self) -> None:
+        self.time_left: float = math.inf  # the gate is always open while its own task does not run
+        self.closes_at: float = math.inf
+        self._until_closed = ParkingLot()
+        self._waiting: deque[Task] = deque()
+
+    @delay_ctrl_c
+    def charge(self, began: float) -> None:
+        """Count the time for which an actor has run since a `real_time`."""
+        self.time_left -= real_time() - began
+        if self.time_left <= 0:
+            self._until_closed.unpark()
+
+    def guard(self, run: Callable[..., Coroutine[Any, Any, None]], *args: object) -> Coroutine[Any, Any, None]:
+        """Call the function of a task. The resulting coroutine passes the gate before each of its steps."""
+        return GuardedCoroutine(run(*args), self)
+
+    def enqueue(self) -> object:
+        """Add the present task to the queue. Returns the value that its coroutine has to yield to the scheduler.
+
+        The wait cannot be cancelled, because the task may have got a result, such as a lock, that it has not seen yet.
+        """
+        self._waiting.append(current_task())
+        return wait_task_rescheduled(lambda _: Abort.FAILED).send(None)  # noqa: ASYNC105 - the caller yields for it
+
+    async def run(self) -> None:
+        """Open the gate again whenever it has closed, until cancelled."""
+        try:
+            while True:
+                self.time_left = TURN
+                await self._serve_queue()
+                if self.time_left > 0:
+                    await self._until_closed.park()
+                await self._let_others_run()
+        finally:
+            self.time_left = math.inf
+            self._release(len(self._waiting))
+
+    async def _serve_queue(self) -> None:
+        """Release twice as many tasks in each round. If all were released at once, most would only have to return."""
+        count = 1
+        while self._waiting and self.time_left > 0:
+            self._release(count)
+            count *= 2
+            await checkpoint()
+
+    async def _let_others_run(self) -> None:
+        ends = real_time() + TURN
+        for _ in range(FREE_ROUNDS):
+            await checkpoint()
+            if real_time() >= ends:  # connections that are always busy must not keep out the actors
+                break
+
+    def _release(self, count: int) -> None:
+        for _ in range(min(count, len(self._waiting))):
+            reschedule(self._waiting.popleft())
+
+
+class GuardedCoroutine(Coroutine[Any, Any, None]):
+    """The coroutine of a task that continues only while a gate is open.
+
+    It is a class, because a generator around the coroutine would take more memory, and would hide its frames from Trio.
+    """
+
+    __slots__ = ("_coroutine", "_gate", "_held")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, None], gate: HandlerGate) -> None:
+        self._coroutine = coroutine
+        self._gate = gate
+        self._held: tuple[object] | None = None  # the result of the last wait, while the task is in the queue
+
+    def send(self, value: object, /) -> Any:
+        if self._held is not None:
+            (value,), self._held = self._held, None
+        gate = self._gate
+        if gate.time_left <= 0:
+            self._held = (value,)
+            return gate.enqueue()
+        began = real_time()
+        gate.closes_at = began + gate.time_left
+        try:
+            return self._coroutine.send(value)
+        finally:
+            gate.charge(began)
+            del value  # it may contain an exception whose traceback refers to this frame: leave no cycle
+
+    def throw(self, *error: Any) -> Any:
+        return self._coroutine.throw(*error)
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Generator[Any, Any, None]:
+        raise TypeError("only the scheduler can run this coroutine")
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._coroutine, name)  # such as ``cr_frame``, for stack traces

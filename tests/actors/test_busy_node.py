@@ -1,0 +1,148 @@
+"""The other tasks of a node get their turn, however many of its actors are ready to run (C5)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+
+from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem
+from tests.actors.helpers import Ctx, silent
+
+JOBS = 60
+SECONDS = 0.01
+
+
+class Jobs:
+    """Calculations that block the event loop for a moment each."""
+
+    def __init__(self, total: int = JOBS) -> None:
+        self.done = 0
+        self.total = total
+        self.finished = trio.Event()
+
+    def work(self) -> None:
+        time.sleep(SECONDS)
+        self.done += 1
+        if self.done == self.total:
+            self.finished.set()
+
+    async def work_at(self, deadline: float) -> None:
+        await trio.sleep_until(deadline)
+        self.work()
+
+
+async def plain_handlers(system: ClusteredActorSystem, jobs: Jobs) -> None:
+    behavior: Behavior[str] = Behaviors.receive(lambda ctx, message: jobs.work())
+    for _ in range(jobs.total):
+        system.spawn(behavior).tell("go")
+
+
+async def resumed_handlers(system: ClusteredActorSystem, jobs: Jobs) -> None:
+    behavior: Behavior[float] = Behaviors.receive(lambda ctx, deadline: jobs.work_at(deadline))
+    deadline = trio.current_time() + 0.1
+    for _ in range(jobs.total):
+        system.spawn(behavior).tell(deadline)
+
+
+async def handlers_after_a_timeout(system: ClusteredActorSystem, jobs: Jobs) -> None:
+    async def receive(ctx: Ctx, deadline: float) -> None:
+        with trio.move_on_at(deadline):
+            await trio.sleep_forever()
+        jobs.work()
+
+    deadline = trio.current_time() + 0.1
+    for _ in range(jobs.total):
+        system.spawn(Behaviors.receive(receive)).tell(deadline)
+
+
+async def setups(system: ClusteredActorSystem, jobs: Jobs) -> None:
+    def setup(ctx: Ctx) -> Behavior[Any]:
+        jobs.work()
+        return silent()
+
+    for _ in range(jobs.total):
+        system.spawn(Behaviors.setup(setup))
+
+
+async def background_tasks(system: ClusteredActorSystem, jobs: Jobs) -> None:
+    def receive(ctx: Ctx, deadline: float | None) -> None:
+        if deadline is None:  # a result of `pipe_to_self`
+            return
+        for _ in range(jobs.total // 2):
+            ctx.start_soon(jobs.work_at, deadline)
+            ctx.pipe_to_self(jobs.work_at(deadline))
+
+    system.spawn(Behaviors.receive(receive)).tell(trio.current_time() + 0.1)
+
+
+async def one_long_batch(system: ClusteredActorSystem, jobs: Jobs) -> None:
+    ref: ActorRef[bool] = system.spawn(Behaviors.receive(lambda ctx, is_job: jobs.work() if is_job else None))
+    for is_job in [False] * (8 + 16 + 32) + [True] * jobs.total:  # the batches grow while messages are cheap
+        ref.tell(is_job)
+
+
+async def asks_of_idle_actors(system: ClusteredActorSystem, jobs: Jobs) -> None:
+    def receive(ctx: Ctx, reply_to: ActorRef[None]) -> None:
+        jobs.work()
+        reply_to.tell(None)
+
+    refs = [system.spawn(Behaviors.receive(receive)) for _ in range(jobs.total)]
+    await trio.sleep(0.05)
+    async with trio.open_nursery() as nursery:
+        for ref in refs:
+            nursery.start_soon(system.ask, ref, lambda reply_to: reply_to)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "begin",
+    [
+        plain_handlers,
+        resumed_handlers,
+        handlers_after_a_timeout,
+        setups,
+        background_tasks,
+        one_long_batch,
+        asks_of_idle_actors,
+    ],
+)
+async def test_other_tasks_run_between_the_jobs_of_actors(
+    begin: Callable[[ClusteredActorSystem, Jobs], Awaitable[None]],
+) -> None:
+    """C5: jobs are counted instead of seconds, because the machine may be slow."""
+    jobs, most_in_a_row = Jobs(), 0
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one") as system, trio.open_nursery() as nursery:
+        nursery.start_soon(begin, system, jobs)
+        with trio.fail_after(30):
+            while not jobs.finished.is_set():
+                before = jobs.done
+                await trio.sleep(0.001)
+                most_in_a_row = max(most_in_a_row, jobs.done - before)
+    assert most_in_a_row <= JOBS // 3
+
+
+@pytest.mark.slow
+async def test_handler_that_is_cancelled_while_it_waits_for_its_turn_keeps_what_it_has_received() -> None:
+    jobs, received = Jobs(), list[int]()
+    sender, receiver = trio.open_memory_channel[int](0)
+
+    async def receive(ctx: Ctx, deadline: float) -> None:
+        with trio.move_on_at(deadline):
+            received.append(await receiver.receive())
+        jobs.work()
+
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one") as system:
+        scopes_end = trio.current_time() + 0.4  # before the last job begins
+        for _ in range(JOBS):
+            system.spawn(Behaviors.receive(receive)).tell(scopes_end)
+        await trio.testing.wait_all_tasks_blocked()
+        for number in range(JOBS):
+            sender.send_nowait(number)
+        with trio.fail_after(30):
+            await jobs.finished.wait()
+    assert sorted(received) == list(range(JOBS))
