@@ -420,6 +420,7 @@ class ClusterRuntime:
         self.sharding.cluster_changed()
         self._receptionist.registry.cluster_changed()
         self.topics.registry.cluster_changed()
+        self.topics.followed.feeds.update_sources()
         self._barriers.changed()
         if self._announced_store:
             self._agree_on_store(self._announced_store)
@@ -441,6 +442,7 @@ class ClusterRuntime:
         self.cluster.connected(peer.uid)
         self._receptionist.registry.state.connected(peer.uid)
         self.topics.registry.state.connected(peer.uid)
+        self.topics.followed.feeds.update_sources()
         self.data.connected(peer.uid)
 
     def connection_ended(self, connection: PeerConnection) -> None:
@@ -451,6 +453,9 @@ class ClusterRuntime:
         if connection.peer is not None and self.cluster.has_left:
             self._receptionist.registry.cluster_changed()
             self.topics.registry.cluster_changed()
+
+    def connections_closing(self) -> None:
+        self.topics.followed.stop_publishing()
 
     def connection_refused(self, peer: Peer) -> None:
         self.cluster.connection_refused(peer.uid)

@@ -149,8 +149,9 @@ class AccessSettings(SettingsSection):
         max_unauthenticated: maximum number of connections in their handshake. A further one replaces a random one.
         max_connections: number of accepted connections after which further clients are refused as ``busy``. Other nodes are
             always accepted.
-        client_asks: maximum number of open asks of one client, and of its `ClusterClient.follow` blocks for one topic.
-            Further ones fail with `OverloadedError`.
+        client_asks: maximum number of open asks of one client. Further ones fail with `OverloadedError`.
+        client_topics: maximum number of topics that one client follows at once, with any number of tasks. A further one
+            raises `OverloadedError`.
         client_rate: bytes per second that one client may send, 65 536 or more. A burst of one second is allowed; then the
             client has to wait.
         client_data: whether clients may ``"change"`` shared values, only ``"read"`` them, or do nothing (``"none"``).
@@ -159,6 +160,7 @@ class AccessSettings(SettingsSection):
     max_unauthenticated: PositiveInt = 512
     max_connections: PositiveInt = 4_096
     client_asks: PositiveInt = 10_000
+    client_topics: PositiveInt = 100_000
     client_rate: int = 64 * 1024 * 1024
     client_data: Literal["change", "read", "none"] = "change"
 

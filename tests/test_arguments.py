@@ -172,6 +172,7 @@ def settings_classes() -> Iterator[Row]:
         yield f"ActorSettings.{name}", keyword(ActorSettings, name), allowed, bad
     yield ("ActorSettings.blocked_after", keyword(ActorSettings, "blocked_after"), POSITIVE[0], [*NO_NUMBERS, -1, 0, 0.0])
     access = {"max_unauthenticated": whole_number(1), "max_connections": whole_number(1), "client_asks": whole_number(1)}
+    access["client_topics"] = whole_number(1)
     for name, (allowed, bad) in {**access, "client_rate": whole_number(65_536)}.items():
         yield f"AccessSettings.{name}", keyword(AccessSettings, name), allowed, bad
     bad = ["x", None, 1]

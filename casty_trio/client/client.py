@@ -7,8 +7,8 @@ frames of the cluster. `ClientListings` has the services that the contact has re
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from types import TracebackType, UnionType
 from typing import Any, Self, TypeVar, overload
@@ -20,13 +20,13 @@ from msgspec.structs import replace
 
 from casty_trio.client.actors import ClientActors, report_end
 from casty_trio.client.contact_points import SERVING, ContactFinder, accepting_members
-from casty_trio.client.refs import PAUSE, ClientData, ClientEntityRef, ClientRef, ClientRefs, ClientRegionRef, PathRef
+from casty_trio.client.refs import ClientData, ClientEntityRef, ClientRef, ClientRefs, ClientRegionRef, PathRef
 from casty_trio.client.runtime import ClientRuntime, NodeAsk
 from casty_trio.client.streams import ContactStream, Stream, StreamRouter
+from casty_trio.client.topics import FollowedTopics
 from casty_trio.discovery.lookups import Addresses
 from casty_trio.env import Env, default_env
 from casty_trio.errors import (
-    AskError,
     ConnectError,
     DecodeError,
     ProtocolError,
@@ -34,14 +34,12 @@ from casty_trio.errors import (
     RequestRefusedError,
     ShardCountError,
     SystemClosedError,
-    UnknownActorError,
 )
-from casty_trio.logs import Log, ThrottledLogger, library_logger
+from casty_trio.logs import Log, library_logger
 from casty_trio.model.address import ActorAddress, AddressMap, check_name
-from casty_trio.model.behavior import Behaviors
 from casty_trio.model.context import Asker, Behavior, Mailbox, typed_as
 from casty_trio.model.entity import ShardEnvelope, check_entity_message
-from casty_trio.model.events import Connected, ContactPoints, Event, EventStream, EventTypes, Lagged, TopologySnapshot
+from casty_trio.model.events import ContactPoints, Event, EventStream, EventTypes, Lagged, TopologySnapshot
 from casty_trio.model.failures import escaped, exit_nursery, has_cancellation, no_actor_error
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.message_types import factory_message_types
@@ -55,7 +53,7 @@ from casty_trio.tls import Config
 from casty_trio.transport import messages
 from casty_trio.transport.connection import Connector, Link, LinkStatistics
 from casty_trio.transport.event_loops import BlockTaskGroup, delay_ctrl_c
-from casty_trio.transport.event_subscriptions import BufferedEvents, ListingIterators
+from casty_trio.transport.event_subscriptions import ListingIterators
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import MOST_SERVICES, PUBLISH, RECEPTIONIST, SEND, SEND_LOCALLY, SEND_TO_ALL
 from casty_trio.validation import (
@@ -91,6 +89,7 @@ class ClientStatistics(msgspec.Struct, frozen=True):
         streams: direct connections to other nodes.
         actors: living local actors.
         overflowed: messages that found no room in the mailbox of a local actor; ``dropped`` includes them.
+        topics: topics that the client follows.
     """
 
     asks: int
@@ -101,6 +100,7 @@ class ClientStatistics(msgspec.Struct, frozen=True):
     streams: int = 0
     actors: int = 0
     overflowed: int = 0
+    topics: int = 0
 
 
 class ClusterClient(Asker):
@@ -407,61 +407,37 @@ class ClusterClient(Asker):
     ) -> AsyncGenerator[AsyncIterator[M | Lagged]]:
         """Iterate over the messages that are published to a topic of the cluster while the block runs.
 
-        Each message arrives at most once, and those of one publisher in order. While the client changes its contact, it
-        misses messages.
+        Each message arrives at most once, and those of one publisher in order. A `Lagged` stands wherever messages may be
+        missing: the iteration was too slow, a connection was full or has ended, a node has crashed, or a message could not
+        be decoded. After the last missing message there is always a `Lagged`, so reload your state when you get one.
+
+        All blocks of a client that follow the same topic share one subscription, and get the same message objects. The
+        iteration ends when the client ends, or when its contact unregisters the topic.
 
         Parameters:
             topic: a topic that the nodes have registered with `ClientReceptionist.register_topic`.
             message_types: the classes of the messages. Classes with a `message` name need not be given.
-            capacity: the number of messages that may wait for the iteration. `Lagged` replaces and counts further ones.
+            capacity: the number of messages that may wait for this iteration. `Lagged` replaces and counts further ones.
             receptionist: the name of the receptionist that has registered the topic.
 
         Raises:
-            UnknownActorError: no node has registered the topic.
-            OverloadedError: the client follows this topic too often at once; see `AccessSettings.client_asks`.
-            AskError: the contact has not answered; the subclass says why.
+            UnknownActorError: the contact has not registered the topic.
+            OverloadedError: the client follows too many topics; see `AccessSettings.client_topics`.
+            AskTimeoutError: no contact has answered within five seconds.
             SystemClosedError: the client is used outside its block.
 
         Examples:
             >>> async with client.follow(PRICES, Price) as prices:
             ...     async for price in prices:
-            ...         print(price)
+            ...         print(await load_prices() if isinstance(price, Lagged) else price)
         """
-        self._parts.runtime.check_open()
-        self._parts.runtime.codec.register(*message_types)
-        found = BufferedEvents(capacity)
-        feed = self._path_ref(SEND_LOCALLY, receptionist, messages.topic_path(topic_name(topic)))
-        receive: Behavior[Any] = Behaviors.receive(lambda ctx, message: found.put(message))
-        follower = self.spawn(Behaviors.with_lifecycle(receive, post_stop=lambda ctx: found.close()), mailbox=Mailbox())
-
-        async def request() -> None:
-            is_contact: bool = await self.ask(feed, lambda reply_to: messages.FollowTopic(follower, reply_to))
-            if not is_contact:
-                raise UnknownActorError(f"the contact has not registered {topic!r} for clients, but another node has")
-
-        requests = anyio.CancelScope()
-        try:
-            await request()
-            self._parts.runtime.start_soon(partial(self._request_again, request, requests), "casty_trio client (topic)")
-            yield found
-        finally:
-            requests.cancel()
-            await self.stop(follower)
-
-    async def _request_again(self, request: Callable[[], Awaitable[None]], scope: anyio.CancelScope) -> None:
-        """Repeat a request for each new contact, until it succeeds."""
-        throttled_log = ThrottledLogger(log, self._parts.runtime.env.now)
-        with scope, suppress(SystemClosedError):  # the client has stopped
-            async with self.events(Connected) as contacts:
-                async for _ in contacts:
-                    while True:
-                        try:
-                            await request()
-                            break
-                        except AskError as error:
-                            if isinstance(error, UnknownActorError):  # the contact may still register the topic
-                                throttled_log.warning("unknown", "no messages of a followed topic arrive: %s", error)
-                        await anyio.sleep(PAUSE)
+        parts = self._parts
+        check_text("receptionist", receptionist)
+        parts.runtime.check_open()
+        parts.runtime.check_loop()
+        parts.runtime.codec.register(*message_types)
+        async with parts.topics.follow(receptionist, topic_name(topic), capacity) as follower:
+            yield follower
 
     def _path_ref(self, delivery: int, receptionist: str, target: str) -> ActorRef[Any]:
         check_text("receptionist", receptionist)
@@ -618,6 +594,7 @@ class ClusterClient(Asker):
             streams=len(parts.router),
             actors=len(parts.actors),
             overflowed=parts.actors.overflowed,
+            topics=len(parts.topics),
         )
 
 
@@ -629,6 +606,7 @@ class ClientParts:
         topology: the state of the cluster, without its services.
         ready: set when the first state of the cluster has arrived, see `_on_state`.
         listings: the services of the cluster.
+        topics: the topics that the client follows.
     """
 
     def __init__(self, runtime: ClientRuntime, finder: ContactFinder, connect_timeout: float) -> None:
@@ -642,9 +620,15 @@ class ClientParts:
         self.topology: TopologySnapshot = TopologySnapshot()
         self.ready: anyio.Event = anyio.Event()
         self.listings: ClientListings = ClientListings(runtime.system_name, partial(ClientRef, self.refs))
+        self.topics: FollowedTopics = FollowedTopics(runtime, self.refs.read_ref)
         self._connect_timeout = connect_timeout
-        self.contact.on_disconnect = self.listings.on_disconnect
+        self.contact.on_connect = self.topics.on_connect
+        self.contact.on_disconnect = self._on_disconnect
         runtime.events.initial_events = self._initial_events
+
+    def _on_disconnect(self) -> None:
+        self.listings.on_disconnect()
+        self.topics.on_disconnect()
 
     def _initial_events(self, event_types: EventTypes) -> Iterable[Event]:
         state = (ContactPoints(self.finder.points), self.contact.connected)
@@ -682,6 +666,7 @@ class ClientParts:
         is_cancelled = error is not None and has_cancellation(error, anyio.get_cancelled_exc_class())
         settings = self.runtime.settings
         await self.actors.close(0.0 if is_cancelled else settings.actors.grace)
+        self.topics.close()  # before the connection ends, which would look like a gap
         for close in (self.router.close, self.contact.close):  # messages of other connections may go through the contact
             with anyio.move_on_after(settings.link.close_timeout + 1.0):
                 await close()
@@ -692,6 +677,7 @@ class ClientParts:
         self.runtime.asks.fail_all(SystemClosedError("the client has left its block"))
         self.runtime.events.close()
         self.listings.close()
+        self.topics.close()
         return await exit_nursery(self._task_group, error, raised, anyio.get_cancelled_exc_class())
 
     def on_frame(self, stream: Stream, link: Link, kind: int, body: memoryview) -> None:
@@ -709,6 +695,10 @@ class ClientParts:
                 ask.fail(messages.nack_error(nack))
         elif kind == FrameKind.ACTOR:
             self._on_message(link, messages.unpack_actor(body))
+        elif kind == FrameKind.PUBLISHED:
+            self.topics.on_published(body)
+        elif kind == FrameKind.FOLLOWING:
+            self.topics.on_report(body)
         elif kind == FrameKind.STATE:
             self._on_state(messages.unpack(messages.StateFrame, body))
         elif kind == FrameKind.LEAVING:

@@ -222,9 +222,11 @@ class ContactStream(Stream):
     Attributes:
         connections: the number of connections so far.
         on_frame: called with each frame from the contact, or from a node with a direct connection.
+        on_connect: called with the connection to each new contact.
         on_disconnect: called after the end of each connection.
     """
 
+    on_connect: Callable[[Link], None]
     on_disconnect: Callable[[], None]
     _timer: ScheduledCall  # ends the connection if no state arrives in time, and later if the node leaves
 
@@ -364,6 +366,7 @@ class ContactStream(Stream):
         self._timer.close()
         log.info("connected to %s at %s", link.peer_name, format_address(*self._contact))
         self._drops_messages = False
+        self.on_connect(link)
         self._flush(link)
         self._wake_senders()
         self._runtime.events.publish(Connected, link.peer_name, *self._contact)

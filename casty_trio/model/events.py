@@ -223,13 +223,19 @@ class DeadLetter(Event, frozen=True):
 
 
 class Lagged(Event, frozen=True):
-    """Replaces events that an iterator has lost because it was too slow.
+    """Stands in an iteration where events or messages are missing, or may be missing.
 
     Attributes:
-        count: number of lost events.
+        count: how many are missing. None if that is unknown, for example because a connection has ended. Then it may also
+            be that nothing is missing. Only `ClusterClient.follow` yields None.
     """
 
-    count: int
+    count: int | None
+
+
+def add_counts(first: int | None, second: int | None) -> int | None:
+    """Add two counts of `Lagged`. The sum is unknown if one of them is."""
+    return None if first is None or second is None else first + second
 
 
 class Signal(msgspec.Struct, frozen=True):

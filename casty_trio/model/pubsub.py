@@ -50,8 +50,9 @@ class Delivery(msgspec.Struct, frozen=True):
     """The result of `PubSub.publish_confirmed`.
 
     Attributes:
-        copies: number of copies that were sent: one for each subscriber, and one for each group.
-        delivered: number of copies that are known to be in the mailbox of a running subscriber.
+        copies: number of copies that were sent: one for each subscriber, for each group, and for each node whose
+            clients follow the topic.
+        delivered: number of copies that are known to be in the mailbox of a running subscriber, or on such a node.
     """
 
     copies: int
@@ -108,7 +109,8 @@ class PubSub(ABC):
         Messages from one sender arrive in the order of the calls.
 
         Returns:
-            The number of copies that were sent. If it is 0, the message becomes a dead letter.
+            The number of copies that were sent. All clients of one node share a copy. If it is 0, the message becomes a dead
+            letter, unless this node has registered the topic for clients.
 
         Raises:
             EncodeError: the message cannot be sent to other nodes. Then no copy was sent.
@@ -179,7 +181,10 @@ class PubSub(ABC):
 
     @abstractmethod
     def count_subscribers(self, topic: Topic[Any] | str) -> int:
-        """Return the number of subscribers of a topic on all nodes, including each member of a group."""
+        """Return the number of subscribers of a topic on all nodes.
+
+        Each member of a group counts. The clients of one node that follow the topic count as one subscriber.
+        """
 
 
 class ClientReceptionist(ABC):
@@ -229,16 +234,26 @@ class ClientReceptionist(ABC):
         """End a subscription. Do nothing if there is none."""
 
     @abstractmethod
-    def register_topic(self, topic: Topic[M], *message_types: type[M]) -> None:
+    def register_topic(self, topic: Topic[M] | str, *message_types: type[M], prefix: bool = False) -> None:
         """Let clients follow a topic of `PubSub` with `ClusterClient.follow`. Call this on each node that accepts clients.
 
-        This node then passes the messages on to the clients whose contact it is. A repeated call has no effect.
+        This node only remembers the name, and sends nothing until a client follows. A repeated call has no effect.
 
         Parameters:
-            topic: the topic.
+            topic: the topic, or its name.
             message_types: the classes of the messages. Classes with a `message` name need not be given.
+            prefix: whether clients may follow all topics whose names begin with this name.
 
         Raises:
-            UsageError: there are too many subscriptions.
-            SettingsError: the names of topic and receptionist are too long together.
+            SettingsError: the name is not allowed.
+
+        Examples:
+            >>> system.client_receptionist().register_topic("orders/", Progress, prefix=True)
+        """
+
+    @abstractmethod
+    def unregister_topic(self, topic: Topic[Any] | str, *, prefix: bool = False) -> None:
+        """Undo `register_topic` with the same name and ``prefix``. Do nothing if there was no such call.
+
+        Clients of this node that may no longer follow a topic get a last `Lagged`, and their iterations end.
         """

@@ -209,8 +209,12 @@ class Registry:
         return (uid, path, incarnation) in self._entry_counts
 
     def versions(self) -> tuple[tuple[int, int], ...]:
-        """The uid and version of each bucket that was ever changed, sorted."""
-        return tuple((uid, self._buckets[uid].version) for uid in sorted(self._buckets) if self._buckets[uid].version)
+        """The uid and version of each bucket that was ever changed, sorted.
+
+        Unsent changes do not count. Otherwise, members would request the whole bucket as long as it keeps changing.
+        """
+        versions = {uid: bucket.version for uid, bucket in self._buckets.items()} | {self.uid: self._sent_version}
+        return tuple(sorted(each for each in versions.items() if each[1]))
 
     # --- Entries of this node -----------------------------------------------------------------------------------------
 
@@ -279,8 +283,8 @@ class Registry:
 
     def connected(self, uid: int) -> None:
         """Send the version of the own bucket on a new connection, because messages on the last one may be lost."""
-        if uid in self._members and self._own.version:
-            self._send(uid, BucketVersions(((self.uid, self._own.version),), whole=False))
+        if uid in self._members and self._sent_version:
+            self._send(uid, BucketVersions(((self.uid, self._sent_version),), whole=False))
 
     def tick(self, now: float) -> None:
         """Send all versions to the next member, if it is time."""
@@ -332,6 +336,8 @@ class Registry:
 
     def _send_buckets(self, receiver: int, uids: Iterable[int]) -> None:
         for uid in uids:
+            if uid == self.uid:
+                self.flush()  # so that the next delta applies to the version that is sent here
             bucket = self._buckets.get(uid)
             if bucket is not None and bucket.version:
                 self._send(receiver, FullBucket(uid, bucket.version, tuple(bucket.entries)))

@@ -5,14 +5,16 @@ group, and one of each group. It sends the message once to each node (`Deliver`)
 single actors. So the messages of one sender keep their order. For a confirmed publication, each node replies how many
 subscribers have received it (`Delivered`).
 
+Clients that follow a topic are not in the registry; see `casty_trio.registry.follow_service`.
+
 Other features use the same entries under reserved keys: actors that are reached by their path (`PATHS`), what clients reach
 by path or topic (`RESERVED`), and barriers (`casty_trio.registry.barriers`).
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from typing import Any, Final, TypeAlias, TypeVar
 
 import msgspec
@@ -27,23 +29,21 @@ from casty_trio.errors import (
     LinkClosedError,
     LinkFullError,
     MailboxFullError,
-    OverloadedError,
     ProtocolError,
     RequestRefusedError,
     UnknownActorError,
     UsageError,
 )
 from casty_trio.model.address import ActorAddress
-from casty_trio.model.behavior import Behaviors, behavior_message_types
-from casty_trio.model.context import ActorContext, Behavior
-from casty_trio.model.events import ClusterClientUnreachable, ClusterClientUp, Event, Terminated
+from casty_trio.model.behavior import behavior_message_types
+from casty_trio.model.events import ClusterClientUnreachable, ClusterClientUp, Event
 from casty_trio.model.failures import escaped
 from casty_trio.model.pubsub import ClientReceptionist, Delivery, PubSub, Topic, actor_path, topic_name
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.restart_strategies import Directive, OneForOneStrategy
+from casty_trio.registry.follow_service import FollowService, confirm_delivery
 from casty_trio.registry.receptionist import RegistryService
 from casty_trio.registry.registry import RegistryEntry, path_key
-from casty_trio.remote.connection import ClientActorRef, PeerConnection, RemoteReplyRef
+from casty_trio.remote.connection import PeerConnection, RemoteReplyRef
 from casty_trio.remote.node import REFUSED
 from casty_trio.settings import ASK_TIMEOUT
 from casty_trio.transport import messages
@@ -54,7 +54,6 @@ from casty_trio.transport.messages import (
     SEND_TO_ALL,
     Deliver,
     Delivered,
-    FollowTopic,
     SendFrame,
     topic_path,
 )
@@ -98,21 +97,26 @@ class PendingConfirmation:
 
     Attributes:
         delivered: how many subscribers have received it so far.
-        missing: the connections to the nodes without a reply.
+        missing: the number of replies that are expected on each connection.
         done: set when all have replied.
     """
 
     def __init__(self) -> None:
         self.delivered: int = 0
-        self.missing: dict[PeerConnection, None] = {}
+        self.missing: Counter[PeerConnection] = Counter()
         self.done: trio.Event = trio.Event()
 
     def on_reply(self, connection: PeerConnection, delivered: int) -> None:
-        """Count the reply of a node, or 0 when its connection has ended."""
-        if self.missing.pop(connection, self) is not self:
+        if connection in self.missing:
             self.delivered += delivered
-            if not self.missing:
-                self.done.set()
+            self.missing[connection] -= 1
+            if not self.missing[connection]:
+                self.stop_waiting(connection)
+
+    def stop_waiting(self, connection: PeerConnection) -> None:
+        """Expect no more replies on a connection."""
+        if self.missing.pop(connection, None) is not None and not self.missing:
+            self.done.set()
 
 
 class TopicService(PubSub):
@@ -132,16 +136,18 @@ class TopicService(PubSub):
         self._pending: dict[int, PendingConfirmation] = {}
         self._last_number = 0
         self.clients: ClientReceptionistService = ClientReceptionistService(self)
+        self.followed: FollowService = FollowService(cluster)
         cluster.node.handlers[FrameKind.DELIVER] = self._on_deliver
         cluster.node.handlers[FrameKind.DELIVERED] = self._on_delivered
         cluster.node.handlers[FrameKind.SEND] = self.clients.on_send
 
     def connection_ended(self, connection: PeerConnection) -> None:
         self.clients.disconnected(connection)
+        self.followed.connection_ended(connection)
         for pending in self._pending.values():
-            pending.on_reply(connection, 0)
+            pending.stop_waiting(connection)
 
-    def _check_usable(self) -> None:
+    def check_usable(self) -> None:
         """Refuse a call from another thread, or outside the block of the system."""
         self.cluster.runtime.check_thread()
         self.cluster.runtime.check_running()
@@ -162,7 +168,7 @@ class TopicService(PubSub):
 
     def subscribe_key(self, key: str, ref: ActorRef[Any], group: str | None = None) -> None:
         """As `subscribe`, also for reserved keys."""
-        self._check_usable()
+        self.check_usable()
         subscriber, entry = self._entry(key, ref, group)
         if subscriber.cell.ended or entry in self._local.under(entry.lookup_key):
             return
@@ -201,12 +207,13 @@ class TopicService(PubSub):
     # --- Subscribers of all nodes -------------------------------------------------------------------------------------
 
     def topics(self) -> tuple[str, ...]:
-        keys = dict.fromkeys((*self._local.keys(), *self.registry.state.remote_keys()))
+        keys = dict.fromkeys((*self._local.keys(), *self.registry.state.remote_keys(), *self.followed.topics()))
         return tuple(sorted(key for key in keys if not key.startswith(RESERVED)))
 
     def count_subscribers(self, topic: Topic[Any] | str) -> int:
-        subscribers = self.subscribers(_topic_key(topic))
-        return len(subscribers.all) + sum(len(members) for members in subscribers.groups.values())
+        name = _topic_key(topic)
+        subscribers = self.subscribers(name)
+        return len(subscribers.all) + sum(map(len, subscribers.groups.values())) + self.followed.count_nodes(name)
 
     def subscribers(self, key: str) -> TopicSubscribers:
         """The subscribers of a topic, or the actors at a path if this is a `path_key`."""
@@ -262,7 +269,20 @@ class TopicService(PubSub):
 
     def publish(self, topic: Topic[Any] | str, message: Any) -> int:
         name = _topic_key(topic)
-        return self.deliver(message, self.recipients(name), topic_path(name), "nobody has subscribed")
+        recipients, copies = self._prepare(name, message)
+        self._deliver_to(recipients, message)
+        self.followed.publish(name, message)
+        return copies
+
+    def _prepare(self, topic: str, message: Any) -> tuple[list[Recipient], int]:
+        """Check a publication, and return its recipients and the number of its copies. Without any, it is a dead letter."""
+        self.check_usable()
+        self.followed.check(topic, message)
+        recipients = self.recipients(topic)
+        copies = len(recipients) + self.followed.count_nodes(topic)
+        if not copies and not self.followed.is_registered(topic):  # it is normal that no client follows such a topic
+            self._dead_letter(message, topic_path(topic), "nobody has subscribed")
+        return recipients, copies
 
     def send(self, path: str, message: Any, *, local_affinity: bool = False) -> bool:
         check_flag("local_affinity", local_affinity)
@@ -279,15 +299,18 @@ class TopicService(PubSub):
 
     def deliver(self, message: Any, recipients: list[Recipient], path: str, why: str) -> int:
         """Send a message to its recipients, and return their number. If there is none, it is a dead letter for ``path``."""
-        self._check_usable()
+        self.check_usable()
+        self._deliver_to(recipients, message)
+        if not recipients:
+            self._dead_letter(message, path, why)
+        return len(recipients)
+
+    def _deliver_to(self, recipients: list[Recipient], message: Any) -> None:
         local, remote = _split(recipients)
         for addresses in remote.values():  # these first: if the message cannot be encoded, nobody gets it
             self.cluster.node.peers.tell_all(addresses, message)
         for ref in local:
             self._tell(ref, self.cluster.node.check.copy(message))
-        if not recipients:
-            self._dead_letter(message, path, why)
-        return len(recipients)
 
     def _dead_letter(self, message: Any, path: str, why: str) -> None:
         self.cluster.runtime.dead_letter(message, self.cluster.node.peers.ref_without_actor(path), why)
@@ -308,23 +331,23 @@ class TopicService(PubSub):
 
     async def publish_confirmed(self, topic: Topic[Any] | str, message: Any, *, timeout: float = ASK_TIMEOUT) -> Delivery:
         check_seconds("timeout", timeout)
-        self._check_usable()
+        self.check_usable()
         name = _topic_key(topic)
         await trio.lowlevel.checkpoint_if_cancelled()
-        recipients = self.recipients(name)
+        recipients, copies = self._prepare(name, message)
         local, remote = _split(recipients)
         self._last_number = number = self._last_number + 1
         pending = self._pending[number] = PendingConfirmation()
         try:
             self._send_to_nodes(number, pending, message, remote)
             pending.delivered += sum(self._tell(ref, self.cluster.node.check.copy(message)) for ref in local)
-            if not recipients:
-                self._dead_letter(message, topic_path(name), "nobody has subscribed")
+            pending.delivered += self.followed.has_clients(name)
+            pending.missing.update(self.followed.publish(name, message, number))
             await trio.lowlevel.cancel_shielded_checkpoint()
             with trio.move_on_after(timeout):
                 if pending.missing:
                     await pending.done.wait()
-            return Delivery(len(recipients), pending.delivered)
+            return Delivery(copies, pending.delivered)
         finally:
             del self._pending[number]
 
@@ -340,7 +363,7 @@ class TopicService(PubSub):
                     raise LinkClosedError("there is no connection to its node")
                 frame = Deliver(number, targets, name, messages.raw(body))
                 connection.link.write(FrameKind.DELIVER, messages.pack(frame))
-                pending.missing[connection] = None
+                pending.missing[connection] += 1
             except (LinkFullError, LinkClosedError) as error:
                 for address in addresses:
                     self.cluster.runtime.dead_letter(message, self.cluster.node.peers.ref(address, dial=False), str(error))
@@ -348,10 +371,8 @@ class TopicService(PubSub):
     def _on_deliver(self, connection: PeerConnection, body: memoryview) -> None:
         frame = messages.unpack(Deliver, body)
         count = self._deliver_here(connection, frame)
-        if not frame.number:  # nobody waits for a confirmation
-            return
-        with suppress(LinkFullError, LinkClosedError):  # then the publisher waits until its timeout
-            connection.link.write_control(FrameKind.DELIVERED, messages.pack(Delivered(frame.number, count)))
+        if frame.number:  # otherwise nobody waits for a confirmation
+            confirm_delivery(connection, frame.number, count)
 
     def _deliver_here(self, connection: PeerConnection, frame: Deliver) -> int:
         """Deliver a publication of another node to actors of this one, and return how many have received it.
@@ -436,86 +457,21 @@ class NamedClientReceptionist(ClientReceptionist):
     def unregister_subscriber(self, topic: Topic[Any] | str, ref: ActorRef[Any], *, group: str | None = None) -> None:
         self._topics.unsubscribe_key(self._key(topic_name(topic), topic=True), _topic_subscriber(ref), group)
 
-    def register_topic(self, topic: Topic[M], *message_types: type[M]) -> None:
+    def register_topic(self, topic: Topic[M] | str, *message_types: type[M], prefix: bool = False) -> None:
+        check_flag("prefix", prefix)
+        self._topics.check_usable()
         self._topics.cluster.node.codec.register(*message_types)
-        name = _topic_key(topic)
-        key = self._key(topic_path(name), topic=False)
-        if all(isinstance(each, ActorAddress) for each in self._topics.at_path(key)):  # this node has no feed yet
-            feed = self._topics.cluster.runtime.spawn_cell(TopicFeed(self._topics, name).behavior(), None)
-            self._topics.subscribe_key(key, feed.ref)
+        self._topics.followed.register(self._name, _topic_key(topic), prefix=prefix)
+
+    def unregister_topic(self, topic: Topic[Any] | str, *, prefix: bool = False) -> None:
+        check_flag("prefix", prefix)
+        self._topics.cluster.runtime.check_thread()
+        self._topics.followed.unregister(self._name, _topic_key(topic), prefix=prefix)
 
     def _key(self, target: str, *, topic: bool) -> str:
         key = _client_key(self._name, target, topic=topic)
         check_text("what clients are to reach", key)
         return key
-
-
-class Publication:
-    """A message of a topic, for the actor that passes it on to clients. Not a dataclass, which clients could send."""
-
-    def __init__(self, content: Any) -> None:
-        self.content: Any = content
-
-
-FeedMessage: TypeAlias = FollowTopic | Publication
-
-
-class TopicFeed:
-    """Passes the messages of a topic on to the clients that follow it, while this node is their contact.
-
-    A client sends its ref to each new contact. If the former one continued, the client would get each message twice.
-
-    Parameters:
-        topics: the topics of the cluster.
-        name: the name of the topic.
-    """
-
-    def __init__(self, topics: TopicService, name: str) -> None:
-        self._topics = topics
-        self._name = name
-        self._followers: dict[int, dict[ClientActorRef, None]] = {}  # by the uid of their client
-
-    def behavior(self) -> Behavior[FeedMessage]:
-        """The behaviour of its actor. A message that cannot be sent to clients must not end it."""
-        return Behaviors.supervise(Behaviors.setup(self._begin), OneForOneStrategy(decider=lambda _: Directive.resume))
-
-    def _begin(self, ctx: ActorContext[FeedMessage]) -> Behavior[FeedMessage]:
-        self._topics.subscribe(self._name, ctx.adapter(Publication))
-        return Behaviors.receive(self._receive, self._on_signal)
-
-    def _receive(self, ctx: ActorContext[FeedMessage], message: FeedMessage) -> None:
-        match message:
-            case FollowTopic(ClientActorRef() as follower, reply_to):
-                self._add_follower(ctx, follower, reply_to)
-            case FollowTopic(reply_to=reply_to):  # another node has passed it on
-                reply_to.tell(False)
-            case Publication():
-                for uid, followers in self._followers.items():
-                    if self._is_contact_of(uid):
-                        for follower in followers:
-                            follower.tell(message.content)
-
-    def _add_follower(self, ctx: ActorContext[FeedMessage], follower: ClientActorRef, reply_to: ActorRef[bool]) -> None:
-        followers = self._followers.setdefault(follower.uid, {})
-        limit = self._topics.cluster.runtime.all_settings.access.client_asks
-        if follower in followers or len(followers) < limit:
-            ctx.watch(follower)
-            followers[follower] = None
-            reply_to.tell(True)
-        elif isinstance(reply_to, RemoteReplyRef):
-            text = f"this client follows {self._name!r} {limit} times already: share the messages, or raise client_asks"
-            reply_to.fail(OverloadedError(text))
-
-    def _is_contact_of(self, uid: int) -> bool:
-        connections = self._topics.cluster.node.clients.connections_of(uid)
-        return any(connection.subscribed for connection in connections)
-
-    def _on_signal(self, ctx: ActorContext[FeedMessage], signal: Terminated) -> None:
-        if isinstance(signal.ref, ClientActorRef):
-            followers = self._followers[signal.ref.uid]
-            del followers[signal.ref]
-            if not followers:
-                del self._followers[signal.ref.uid]
 
 
 def _client_key(receptionist: str, target: str, *, topic: bool) -> str:

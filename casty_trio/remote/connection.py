@@ -64,6 +64,7 @@ CLIENT_KINDS: Final = frozenset(
         FrameKind.CANCEL,
         FrameKind.DATA,
         FrameKind.ENTITY,
+        FrameKind.FOLLOW,
         FrameKind.LEAVING,
         FrameKind.REFRESH,
         FrameKind.SEND,

@@ -238,6 +238,7 @@ class Node:
 
     async def _close_connections(self) -> None:
         """Close each connection after a goodbye. The actors have stopped before, so that their replies are sent."""
+        self.cluster.connections_closing()
         self.peers.leave()
         self._accepting.cancel()
         for connection in self.connections:

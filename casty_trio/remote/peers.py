@@ -592,6 +592,9 @@ class ClusterHooks(Protocol):
     def connection_ended(self, connection: PeerConnection) -> None:
         """Handle the end of a connection to another node or a client."""
 
+    def connections_closing(self) -> None:
+        """Write the last frames, because this node shuts down and closes all its connections next."""
+
     def connection_refused(self, peer: Peer) -> None:
         """Nothing listens at the address of another node."""
 

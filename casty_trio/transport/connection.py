@@ -91,6 +91,8 @@ ROOM: Final = {
     FrameKind.FORWARDED_MESSAGE: 2,  # less than for replies, because a shard may leave many messages
     FrameKind.SERVICES: 2,
     FrameKind.TOPICS: 2,
+    FrameKind.FOLLOW: 2,
+    FrameKind.FOLLOWING: 2,
     FrameKind.STATE: 2,
     FrameKind.DATA: 3,  # more than for forwarded messages: entities wait until their ids are in the shared data
     FrameKind.PLACEMENT: RESERVED,

@@ -16,7 +16,7 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from casty_trio.errors import CastyError, SystemClosedError
-from casty_trio.model.events import Event, EventStream, EventTypes, Lagged, check_event_types
+from casty_trio.model.events import Event, EventStream, EventTypes, Lagged, add_counts, check_event_types
 from casty_trio.model.services import Listing, ServiceKey, check_key
 from casty_trio.validation import check_count
 
@@ -81,10 +81,15 @@ class BufferedEvents(BufferIterator[Any]):
         if self._events < self._capacity:
             self._waiting.append(event)
             self._events += 1
-        elif type(last := self._waiting[-1]) is Lagged:
-            self._waiting[-1] = Lagged(last.count + 1)
+            self._changed.set()
         else:
-            self._waiting.append(Lagged(1))
+            self.lag(1)
+
+    def lag(self, count: int | None) -> None:
+        """Add a `Lagged`, or add the count to the last item if that is one."""
+        if self._waiting and type(self._waiting[-1]) is Lagged:
+            count = add_counts(self._waiting.pop().count, count)
+        self._waiting.append(Lagged(count))
         self._changed.set()
 
     def _take(self) -> Any:

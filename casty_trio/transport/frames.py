@@ -78,6 +78,9 @@ class FrameKind:
     SINGLETON = 54
     KEEPING = 57  # only earlier versions of nodes send it
     DATA = 58
+    FOLLOW = 64
+    FOLLOWING = 65
+    PUBLISHED = 66
 
 
 # Upper case only, because classes have other integer attributes since Python 3.13.

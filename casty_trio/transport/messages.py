@@ -41,11 +41,9 @@ from casty_trio.errors import (
 )
 from casty_trio.model.address import ActorAddress, quote_name
 from casty_trio.model.failures import describe_error, escaped
-from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import ServiceEntry
 from casty_trio.model.shared_data import Entries, Entry, EntryId, Level, Name, ValueChange
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
-from casty_trio.serialization.type_names import message
 from casty_trio.transport.frames import FrameKind
 
 MOST_ENTRIES: Final = 20_000
@@ -244,21 +242,75 @@ class WaitQuery(msgspec.Struct, array_like=True, frozen=True):
     actors: tuple[str, ...] = ()
 
 
-@message("casty_trio.FollowTopic")
-class FollowTopic(msgspec.Struct, frozen=True):
-    """A client asks the feed of a topic for its messages; see `ClusterClient.follow`. Encoded like a message of a program.
+Missed: TypeAlias = Annotated[int, Meta(ge=0, le=2**62)] | None
+"""The number of messages of a topic that a follower has missed; None if it is unknown, and may also be 0."""
+
+
+class Follow(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """Subscribes to a topic until `Unfollow` or the end of the connection. A contact sends it for its clients, too.
 
     Attributes:
-        follower: the actor of the client that gets the messages.
-        reply_to: gets True when the feed knows the follower, or False if the client has another contact.
+        number: identifies the subscription in all later frames.
+        receptionist: the receptionist that has registered the topic; empty between nodes.
+        late: whether the clients of the sending node follow the topic already, so that they have missed earlier messages.
     """
 
-    follower: ActorRef[Any]
-    reply_to: ActorRef[bool]
+    number: int
+    topic: Annotated[str, Meta(min_length=1, max_length=LONGEST_NAME)]
+    receptionist: Annotated[str, Meta(max_length=LONGEST_NAME)] = ""
+    late: bool = False
+
+
+class Unfollow(msgspec.Struct, array_like=True, frozen=True, tag=2):
+    """Ends a subscription. There is no answer."""
+
+    number: int
+
+
+class Following(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """Confirms a subscription, or reports messages that were missed since its last frame.
+
+    Attributes:
+        in_gap: whether the contact lacks the messages of a member until further notice.
+    """
+
+    number: int
+    missed: Missed
+    in_gap: bool = False
+
+
+class FollowRefused(msgspec.Struct, array_like=True, frozen=True, tag=2):
+    """Refuses or ends the subscription of a client. The NACK has the number of the subscription."""
+
+    nack: NackFrame
+
+
+class PublisherStopped(msgspec.Struct, array_like=True, frozen=True, tag=3):
+    """Reports that the sending node publishes nothing more, because it shuts down."""
+
+
+class PublishedFrame(msgspec.Struct, array_like=True, frozen=True):
+    """A message of a followed topic. It also confirms the subscription, and reports the messages missed before it.
+
+    Attributes:
+        publication: as the ``number`` of `Deliver`.
+    """
+
+    number: int
+    missed: Missed
+    publication: int
+    name: str
+    body: msgspec.Raw
+
+
+FollowRequest: TypeAlias = Follow | Unfollow
+FollowReport: TypeAlias = Following | FollowRefused | PublisherStopped
+unpack_follow_request: Final[StrictDecoder[FollowRequest]] = strict_decoder(FollowRequest, "a request about a topic")
+unpack_follow_report: Final[StrictDecoder[FollowReport]] = strict_decoder(FollowReport, "a report about a topic")
 
 
 def topic_path(topic: str) -> str:
-    """The path of a topic in dead letters and errors. Clients also reach its feed there."""
+    """The path of a topic in dead letters and errors."""
     return f"/$topics/{quote_name(topic)}"
 
 
@@ -409,9 +461,14 @@ def nack_error(nack: NackFrame) -> AskError:
 
 def nack(ask: int, error: Exception) -> bytes:
     """Encode the NACK that ends an ask with an error."""
+    return pack(nack_of(ask, error))
+
+
+def nack_of(ask: int, error: Exception) -> NackFrame:
+    """The opposite of `nack_error`."""
     text = str(error) if isinstance(error, CastyError) else describe_error(error)  # others may raise in `str()`
     reason = text.encode(errors="replace")[:_REASON].decode(errors="ignore")
-    return pack(NackFrame(ask, _CODES.get(type(error), "refused"), reason))
+    return NackFrame(ask, _CODES.get(type(error), "refused"), reason)
 
 
 def pack_failure(ask: int, target: tuple[str, int], error: Exception, uid: int = 0) -> bytes:

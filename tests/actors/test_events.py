@@ -359,6 +359,7 @@ def test_events_and_lagged_markers_add_up_to_all_published_events(capacity: int,
         def add(event: DeadLetter | Lagged) -> None:
             match event:
                 case Lagged(count):
+                    assert count is not None
                     assert count > 0
                     numbers.extend(range(len(numbers), len(numbers) + count))
                 case DeadLetter(message):

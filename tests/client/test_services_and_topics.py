@@ -17,6 +17,7 @@ from casty_trio import (
     ClientSettings,
     ClusterClient,
     ClusteredActorSystem,
+    Lagged,
     ReconnectTimeoutError,
     RequestRefusedError,
     ServiceKey,
@@ -89,7 +90,7 @@ async def test_subscription_reports_each_change_of_a_service(node: NodeInThread,
 
 
 async def test_published_messages_reach_each_subscriber_once_in_order(node: NodeInThread, anyio_backend_name: str) -> None:
-    """P1: on Trio and on asyncio."""
+    """P2: on Trio and on asyncio."""
     assert sniffio.current_async_library() == anyio_backend_name
     services = ServiceActors(node)
     await services.start("first")
@@ -114,6 +115,24 @@ async def test_client_follows_a_topic(node: NodeInThread, anyio_backend_name: st
     async with ClusterClient([("127.0.0.1", node.port)], NAME) as client, client.follow(NEWS, Put) as news:
         await anyio.to_thread.run_sync(node.call, publish)
         assert [await anext(news) for _ in range(20)] == [Put(number) for number in range(20)]
+
+
+async def test_followers_share_a_topic_and_lag_alone(node: NodeInThread, anyio_backend_name: str) -> None:
+    """P2: on Trio and on asyncio."""
+    assert sniffio.current_async_library() == anyio_backend_name
+
+    def publish_and_unregister(system: ClusteredActorSystem) -> None:
+        for number in range(3):
+            system.pubsub.publish(NEWS, Put(number))
+        system.client_receptionist().unregister_topic("n", prefix=True)
+
+    await anyio.to_thread.run_sync(node.call, lambda system: system.client_receptionist().register_topic("n", prefix=True))
+    client = ClusterClient([("127.0.0.1", node.port)], NAME)
+    async with client, client.follow(NEWS, Put) as fast, client.follow(NEWS, Put, capacity=1) as slow:
+        assert client.statistics().topics == 1
+        await anyio.to_thread.run_sync(node.call, publish_and_unregister)
+        assert [each async for each in fast] == [Put(0), Put(1), Put(2), Lagged(None)]
+        assert [each async for each in slow] == [Put(0), Lagged(None)]
 
 
 async def test_every_client_gets_its_own_replies(node: NodeInThread, anyio_backend_name: str) -> None:

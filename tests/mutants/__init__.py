@@ -223,6 +223,24 @@ MUTANTS = [
         ("Peers.find_actor", "incarnation in ...", "True"),
     ),
     _mutant(
+        "P2",
+        "a follower does not learn that the connection to a publishing node has ended",
+        "registry/test_topic_gaps.py::test_long_gap_is_reported_at_its_start_and_at_its_end",
+        ("Feeds._lose", "self._report(feed, None)", "None"),
+    ),
+    _mutant(
+        "P2-full",
+        "a follower does not learn that a full connection has dropped messages",
+        "registry/test_topic_gaps.py::test_messages_that_a_full_connection_drops_are_counted",
+        ("Followers.send", "subscription.report(1, later=True)", "None"),
+    ),
+    _mutant(
+        "P2-entering",
+        "a follower enters its block before all members have its subscription",
+        "registry/test_topic_gaps.py::test_follower_gets_the_first_message_of_a_distant_node",
+        ("Feeds._open", "self._call_after_timeout(...)", "None"),
+    ),
+    _mutant(
         "S1",
         "a region follows outdated coordinators",
         "sharding/test_region_assignments.py::test_region_obeys_only_the_coordinator_of_the_highest_term",

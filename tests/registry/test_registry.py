@@ -117,6 +117,7 @@ def test_new_members_and_new_connections_get_the_version() -> None:
     one = Node(ONE, TWO)
     assert one.call("connected", TWO) == [], "an empty bucket is not announced"
     one.registry.add(entry("a"))
+    one.call("flush")
     versions = BucketVersions(((ONE, 1),), whole=False)
     assert one.call("connected", TWO) == [(TWO, versions)]
     assert one.call("connected", THREE) == []
@@ -134,6 +135,7 @@ def test_node_compares_with_members_in_turn() -> None:
     assert one.call("tick", 0.5) == []
     assert one.call("tick", 1.0) == [], "all buckets are empty"
     one.registry.add(entry("a"))
+    one.call("flush")
     messages = [one.call("tick", float(second)) for second in range(2, 5)]
     versions = BucketVersions(((TWO, 1),), whole=True)
     assert messages == [[(THREE, versions)], [(ONE, versions)], [(THREE, versions)]]
@@ -142,6 +144,7 @@ def test_node_compares_with_members_in_turn() -> None:
 def test_comparison_exchanges_newer_buckets_in_both_directions() -> None:
     one = Node(ONE, TWO, THREE)
     one.registry.add(entry("a"))
+    one.call("flush")
     one.call("receive", THREE, FullBucket(THREE, 4, (entry("c"),)))
     assert one.call("receive", TWO, BucketVersions(((TWO, 3), (THREE, 2)), whole=True)) == [
         (TWO, FullBucket(ONE, 1, (entry("a"),))),
@@ -153,12 +156,30 @@ def test_comparison_exchanges_newer_buckets_in_both_directions() -> None:
     assert one.call("receive", TWO, versions) == [], "a node does not need its own bucket"
 
 
+def test_unsent_changes_do_not_cause_a_whole_bucket_to_be_sent() -> None:
+    one = Node(ONE, TWO)
+    one.registry.add(entry("a"))
+    one.call("flush")
+    one.registry.add(entry("b"))
+    versions = BucketVersions(((ONE, 1),), whole=True)
+    assert one.call("tick", 1.0) == [(TWO, versions)]
+    assert one.call("receive", TWO, versions) == []
+
+
+def test_next_delta_applies_to_the_whole_bucket_that_was_sent() -> None:
+    one = Node(ONE, TWO)
+    one.registry.add(entry("a"))
+    assert one.call("receive", TWO, RequestBuckets((ONE,)))[-1] == (TWO, FullBucket(ONE, 1, (entry("a"),)))
+    one.registry.add(entry("b"))
+    assert one.call("flush") == [(TWO, BucketDelta(1, 2, (entry("b"),), ()))]
+
+
 def test_node_exceeds_a_false_version_of_its_own_bucket() -> None:
     one = Node(ONE, TWO)
     one.registry.add(entry("a"))
     assert one.call("receive", TWO, BucketVersions(((ONE, 7),), whole=False)) == []
-    assert one.registry.versions() == ((ONE, 8),)
     assert one.call("flush") == [(TWO, BucketDelta(0, 8, (entry("a"),), ()))]
+    assert one.registry.versions() == ((ONE, 8),)
     one.call("receive", TWO, BucketVersions(((ONE, buckets.LAST_VERSION),), whole=False))
     assert one.registry.versions() == ((ONE, 8),), "there is no higher version"
 

@@ -819,7 +819,10 @@ def test_invalid_arguments_are_refused() -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize("kind", [FrameKind.DELIVER, FrameKind.DELIVERED, FrameKind.TOPICS])
+@pytest.mark.parametrize(
+    "kind",
+    [FrameKind.DELIVER, FrameKind.DELIVERED, FrameKind.TOPICS, FrameKind.FOLLOW, FrameKind.FOLLOWING, FrameKind.PUBLISHED],
+)
 def test_malformed_topic_frame_ends_the_connection(kind: int) -> None:
     """W2."""
 

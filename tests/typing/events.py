@@ -14,7 +14,7 @@ async def iterated(system: ActorSystem) -> None:
                 assert_type(letter.message, object)
                 assert_type(letter.reason, str)
             else:
-                assert_type(letter.count, int)
+                assert_type(letter.count, int | None)
 
     async with system.events(Event) as events:
         async for event in events:

@@ -1,0 +1,260 @@
+"""The topics that a client follows; see `ClusterClient.follow`.
+
+The client has one `SharedSubscription` for each topic, and one `Follower` for each ``follow`` block. It decodes a message
+once, and puts it into the buffer of each follower. `casty_trio.registry.follow_service` is the other end.
+
+| State | Event | Next state | The followers get |
+| --- | --- | --- | --- |
+| `UNSENT` | there is a contact | `REQUESTED` | |
+| `REQUESTED` | the contact confirms | `CONFIRMED` | `Lagged`, if they have entered their block before |
+| `REQUESTED` | the contact refuses | `UNSENT`, for `RETRY_INTERVAL` | its error, if they are still entering |
+| `CONFIRMED` | the contact refuses: the topic was unregistered | the end | `Lagged`, and the end of the iteration |
+| any | the connection ends | `UNSENT` | `Lagged`, if the state was `CONFIRMED` |
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from enum import Enum, auto
+from functools import partial
+from typing import Any, Final
+
+import anyio
+import msgspec
+from anyio.lowlevel import checkpoint_if_cancelled
+
+from casty_trio.client.runtime import ClientRuntime, log
+from casty_trio.errors import (
+    AskTimeoutError,
+    DecodeError,
+    LinkClosedError,
+    NotConnectedError,
+    ProtocolError,
+    SystemClosedError,
+)
+from casty_trio.logs import ThrottledLogger
+from casty_trio.serialization.refs import RefReader
+from casty_trio.settings import ASK_TIMEOUT
+from casty_trio.transport import messages
+from casty_trio.transport.connection import Link
+from casty_trio.transport.event_subscriptions import BufferedEvents
+from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.messages import Follow, Following, FollowRefused, PublishedFrame, Unfollow
+
+RETRY_INTERVAL: Final = 1.0
+"""Seconds after which a topic is requested again from a new contact that has refused it."""
+
+
+class State(Enum):
+    UNSENT = auto()
+    REQUESTED = auto()
+    CONFIRMED = auto()
+
+
+class Follower(BufferedEvents):
+    """The iterator of one ``follow`` block.
+
+    Attributes:
+        answered: set when the block can be entered, or has failed.
+        error: why it has failed.
+    """
+
+    def __init__(self, capacity: int) -> None:
+        super().__init__(capacity)
+        self.answered: anyio.Event = anyio.Event()
+        self.error: Exception | None = None
+
+    def fail(self, error: Exception) -> None:
+        """Refuse the block, unless it was entered."""
+        if not self.answered.is_set():
+            self.error = error
+            self.answered.set()
+
+
+class SharedSubscription(msgspec.Struct, eq=False):
+    """One topic, and the blocks that follow it.
+
+    Attributes:
+        in_gap: see `Following`.
+    """
+
+    request: Follow
+    followers: dict[Follower, None] = {}
+    state: State = State.UNSENT
+    in_gap: bool = False
+
+    def admit(self, follower: Follower) -> None:
+        """Let a follower enter its block, unless it has done so."""
+        if not follower.answered.is_set():
+            follower.answered.set()
+            if self.in_gap:
+                follower.lag(None)
+
+    def confirm(self, missed: int | None) -> None:
+        """Handle a frame of the contact, which confirms the subscription if it is the first one."""
+        if self.state is not State.CONFIRMED:
+            self.state = State.CONFIRMED
+            self.lag(None)
+            for follower in self.followers:
+                self.admit(follower)
+        if missed != 0:
+            self.lag(missed)
+
+    def lag(self, count: int | None) -> None:
+        """Report missed messages to the followers that have entered their block."""
+        for follower in self.followers:
+            if follower.answered.is_set():
+                follower.lag(count)
+
+
+class FollowedTopics:
+    """The subscriptions of a client at its contact.
+
+    Parameters:
+        runtime: the runtime of the client.
+        read_ref: decodes the refs in messages.
+    """
+
+    def __init__(self, runtime: ClientRuntime, read_ref: RefReader) -> None:
+        self._runtime = runtime
+        self._read_ref = read_ref
+        self._log = ThrottledLogger(log, runtime.env.now)
+        self._link: Link | None = None
+        self._by_name: dict[tuple[str, str], SharedSubscription] = {}  # by receptionist and topic
+        self._by_number: dict[int, SharedSubscription] = {}
+        self._last_number = 0
+
+    def __len__(self) -> int:
+        return len(self._by_number)
+
+    # --- Blocks -----------------------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def follow(self, receptionist: str, topic: str, capacity: int) -> AsyncGenerator[AsyncIterator[Any]]:
+        """See `ClusterClient.follow`."""
+        follower = Follower(capacity)
+        await checkpoint_if_cancelled()
+        subscription = self._by_name.get((receptionist, topic)) or self._add(receptionist, topic)
+        subscription.followers[follower] = None
+        try:
+            self._request(subscription)
+            if subscription.state is State.CONFIRMED:
+                subscription.admit(follower)
+            await self._wait_answered(follower, topic)
+            yield follower
+        finally:
+            follower.close()
+            del subscription.followers[follower]
+            if not subscription.followers:
+                self._remove(subscription)
+
+    async def _wait_answered(self, follower: Follower, topic: str) -> None:
+        with anyio.move_on_after(ASK_TIMEOUT):
+            await follower.answered.wait()
+        if not follower.answered.is_set():
+            text = f"{topic!r} cannot be followed: no contact has answered within {ASK_TIMEOUT:g} s"
+            raise NotConnectedError(text) if self._link is None else AskTimeoutError(text)
+        if follower.error is not None:
+            raise follower.error
+
+    def _add(self, receptionist: str, topic: str) -> SharedSubscription:
+        self._last_number = number = self._last_number + 1
+        subscription = SharedSubscription(Follow(number, topic, receptionist))
+        self._by_name[receptionist, topic] = self._by_number[number] = subscription
+        return subscription
+
+    def _remove(self, subscription: SharedSubscription) -> None:
+        request = subscription.request
+        if self._by_number.pop(request.number, None) is not None:
+            del self._by_name[request.receptionist, request.topic]
+            self._write(Unfollow(request.number))
+        if not self._by_number:  # an empty dict keeps the memory of its largest size otherwise
+            self._by_number.clear()
+            self._by_name.clear()
+
+    def close(self) -> None:
+        """End all iterations after their buffered messages, because the client leaves its block."""
+        for subscription in list(self._by_number.values()):
+            self._end(subscription)
+
+    def _end(self, subscription: SharedSubscription) -> None:
+        self._remove(subscription)
+        for follower in subscription.followers:
+            follower.fail(SystemClosedError("the client has left its block"))
+            follower.close()
+
+    # --- The contact ------------------------------------------------------------------------------------------------------
+
+    def on_connect(self, link: Link) -> None:
+        """Request all topics from a new contact."""
+        self._link = link
+        for subscription in self._by_number.values():
+            self._request(subscription)
+
+    def on_disconnect(self) -> None:
+        self._link = None
+        for subscription in self._by_number.values():
+            if subscription.state is State.CONFIRMED:
+                subscription.lag(None)
+            subscription.state = State.UNSENT
+
+    def _request(self, subscription: SharedSubscription) -> None:
+        if subscription.state is State.UNSENT and self._link is not None and subscription.request.number in self._by_number:
+            subscription.state = State.REQUESTED
+            self._write(subscription.request)
+
+    def _write(self, frame: Follow | Unfollow) -> None:
+        if self._link is not None:
+            with suppress(LinkClosedError):  # the next contact gets all subscriptions
+                self._link.write_always(FrameKind.FOLLOW, messages.pack(frame))
+
+    def on_report(self, body: memoryview) -> None:
+        """Handle a FOLLOWING frame.
+
+        Raises:
+            ProtocolError: it is malformed.
+        """
+        match messages.unpack_follow_report(body):
+            case Following(number, missed, in_gap):
+                if subscription := self._by_number.get(number):
+                    subscription.in_gap = in_gap
+                    subscription.confirm(missed)
+            case FollowRefused(nack):
+                if subscription := self._by_number.get(nack.ask):
+                    self._on_refused(subscription, nack)
+            case _:
+                raise ProtocolError("this report about topics has no meaning for a client")
+
+    def on_published(self, body: memoryview) -> None:
+        """Handle a PUBLISHED frame.
+
+        Raises:
+            ProtocolError: it is malformed.
+        """
+        frame = messages.unpack(PublishedFrame, body)
+        subscription = self._by_number.get(frame.number)
+        if subscription is None:  # its last block has just ended
+            return
+        subscription.confirm(frame.missed)
+        try:
+            message = self._runtime.codec.decode(frame.name, frame.body, self._read_ref)
+        except DecodeError as error:
+            self._log.warning("decode", "a message of the topic %r is refused: %s", subscription.request.topic, error)
+            self._runtime.count_dropped("a message", str(error))
+            subscription.lag(1)
+        else:
+            for follower in subscription.followers:
+                follower.put(message)
+
+    def _on_refused(self, subscription: SharedSubscription, nack: messages.NackFrame) -> None:
+        if subscription.state is State.CONFIRMED:
+            subscription.lag(None)  # messages of other nodes may still have been on their way
+            self._end(subscription)
+            return
+        if any(follower.answered.is_set() and follower.error is None for follower in subscription.followers):
+            self._log.warning("refused", "no messages of a followed topic arrive: %s", messages.nack_error(nack))
+            self._runtime.call_later(RETRY_INTERVAL, partial(self._request, subscription))
+        for follower in subscription.followers:
+            follower.fail(messages.nack_error(nack))
+        subscription.state = State.UNSENT
