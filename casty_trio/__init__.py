@@ -51,6 +51,7 @@ from casty_trio.errors import (
     NotWatchableError as NotWatchableError,
     OutcomeUnknownError as OutcomeUnknownError,
     OverloadedError as OverloadedError,
+    PoisonMessageError as PoisonMessageError,
     ProtocolError as ProtocolError,
     ReconnectTimeoutError as ReconnectTimeoutError,
     ReplyDecodeError as ReplyDecodeError,

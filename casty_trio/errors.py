@@ -134,6 +134,14 @@ class StoreUnavailableError(AskError):
     stored later."""
 
 
+class PoisonMessageError(AskError):
+    """The ask of a durable entity is not repeated any more, because its handler has blocked or ended a node.
+
+    The message has changed nothing. The text names the entity and the class of the message. Do not ask again before you have
+    corrected the handler: a new ask would harm further nodes.
+    """
+
+
 class CircularAskError(AskError, UsageError, RuntimeError):
     """Actors ask each other in a circle, so each waits for the next one. The text names them.
 

@@ -14,7 +14,7 @@ from casty_trio.settings import ASK_TIMEOUT
 if TYPE_CHECKING:
     from collections import deque
 
-    from trio.lowlevel import Task
+    from trio.lowlevel import Task, TrioToken
 
     from casty_trio.actors.gate import HandlerGate
     from casty_trio.env import Env
@@ -39,9 +39,18 @@ class DurableActorView(Protocol):
     def wait_stored(self) -> Coroutine[Any, Any, None]: ...
 
 
+class AttemptsView(Protocol):
+    """The part of `Attempts` that the watchdog uses."""
+
+    def attempt_of(self, task: Task) -> object: ...
+    def record_blocking(self, attempt: Any, token: TrioToken) -> None: ...
+
+
 class PersistenceView(Protocol):
     """The part of `PersistenceService` that cells and systems use."""
 
+    @property
+    def attempts(self) -> AttemptsView: ...
     def begin(self, cell: Any, behavior: Durable[Any]) -> Coroutine[Any, Any, Behavior[Any]]: ...
     def check_not_stored(self, cell: Any) -> Coroutine[Any, Any, None]: ...
     def run(self) -> Coroutine[Any, Any, None]: ...

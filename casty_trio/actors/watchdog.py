@@ -5,6 +5,9 @@ second. If the callback does not run in time, a handler is blocking the loop. Th
 thread at regular intervals, to find the actor. It logs the warning while the loop is still blocked, because the block may
 never end, and repeats it after 10, 100, ... times as long. When the loop runs again, it publishes `LoopBlocked`, with the
 duration.
+
+If one handler of a durable actor, or a task that it has started, takes the whole time, the thread also records its message.
+See `persistence.attempts`.
 """
 
 from __future__ import annotations
@@ -46,6 +49,8 @@ class Watchdog:
         self._asked_at = 0.0
         self._next_log = 0.0  # the duration after which the next warning is logged
         self._paths: list[str] = []
+        self._attempt: object = None  # the attempt of a durable actor that the last checks have found
+        self._attempt_checks = 0
         self._logged: tuple[float, str, str] | None = None
         self._stop: Callable[[], None] | None = None
         if limit < math.inf:
@@ -59,24 +64,42 @@ class Watchdog:
 
     def _check(self, frame: Callable[[], FrameType | None]) -> bool:
         """One check of the thread. Returns whether the thread continues."""
-        now = self._runtime.env.now()
-        if self._answered:
-            self._answered = False
-            self._asked_at, self._next_log = now, self._limit
-            self._paths.clear()
-            try:
-                self._token.run_sync_soon(self._answer)
-            except trio.RunFinishedError:  # the system was not closed properly
-                return False
-            return True
-        found = find_running_actor(frame())
+        try:
+            if self._answered:
+                self._ask()
+            else:
+                self._find_actor(frame())
+                self._find_message(frame())
+        except trio.RunFinishedError:  # the system was not closed properly
+            return False
+        return True
+
+    def _ask(self) -> None:
+        self._answered, self._attempt = False, None
+        self._asked_at, self._next_log = self._runtime.env.now(), self._limit
+        self._paths.clear()
+        self._token.run_sync_soon(self._answer)
+
+    def _find_actor(self, frame: FrameType | None) -> None:
+        now, found = self._runtime.env.now(), find_running_actor(frame)
         if found is not None:
             path, where = found
             self._paths.append(path)
             if now - self._asked_at >= self._next_log:
                 self._next_log *= 10
                 self._log(now - self._asked_at, where)
-        return True
+
+    def _find_message(self, frame: FrameType | None) -> None:
+        """Record the message of a blocking durable handler. Checks count, not seconds, because of pauses of the process."""
+        persistence = self._runtime.persistence
+        if persistence is None:
+            return
+        task = find_running_task(frame)
+        attempt = None if task is None else persistence.attempts.attempt_of(task)
+        self._attempt_checks = self._attempt_checks + 1 if attempt is self._attempt else 1
+        self._attempt = attempt
+        if attempt is not None and self._attempt_checks == CHECKS_PER_LIMIT:
+            persistence.attempts.record_blocking(attempt, self._token)
 
     def _log(self, seconds: float, where: str) -> None:
         # If the checks found several actors, each one took a part of the time, and the warning names none of them.
@@ -105,14 +128,18 @@ def find_running_actor(frame: FrameType | None) -> tuple[str, str] | None:
         return None
     frame = find_program_line(frame)
     where = f"{frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_qualname}"
-    outer: FrameType | None = frame
-    while outer is not None:
-        task = outer.f_locals.get("task") if module_of(outer) == "trio._core._run" else None
+    names = (each.name for each in outer_tasks(find_running_task(frame)) if each.name.startswith("/"))
+    return next(names, "").partition(" ")[0], where
+
+
+def find_running_task(frame: FrameType | None) -> Task | None:
+    """Find the task whose code a stack executes. For a handler in the task of an asker, it is the task of the actor."""
+    while frame is not None:
+        task = frame.f_locals.get("task") if module_of(frame) == "trio._core._run" else None
         if isinstance(task, Task):
-            names = (each.name for each in outer_tasks(running_task(task)) if each.name.startswith("/"))
-            return next(names, "").partition(" ")[0], where
-        outer = outer.f_back
-    return "", where
+            return running_task(task)
+        frame = frame.f_back
+    return None
 
 
 def find_program_line(frame: FrameType) -> FrameType:

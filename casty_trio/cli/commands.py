@@ -26,6 +26,7 @@ import trio
 
 from casty_trio import leases
 from casty_trio.actors.system_shutdown import SIGNAL_RECEIVED, termination_signals
+from casty_trio.cli.freeze_monitor import BEAT, open_monitor
 from casty_trio.cli.imports import import_object, with_traceback
 from casty_trio.cli.state import STORE, add_state_commands, create_store, write_json, write_rows
 from casty_trio.client.client import ClusterClient
@@ -37,7 +38,7 @@ from casty_trio.errors import CastyError, DiscoveryError, SettingsError
 from casty_trio.logs import PrefixedLog, library_logger
 from casty_trio.model.address import format_address
 from casty_trio.model.entity import shard_of
-from casty_trio.model.events import ClusterState, TopologySnapshot
+from casty_trio.model.events import TopologySnapshot
 from casty_trio.model.member import Member
 from casty_trio.model.ref import ActorRef
 from casty_trio.settings import Settings
@@ -50,6 +51,9 @@ ClientCommand = Callable[..., Awaitable[int | None]]  # takes the parsed argumen
 
 AUTHORITY_DAYS = 3_650
 CERTIFICATE_DAYS = 90
+
+FROZEN_AFTER = 30.0
+"""The default of ``--frozen-after``, in seconds. The other nodes have removed a blocked node by then."""
 
 OPTIONS = {"insecure=True": "--insecure", "bind_host=": "--bind-host="}
 """Python arguments in error texts, and the options to print instead."""
@@ -151,7 +155,9 @@ def _add_node(commands: Any) -> None:
     parser.add_argument("--downing", default="majority", help=f"{downing} etcd:shop?url=... (default: %(default)s)")
     on_downed = "what happens if this node is declared down (default: %(default)s)"
     parser.add_argument("--on-downed", choices=("raise", "rejoin"), default="raise", help=on_downed)
-    ready_file = "file for readiness probes: exists when the program has started, until the node stops or loses its cluster"
+    frozen = "exit if the event loop is blocked for so long, and print where; 'inf' for never (default: %(default)s)"
+    parser.add_argument("--frozen-after", type=_freeze_limit, default=FROZEN_AFTER, metavar="SECONDS", help=frozen)
+    ready_file = "file for readiness probes: exists after the program has started, while the node runs in its cluster"
     parser.add_argument("--ready-file", type=Path, metavar="FILE", help=ready_file)
     role = "a role of the node, or several with commas; may be repeated"
     parser.add_argument("--role", type=_split, action="extend", default=[], metavar="NAME", help=role)
@@ -200,6 +206,13 @@ def _add_cluster_options(parser: argparse.ArgumentParser, nodes: str, nodes_help
 
 def _split(text: str) -> list[str]:
     return [part.strip() for part in text.split(",")]
+
+
+def _freeze_limit(text: str) -> float:
+    with suppress(ValueError):
+        if float(text) >= 1:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"{text!r} is neither a number of seconds, 1 or more, nor 'inf'")
 
 
 def address(text: str) -> tuple[str, int]:
@@ -500,11 +513,15 @@ def _node(options: argparse.Namespace, env: Env) -> None:
     if options.ready_file is not None:
         options.ready_file.unlink(missing_ok=True)  # a killed process leaves it, and the start may wait for other nodes
         TemporaryFile(dir=options.ready_file.parent).close()  # fails now if the folder is missing or read-only
-    trio.run(_run_node, system, program, options, env)
+    with open_monitor(options.frozen_after, options.ready_file) as beat:
+        trio.run(_run_node, system, program, options, env, beat)
 
 
-async def _run_node(system: ClusteredActorSystem, program: Any, options: argparse.Namespace, env: Env) -> None:
-    """Start a node, and run it until it gets SIGTERM or SIGINT."""
+async def _run_node(
+    system: ClusteredActorSystem, program: Any, options: argparse.Namespace, env: Env, beat: Callable[[], None]
+) -> None:
+    """Start a node, and run it until it gets SIGTERM or SIGINT. ``beat`` shows the monitor that the event loop runs."""
+    trio.lowlevel.spawn_system_task(_call_regularly, beat)
     with trio.CancelScope() as scope, ExitStack() as start:
         # The start may wait for other nodes. Process 1 of a container ignores SIGTERM, unless something handles it.
         signals = start.enter_context(env.signals(*termination_signals()))
@@ -529,22 +546,31 @@ async def _run_program(system: ClusteredActorSystem, program: Any, options: argp
 
 
 async def keep_ready_file(system: ClusteredActorSystem, path: Path) -> None:
-    """Create the ready file. Delete it while the node is in no cluster any more, and when this function is cancelled."""
+    """Create the ready file. Delete it while the node is in no cluster any more, and when this function is cancelled.
+
+    The file is checked regularly, because the monitor deletes it while the event loop is blocked.
+    """
 
     def update(*, ready: bool) -> None:
-        if ready:
-            path.touch()
-        else:
+        if not ready:
             path.unlink(missing_ok=True)
+        elif not path.exists():
+            path.touch()
 
-    update(ready=True)
+    has_joined = False  # a node may be ready before it has joined for the first time
     try:
-        async with system.events(ClusterState) as changes:
-            await anext(changes)  # the present state; a node may be ready before it has joined for the first time
-            async for _ in changes:
-                update(ready=bool(system.members))
+        while True:
+            has_joined = has_joined or bool(system.members)
+            update(ready=bool(system.members) or not has_joined)
+            await trio.sleep(BEAT)
     finally:
         update(ready=False)
+
+
+async def _call_regularly(beat: Callable[[], None]) -> None:
+    while True:
+        beat()
+        await trio.sleep(BEAT)
 
 
 async def _cancel_at_signal(node_id: str, signals: AsyncIterator[int], receiver: ExitStack, scope: trio.CancelScope) -> None:

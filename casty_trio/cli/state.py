@@ -29,7 +29,7 @@ from casty_trio.model.failures import describe_error
 from casty_trio.model.shared_data import RESERVED, Entries, Entry, EntryId, value_of
 from casty_trio.persistence.postgres_store import CONNECT_TIMEOUT, PostgresStore
 from casty_trio.persistence.sqlite_store import SqliteStore
-from casty_trio.persistence.store import StateStore, StateSummary, StoredEvent, StoredMessage
+from casty_trio.persistence.store import MOST_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
 from casty_trio.serialization import refs, state_codec
 from casty_trio.validation import check_given
 
@@ -144,7 +144,7 @@ def _has_actors(store: StateStore, name: str) -> bool:
 
 
 def list_states(options: argparse.Namespace, env: Env) -> None:
-    """Print the actors of a store, and the messages that were set aside because their handlers kept failing."""
+    """Print the actors of a store, and the messages that were set aside because of failures or as poison."""
     header = ["ENTITY", "REVISION", "BYTES"]
     states: list[dict[str, Any]] = []  # only for JSON
 
@@ -157,7 +157,13 @@ def list_states(options: argparse.Namespace, env: Env) -> None:
 
     set_aside, shared = _run(options, partial(_list, options.type, add))
     messages: list[dict[str, Any]] = [
-        {"position": each.position, **_key(each), "timer": each.name or None, "message": plain_value(each.message)}
+        {
+            "position": each.position,
+            **_key(each),
+            "timer": each.name or None,
+            "reason": "poison" if each.attempts > MOST_ATTEMPTS else "failures",
+            "message": plain_value(each.message),
+        }
         for each in set_aside
     ]
     if options.json:
@@ -168,8 +174,12 @@ def list_states(options: argparse.Namespace, env: Env) -> None:
         write_table(["NAME", "VALUE"], [[name, json.dumps(value, ensure_ascii=False)] for name, value in shared.items()])
     if messages:
         sys.stdout.write("\nMessages that were set aside. Use 'state retry' or 'state discard' with their numbers:\n\n")
-        rows = [[str(each["position"]), f"{each['type']}/{each['id']}", _as_text(each["message"])] for each in messages]
-        write_table(["NUMBER", "ENTITY", "MESSAGE"], rows)
+        write_table(["NUMBER", "ENTITY", "MESSAGE", ""], map(_message_row, messages))
+
+
+def _message_row(message: dict[str, Any]) -> list[str]:
+    note = "poison: its handler has blocked or ended a node" if message["reason"] == "poison" else ""
+    return [str(message["position"]), f"{message['type']}/{message['id']}", _as_text(message["message"]), note]
 
 
 def show_state(options: argparse.Namespace, env: Env) -> None:

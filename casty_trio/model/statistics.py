@@ -14,6 +14,8 @@ class StoreStatistics(msgspec.Struct, frozen=True):
         commits: number of successful commits so far, without those of shared data and remembered entities.
         stored: number of stored changes so far. Divided by ``commits``, it is the mean size of a batch.
         commit_seconds: time that these commits took together.
+        poison_messages: number of asks, stored messages and timers that this system has set aside, because their handlers
+            had blocked or ended a node.
     """
 
     actors: int
@@ -21,6 +23,7 @@ class StoreStatistics(msgspec.Struct, frozen=True):
     commits: int
     stored: int
     commit_seconds: float
+    poison_messages: int = 0
 
 
 class DetectorStatistics(msgspec.Struct, frozen=True):

@@ -16,6 +16,8 @@ the actor. The claimed row shows whether the changes are stored, have to be comm
 
 `ActorInbox` reads messages from the store. A message is deleted there in the same commit that stores its change.
 
+A message that may have been under way during a crash passes through `Attempts`, because it may be the reason.
+
 `DurableState` and `ChangeQueue` are state machines without I/O. `BehaviorTestKit` uses the first one, too.
 """
 
@@ -50,6 +52,7 @@ from casty_trio.errors import (
     CastyError,
     DecodeError,
     EncodeError,
+    PoisonMessageError,
     ReplyNotSentError,
     StateVersionError,
     UnknownTypeNameError,
@@ -58,6 +61,7 @@ from casty_trio.errors import (
 from casty_trio.model.behavior import ASYNC_HANDLER, DELETED, SAME, STOPPED, UNHANDLED, Durable, Persisted
 from casty_trio.model.context import Behavior
 from casty_trio.model.failures import unhandled_error
+from casty_trio.persistence.attempts import Attempts, current_attempt
 from casty_trio.persistence.store import (
     MOST_FAILURES,
     UNCHANGED,
@@ -90,6 +94,8 @@ MOST_MESSAGES: Final = 100
 MOST_STARTED: Final = 1_000
 """Messages of one handler after which entities do not start at once. Thousands would block the event loop for seconds, so
 `PersistenceService` starts them step by step."""
+
+RETRY_ADVICE: Final = "After a correction, send it again with 'python -m casty_trio state retry STORE %d'"
 
 Key: TypeAlias = tuple[str, str]
 """Kind and id under which the state of an actor is stored."""
@@ -166,6 +172,7 @@ class DurableActor:
         changes: the changes that are not stored yet.
         codec: encodes messages and replies.
         calls: calls the store.
+        attempts: records attempts to handle messages.
         read_messages: reads the messages that wait for an actor, at most as many as the number says; see
             `StateStore.messages`.
         on_newer: called with the position of a stored message that only an updated node can read.
@@ -183,6 +190,7 @@ class DurableActor:
         changes: ChangeQueue,
         codec: StateCodec,
         calls: StoreCalls,
+        attempts: Attempts,
         read_messages: Callable[[tuple[Key, int]], Awaitable[list[StoredMessage]]],
         on_newer: Callable[[int, CastyError], None],
         on_changed: Callable[[DurableActor], None],
@@ -194,6 +202,7 @@ class DurableActor:
         self.changes: ChangeQueue = changes
         self._codec = codec
         self._calls = calls
+        self.attempts: Attempts = attempts
         self._read_from_store = read_messages
         self._on_changed = on_changed
         self._answering: set[str] = set()  # asks whose answers are not stored yet
@@ -208,6 +217,9 @@ class DurableActor:
         """Handle one message. `ActorCell` calls this method in place of the program's handler."""
         if type(message) is MessagesWaiting:  # from a timer of the actor; `ActorCell` handles the requests of others
             return self.inbox.read()
+        item = self.inbox.current
+        if item is not None and self.inbox.is_repeated(item):
+            return self._repeat_stored(ctx, item)
         slot: ReplySlot | None = self.cell.slot
         ask_id = None if slot is None else slot.ask_id
         if slot is not None and ask_id is not None:
@@ -227,7 +239,7 @@ class DurableActor:
         if self._loss is not None:
             slot.fail(self._loss)
         elif reply is None:
-            return self._handle(ctx, message, slot, ask_id)
+            return await self._repeat_ask(ctx, message, slot, ask_id)
         else:
             try:
                 slot.tell(self._codec.decode(reply))  # raises if the reply is empty, because it could not be stored
@@ -235,12 +247,45 @@ class DurableActor:
                 slot.fail(ReplyNotSentError(f"{self.cell.path} has handled the message, but its reply was lost"))
         return None
 
+    async def _repeat_ask(self, ctx: Any, message: Any, slot: ReplySlot, ask_id: AskId) -> Result:
+        """Handle an ask whose former attempts have had no effect, or set it aside."""
+
+        def is_open() -> bool:
+            return not slot.closed and slot.held_by is not self.cell.ref  # nothing works for a message in the stash
+
+        async with self.attempts.repeat(self, ask_id, is_open) as may_run:
+            if may_run:
+                return None if slot.closed else self._handle(ctx, message, slot, ask_id)
+        name = f"the ask {format_ask_id(ask_id)} ({name_of(type(message))})"
+        slot.fail(PoisonMessageError(self._report_poison(message, name, "Correct the handler before you ask again")))
+        return None
+
+    async def _repeat_stored(self, ctx: Any, item: StoredItem) -> Result:
+        """Handle a stored message that may have been under way during a crash, or set it aside."""
+        stored: StoredMessage = item.stored
+        try:
+            async with self.attempts.repeat(self, stored.position) as may_run:
+                if may_run:
+                    return self._handle(ctx, item.message, None, None)
+        except BaseException:
+            if self.inbox.current is item:  # the actor was cancelled before the handler, and may restart
+                self.inbox.forget_unhandled()
+            raise
+        self.inbox.skip(item)
+        name = f"the timer {stored.name!r}" if stored.name else "a stored message"
+        self._report_poison(item.message, f"{name} ({name_of(type(item.message))})", RETRY_ADVICE % stored.position)
+        return None
+
+    def _report_poison(self, message: object, name: str, advice: str) -> str:
+        """Log a poison message, and turn it into a dead letter. Returns the text in the log."""
+        text = f"{self.cell.path}: {name} is set aside, because its handler has blocked or ended a node. {advice}"
+        self.cell.runtime.log.error("%s", text)
+        self.cell.runtime.dead_letter(message, self.cell.ref, "set aside, because its handler has blocked or ended a node")
+        return text
+
     def _handle(self, ctx: Any, message: Any, slot: ReplySlot | None, ask_id: AskId | None) -> Result:
         """Run the program's handler, queue its change for the store, and keep its calls until the change is stored."""
-        if self.inbox.current is None:
-            change, result, calls = self.state.handle(ctx, message, self.changes.revision, self._add_to_change)
-        else:
-            change, result, calls = self._handle_stored(ctx, self.inbox.current)
+        change, result, calls = self._run_handler(ctx, message, ask_id)
         if slot is not None:
             self._add_answer(slot, ask_id, change, calls)
             if result is UNHANDLED and slot.held_by is self.cell:
@@ -262,6 +307,18 @@ class DurableActor:
             self.cell.end_message()  # if the actor is cancelled while it waits, the change is stored nevertheless
             return self.wait_stored(min(len(self.changes), MOST_CHANGES) - 1)
         return result
+
+    def _run_handler(self, ctx: Any, message: Any, ask_id: AskId | None) -> Handled:
+        """Run the program's handler, and let the watchdog see its message."""
+        item = self.inbox.current
+        message_id: int | AskId | None = ask_id if item is None else item.stored.position
+        token = current_attempt.set(None if message_id is None else (self, message_id))
+        try:
+            if item is not None:
+                return self._handle_stored(ctx, item)
+            return self.state.handle(ctx, message, self.changes.revision, self._add_to_change)
+        finally:
+            current_attempt.reset(token)
 
     def _handle_stored(self, ctx: Any, item: StoredItem) -> Handled:
         """Run the program's handler for a message from the store. The resulting change also deletes the message there.
@@ -377,8 +434,8 @@ class DurableActor:
 
     @property
     def is_storing(self) -> bool:
-        """Whether there are changes that are not stored yet."""
-        return bool(self.changes)
+        """Whether there are changes that are not stored yet, or the end of an attempt."""
+        return bool(self.changes) or self.attempts.is_ending(self)
 
     async def wait_stored(self, most_changes: int = 0) -> None:
         """Wait until no more than ``most_changes`` changes are unstored, or all are lost."""
@@ -773,6 +830,21 @@ class ActorInbox:
         self._read = read
         self._on_newer = on_newer
         self._unhandled: dict[int, StoredItem] = {}  # in the mailbox or the stash, or unreadable here; by position
+        self._repeated: set[int] = set()  # positions of messages that may have been under way during a crash
+        self._repeats_left = 0  # how many more messages the former owner may have handled without a commit
+
+    def expect_repeats(self) -> None:
+        """The former owner has crashed. It may have begun to handle as many messages as an actor reads at once."""
+        self._repeats_left = MOST_MESSAGES
+
+    @property
+    def has_repeats(self) -> bool:
+        """Whether messages are left that may have been under way during a crash."""
+        return bool(self._repeated or self._repeats_left)
+
+    def is_repeated(self, item: StoredItem) -> bool:
+        """Whether a message may have been under way during a crash."""
+        return item.stored.position in self._repeated or item.stored.attempts > 0
 
     def has(self, position: int) -> bool:
         """Whether the actor has read a stored message, and has not handled it."""
@@ -792,6 +864,8 @@ class ActorInbox:
                 self._cell.extras.timers.restore(stored.name, stored.delay)
                 continue
             due += 1
+            if self._repeats_left:
+                self._repeated.add(stored.position)
             if stored.position in self._unhandled:
                 continue
             if not stored.name:  # a failed message that is not due yet holds back the later ones
@@ -799,6 +873,8 @@ class ActorInbox:
                 if is_blocked:
                     continue
             items.append(self._decode(stored))
+        if due < limit:
+            self._repeats_left = 0
         if due >= limit and not is_blocked:  # otherwise, a search wakes the actor when the failed message is due
             items.append(MESSAGES_WAITING)
         self._cell.put_next(items)
@@ -834,15 +910,27 @@ class ActorInbox:
         if self._unhandled.pop(item.stored.position, None) is None:
             return  # the handler has cancelled the timer of this message, or has set it again
         change.handled.append(item.stored.position)
+        self._repeated.discard(item.stored.position)
+        self._repeats_left = max(0, self._repeats_left - 1)
+
+    def skip(self, item: StoredItem) -> None:
+        """The present message was set aside instead of being handled."""
+        self.current = None
+        self._unhandled.pop(item.stored.position, None)
+        self._repeated.discard(item.stored.position)
+
+    def forget_unhandled(self) -> None:
+        """The next read returns the present message and all later ones again."""
+        self.current = None
+        self._unhandled.clear()
 
     def failed(self, item: StoredItem, change: Change) -> None:
         """The handler has failed. The message and all later ones are read again."""
         failures = item.stored.failures + 1
-        self._unhandled.clear()
+        self.forget_unhandled()
         change.failed.append(item.stored.position)
         if failures == MOST_FAILURES:
-            text = "%s has failed %d times on a stored message, which is set aside. After a correction, send it again with "
-            text += "'python -m casty_trio state retry STORE %d'"
+            text = "%s has failed %d times on a stored message, which is set aside. " + RETRY_ADVICE
             self._cell.runtime.log.error(text, self._cell.path, failures, item.stored.position)
             self._cell.runtime.dead_letter(item.message, self._cell.ref, f"set aside after {failures} failures")
 

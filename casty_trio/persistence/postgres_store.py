@@ -23,6 +23,7 @@ from casty_trio.persistence.store import (
     StoredEvent,
     StoredMessage,
     StoredState,
+    claimed_state,
 )
 from casty_trio.validation import parse_dsn, refuse
 
@@ -51,7 +52,7 @@ INSERT INTO store SELECT md5(random()::text || clock_timestamp()::text) WHERE NO
 CREATE TABLE IF NOT EXISTS entity (
     kind text, id text, cluster bigint NOT NULL, term bigint NOT NULL, number bigint NOT NULL, claim bigint NOT NULL,
     revision bigint NOT NULL DEFAULT 0, last_commit bigint NOT NULL DEFAULT 0,
-    state bytea, state_revision bigint NOT NULL DEFAULT 0,
+    state bytea, state_revision bigint NOT NULL DEFAULT 0, interrupted boolean NOT NULL DEFAULT false,
     PRIMARY KEY (kind, id)
 ) WITH (fillfactor = 70);
 CREATE TABLE IF NOT EXISTS event (
@@ -63,7 +64,8 @@ CREATE TABLE IF NOT EXISTS tag (tag text, position bigint, PRIMARY KEY (tag, pos
 CREATE INDEX IF NOT EXISTS tag_position ON tag USING hash (position); -- for DELETE; readers would misuse a btree
 CREATE TABLE IF NOT EXISTS message (
     position bigserial PRIMARY KEY, kind text NOT NULL, id text NOT NULL, message bytea NOT NULL,
-    name text NOT NULL, due timestamptz NOT NULL, failures integer NOT NULL DEFAULT 0
+    name text NOT NULL, due timestamptz NOT NULL,
+    failures integer NOT NULL DEFAULT 0, attempts integer NOT NULL DEFAULT 0
 );
 CREATE INDEX IF NOT EXISTS message_recipient ON message (kind, id, position);
 CREATE INDEX IF NOT EXISTS message_waiting ON message (due, position);
@@ -88,12 +90,26 @@ WITH w AS MATERIALIZED (
 INSERT INTO entity AS e (kind, id, cluster, term, number, claim)
 SELECT kind, id, cluster, term, number, claim FROM w ORDER BY kind, id
 ON CONFLICT (kind, id) DO UPDATE
-SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, claim = excluded.claim
+SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, claim = excluded.claim,
+    interrupted = e.claim <> 0
 WHERE (e.cluster <> excluded.cluster OR (e.term, e.number) <= (excluded.term, excluded.number))
     AND EXISTS (SELECT FROM w WHERE (w.kind, w.id) = (e.kind, e.id) AND (w.former = 0 OR e.claim IN (w.former, w.claim)))
-RETURNING kind, id, revision, last_commit, state, state_revision,
+RETURNING kind, id, revision, last_commit, state, state_revision, interrupted,
     (SELECT 1 FROM message WHERE (message.kind, message.id) = (e.kind, e.id) LIMIT 1) IS NOT NULL -- EXISTS may read all rows
 """
+
+RELEASE: Final = """
+WITH ended AS MATERIALIZED (
+    SELECT e.kind, e.id, (e.revision, e.last_commit) = (0, 0) AS is_empty
+    FROM unnest(?::text[], ?::text[], ?::bigint[]) AS w(kind, id, claim)
+    JOIN entity e ON (e.kind, e.id, e.claim) = (w.kind, w.id, w.claim)
+    FOR UPDATE OF e SKIP LOCKED
+), removed AS (
+    DELETE FROM entity e USING ended w WHERE (e.kind, e.id) = (w.kind, w.id) AND w.is_empty
+)
+UPDATE entity e SET claim = 0 FROM ended w WHERE (e.kind, e.id) = (w.kind, w.id) AND NOT w.is_empty RETURNING 1
+"""
+"""Skips the rows that their next owner is claiming, so that two nodes cannot wait for each other."""
 
 LIST_ANSWERS: Final = """
 WITH answered AS MATERIALIZED (
@@ -238,7 +254,9 @@ events, but readers continue after the positions that they have seen. So new eve
 MOST_FORGOTTEN: Final = 10_000
 """Old answers that one statement deletes. Millions of them would exceed its time limit."""
 
-MESSAGE_COLUMNS: Final = "kind, id, message, name, greatest(0, extract(epoch FROM due - now())::float8), position, failures"
+MESSAGE_COLUMNS: Final = (
+    "kind, id, message, name, greatest(0, extract(epoch FROM due - now())::float8), position, failures, attempts"
+)
 MESSAGES: Final = f"""
 SELECT m.* FROM unnest(?::text[], ?::text[]) AS w(kind, id) CROSS JOIN LATERAL (
     (
@@ -280,6 +298,7 @@ class PostgresStore(SqlStore):
             raise UsageError("PostgresStore needs psycopg: pip install 'casty_trio[postgres]'") from error
         if not isinstance(dsn, str) or not dsn:
             refuse("dsn", dsn, "a connection string such as 'postgresql://user@host/database'")
+        self._dsn = dsn
         parts = parse_dsn(dsn)
         self._place: str = " ".join(f"{key}={parts[key]}" for key in ("host", "port", "dbname", "service") if key in parts)
         options: dict[str, Any] = {
@@ -306,10 +325,13 @@ class PostgresStore(SqlStore):
         self._has_tables = False  # another system may use this store, with new tables
         await self._connection.close()
 
+    def duplicate(self) -> PostgresStore:
+        return PostgresStore(self._dsn)
+
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         given = [(claim.kind, claim.entity_id, claim.cluster, *claim.token, claim.number, claim.former) for claim in claims]
         rows = await self._execute(CLAIM, *_columns(7, given))
-        found = {(kind, entity_id): StoredState(*stored) for kind, entity_id, *stored in rows}
+        found = {(kind, entity_id): claimed_state(*stored) for kind, entity_id, *stored in rows}
         return [found.get((claim.kind, claim.entity_id)) for claim in claims]
 
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
@@ -347,11 +369,7 @@ class PostgresStore(SqlStore):
         return [n in accepted for n in range(len(commits))]
 
     async def release(self, claims: Sequence[StateClaim]) -> None:
-        delete = (
-            "DELETE FROM entity e USING unnest(?::text[], ?::text[], ?::bigint[]) AS w(kind, id, claim) "
-            "WHERE (e.kind, e.id, e.claim) = (w.kind, w.id, w.claim) AND (e.revision, e.last_commit) = (0, 0) RETURNING 1"
-        )
-        await self._execute(delete, *_columns(3, [(claim.kind, claim.entity_id, claim.number) for claim in claims]))
+        await self._execute(RELEASE, *_columns(3, [(claim.kind, claim.entity_id, claim.number) for claim in claims]))
 
     async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
         rows = await self._execute(MESSAGES, *_columns(2, keys), MOST_FAILURES, limit, MOST_FAILURES, limit)

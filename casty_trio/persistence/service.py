@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -38,6 +39,7 @@ from casty_trio.model.entity import EntityInfo
 from casty_trio.model.events import StateRecovered, StateRecoveryFailed
 from casty_trio.model.failures import UnstorableIdError
 from casty_trio.model.statistics import StoreStatistics
+from casty_trio.persistence.attempts import Attempts
 from casty_trio.persistence.durable_actor import MOST_MESSAGES, Change, ChangeQueue, DurableActor, DurableState, Key
 from casty_trio.persistence.event_reader import EventReader
 from casty_trio.persistence.store import (
@@ -80,6 +82,9 @@ FULL_SEARCH_INTERVAL: Final = 60.0
 FORGET_INTERVAL: Final = 30.0
 """Seconds between two deletions of old answers."""
 
+RELEASE_INTERVAL: Final = 1.0
+"""Seconds between two releases of the claims of stopped actors. One call takes many, so that it hardly delays commits."""
+
 
 class PersistenceService:
     """The durable actors of one system. `ActorCell` calls `begin` for a durable behaviour.
@@ -90,6 +95,9 @@ class PersistenceService:
         codec: encodes states and events.
         message_codec: encodes messages. They may contain refs to any actors.
         wake_entity: called with kind and id of an entity for which messages wait. Returns whether it belongs to this node.
+
+    Attributes:
+        attempts: finds poison messages.
     """
 
     def __init__(
@@ -100,6 +108,7 @@ class PersistenceService:
         message_codec: StateCodec,
         wake_entity: Callable[[str, str], bool] = lambda kind, entity_id: False,
     ) -> None:
+        self.attempts: Attempts = Attempts(runtime, calls)
         self._store = calls.store
         self._calls = calls
         self._runtime = runtime
@@ -115,7 +124,7 @@ class PersistenceService:
         self._has_more_actors = False  # whether this node has got a shard since the last search
         self._loading: dict[ActorView, None] = {}  # actors that wait for their state
         self._changed = BatchQueue[DurableActor](lambda actor: actor.key)  # actors with changes that are not stored yet
-        self._unused: list[StateClaim] = []  # see `_release`
+        self._ended_claims: dict[Key, StateClaim] = {}  # of stopped actors, until they are released
         self._wakeup = trio.Event()
         self._commits = self._stored = 0
         self._commit_time = 0.0
@@ -124,7 +133,8 @@ class PersistenceService:
     def statistics(self) -> StoreStatistics:
         """See `ActorSystem.store_statistics`."""
         waiting = sum(len(actor.changes) for actor in self._changed)
-        return StoreStatistics(len(self._actors), waiting, self._commits, self._stored, self._commit_time)
+        poison = self.attempts.poison_messages
+        return StoreStatistics(len(self._actors), waiting, self._commits, self._stored, self._commit_time, poison)
 
     def read_events(self, types: tuple[type, ...], tag: str | None, after: int, follow: bool) -> AsyncIterator[Any]:
         """See `ActorSystem.persisted_events`."""
@@ -155,16 +165,12 @@ class PersistenceService:
             while actor is not None and actor.cell.ended and actor.changes:
                 await actor.wait_stored()  # the last changes of the former actor
                 actor = self._actors.get(key)
-            state = DurableState(cell.path, behavior, self._codec)
             began = trio.current_time()
-            stored = await self._calls.claim(cell.path, claim)
-            changes, message_codec = ChangeQueue(claim, stored), self._message_codec
-            actor = DurableActor(
-                cell, state, key, changes, message_codec, self._calls, self._reads.get, self._on_newer, self._update_actor
-            )
+            actor, stored = await self._claim(cell, DurableState(cell.path, behavior, self._codec), claim)
             events = await self._recover(actor, stored)
         except Exception as error:
-            self._release(claim)
+            if actor is not None and actor.cell is cell:
+                self._release(actor)
             self._runtime.publish(StateRecoveryFailed, cell.ref, error)
             raise
         finally:
@@ -175,6 +181,27 @@ class PersistenceService:
         if stored.has_messages:
             await actor.inbox.read()
         return Behaviors.receive(actor.handle)
+
+    async def _claim(self, cell: ActorView, state: DurableState, claim: StateClaim) -> tuple[DurableActor, StoredState]:
+        """Claim the row of an actor. Returns the actor, whose state is not loaded yet, and the row."""
+        key = claim.kind, claim.entity_id
+        has_stopped_here = self._ended_claims.pop(key, None) is not None
+        stored = await self._calls.claim(cell.path, claim)
+        actor = DurableActor(
+            cell,
+            state,
+            key,
+            ChangeQueue(claim, stored),
+            self._message_codec,
+            self._calls,
+            self.attempts,
+            self._reads.get,
+            self._on_newer,
+            self._update_actor,
+        )
+        if stored.interrupted and not has_stopped_here:
+            actor.inbox.expect_repeats()
+        return actor, stored
 
     async def check_not_stored(self, cell: ActorView) -> None:
         """Check that an entity has no stored state. It is not durable here, although others of its type are durable.
@@ -244,13 +271,26 @@ class PersistenceService:
             self._wakeup.set()
         elif actor.cell.ended and self._actors.get(actor.key) is actor:
             del self._actors[actor.key]
-            if not actor.changes.revision:
-                self._release(actor.changes.claim)
+            self._release(actor)
 
-    def _release(self, claim: StateClaim) -> None:
-        """Delete the row of an actor if nothing was stored in it."""
-        self._unused.append(claim)
-        self._wakeup.set()
+    def _release(self, actor: DurableActor) -> None:
+        """End the claim of a stopped actor soon. The next owner takes a claim that has not ended as the sign of a crash."""
+        if not actor.inbox.has_repeats:
+            self._ended_claims[actor.key] = actor.changes.claim
+
+    async def _release_claims(self) -> None:
+        """Release the claims of stopped actors. If that fails, empty rows stay, and some attempts are recorded in vain."""
+        while self._ended_claims:
+            claims = [self._ended_claims.pop(key) for key in list(islice(self._ended_claims, BATCH))]
+            with suppress(StoreUnavailableError):
+                await self._calls.attempt("release", partial(self._store.release, claims))
+            if len(claims) < BATCH:
+                break
+
+    async def _release_regularly(self) -> None:
+        while True:
+            await trio.sleep(RELEASE_INTERVAL)
+            await self._release_claims()
 
     # --- Messages from other durable actors, and from fired timers ----------------------------------------------------
 
@@ -354,16 +394,13 @@ class PersistenceService:
             nursery.start_soon(self._watch_asks, name="slow store")
             nursery.start_soon(self._search, name="stored messages")
             nursery.start_soon(self._forget_answers, name="old answers")
+            nursery.start_soon(self._release_regularly, name="ended claims")
             try:
                 await self._calls.retry(trio.lowlevel.checkpoint)  # opens the store, so that the other nodes learn its id
                 while True:
                     if self._changed:
                         await self._store_changes(self._changed.next_batch())
-                    if self._unused:
-                        unused, self._unused = self._unused[:BATCH], self._unused[BATCH:]
-                        with suppress(StoreUnavailableError):  # then these empty rows stay, and do no harm
-                            await self._calls.attempt("release", partial(self._store.release, unused))
-                    if not (self._changed or self._unused):
+                    else:
                         await self._wakeup.wait()
                         self._wakeup = trio.Event()
             finally:
@@ -467,8 +504,10 @@ class PersistenceService:
     async def _wait_stored(self) -> None:
         """Wait until everything is stored, before the connections close. If the time is over before, log what is lost."""
         try:
-            while self._changed:  # noqa: ASYNC110 - only once
+            while self._changed or self.attempts.is_ending():  # noqa: ASYNC110 - only once
                 await trio.sleep(0.01)
+            if not self._calls.problem:
+                await self._release_claims()
         finally:
             if self._changed:
                 text = "%d unconfirmed changes of durable actors may be lost: %s"

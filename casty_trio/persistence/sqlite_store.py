@@ -28,6 +28,7 @@ from casty_trio.persistence.store import (
     StateCommit,
     StoredMessage,
     StoredState,
+    claimed_state,
 )
 from casty_trio.validation import refuse
 
@@ -59,7 +60,7 @@ TABLES: Final = (
     """CREATE TABLE IF NOT EXISTS entity (
         kind TEXT, id TEXT, cluster INTEGER NOT NULL, term INTEGER NOT NULL, number INTEGER NOT NULL, claim INTEGER NOT NULL,
         revision INTEGER NOT NULL DEFAULT 0, last_commit INTEGER NOT NULL DEFAULT 0,
-        state BLOB, state_revision INTEGER NOT NULL DEFAULT 0,
+        state BLOB, state_revision INTEGER NOT NULL DEFAULT 0, interrupted INTEGER NOT NULL DEFAULT 0,
         PRIMARY KEY (kind, id)
     ) WITHOUT ROWID""",
     """CREATE TABLE IF NOT EXISTS event (
@@ -71,7 +72,7 @@ TABLES: Final = (
     "CREATE INDEX IF NOT EXISTS tag_position ON tag (position)",
     """CREATE TABLE IF NOT EXISTS message (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, message BLOB NOT NULL,
-        name TEXT NOT NULL, due REAL NOT NULL, failures INTEGER NOT NULL DEFAULT 0
+        name TEXT NOT NULL, due REAL NOT NULL, failures INTEGER NOT NULL DEFAULT 0, attempts INTEGER NOT NULL DEFAULT 0
     )""",
     "CREATE INDEX IF NOT EXISTS message_recipient ON message (kind, id, position)",
     "CREATE INDEX IF NOT EXISTS message_due ON message (due)",
@@ -85,15 +86,16 @@ TABLES: Final = (
 CLAIM: Final = """
 INSERT INTO entity (kind, id, cluster, term, number, claim) VALUES (?, ?, ?, ?, ?, ?)
 ON CONFLICT (kind, id) DO UPDATE
-SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, claim = excluded.claim
+SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, claim = excluded.claim,
+    interrupted = entity.claim <> 0
 WHERE (entity.cluster <> excluded.cluster OR (entity.term, entity.number) <= (excluded.term, excluded.number))
     AND (? IN (0, entity.claim) OR entity.claim = excluded.claim)
-RETURNING revision, last_commit, state, state_revision,
+RETURNING revision, last_commit, state, state_revision, interrupted,
     EXISTS (SELECT 1 FROM message WHERE message.kind = entity.kind AND message.id = entity.id)
 """
 
 OWN_MESSAGES: Final = f"""
-SELECT kind, id, message, name, max(0.0, round(due - :now, 6)) AS delay, position, failures
+SELECT kind, id, message, name, max(0.0, round(due - :now, 6)) AS delay, position, failures, attempts
 FROM message WHERE kind = :kind AND id = :id AND failures < {MOST_FAILURES}
 """
 
@@ -120,9 +122,7 @@ class SqliteTables(SqlStore):
         return await self._transaction(lambda database: [_commit(database, commit) for commit in commits])
 
     async def release(self, claims: Sequence[StateClaim]) -> None:
-        rows = [(claim.kind, claim.entity_id, claim.number) for claim in claims]
-        delete = "DELETE FROM entity WHERE kind = ? AND id = ? AND claim = ? AND revision = 0 AND last_commit = 0"
-        await self._transaction(lambda database: database.executemany(delete, rows))
+        await self._transaction(lambda database: _release(database, claims))
 
     async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
         def select(database: Database) -> list[tuple[Any, ...]]:
@@ -182,6 +182,9 @@ class SqliteStore(SqliteTables):
 
     async def close(self) -> None:
         await self._connection.close()
+
+    def duplicate(self) -> SqliteStore:
+        return SqliteStore(self._path)
 
     async def _run(self, work: Callable[[Database], T]) -> T:
         return await self._connection.run(work)
@@ -310,7 +313,14 @@ class Database:
 def _claim(database: sqlite3.Connection, claim: StateClaim) -> StoredState | None:
     values = (claim.kind, claim.entity_id, claim.cluster, *claim.token, claim.number, claim.former)
     rows = database.execute(CLAIM, values).fetchall()
-    return StoredState(*rows[0]) if rows else None
+    return claimed_state(*rows[0]) if rows else None
+
+
+def _release(database: sqlite3.Connection, claims: Sequence[StateClaim]) -> None:
+    rows = [(claim.kind, claim.entity_id, claim.number) for claim in claims]
+    is_claimed = "kind = ? AND id = ? AND claim = ?"
+    database.executemany(f"DELETE FROM entity WHERE {is_claimed} AND revision = 0 AND last_commit = 0", rows)
+    database.executemany(f"UPDATE entity SET claim = 0 WHERE {is_claimed}", rows)
 
 
 def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:

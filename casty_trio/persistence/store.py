@@ -27,6 +27,7 @@ from typing import Any, Final, Generic, LiteralString, Protocol, TypeAlias, Type
 
 import msgspec
 import trio
+from msgspec.structs import replace
 from outcome import Outcome, capture
 
 from casty_trio.env import RealEnv, default_env
@@ -39,6 +40,12 @@ MOST_KEY_BYTES: Final = 1_000
 
 MOST_FAILURES: Final = 5
 """Failures of its handler after which a stored message is set aside: the actor does not get it again."""
+
+MOST_ATTEMPTS: Final = 2
+"""Recorded attempts that have not ended, after which a message is set aside; see `persistence.attempts`."""
+
+MessageId: TypeAlias = int | str
+"""The position of a stored message, or the id of an ask."""
 
 RETRY_DELAY: Final = 1.0
 """Seconds after which an actor gets a stored message again whose handler has failed."""
@@ -96,6 +103,8 @@ class StoredState(msgspec.Struct, frozen=True):
         state: encoded state; None if there is none, or if it was deleted.
         state_revision: revision to which ``state`` belongs. Later events have to be replayed.
         has_messages: whether stored messages wait for the actor. Only `StateStore.claim` sets it.
+        interrupted: whether messages wait, and the former claim was not released. Then one of them may have ended the
+            process of the former owner. Only `StateStore.claim` sets it.
     """
 
     revision: int = 0
@@ -103,6 +112,7 @@ class StoredState(msgspec.Struct, frozen=True):
     state: bytes | None = None
     state_revision: int = 0
     has_messages: bool = False
+    interrupted: bool = False
 
 
 class StoredMessage(msgspec.Struct, frozen=True):
@@ -117,6 +127,7 @@ class StoredMessage(msgspec.Struct, frozen=True):
             from the commit, by its own clock, because the clocks of nodes differ.
         position: number of the message among all in the store, in the order of one sender's commits; 0 for a new one.
         failures: how often its handler has failed.
+        attempts: see `StateStore.record_attempts`.
     """
 
     kind: str
@@ -126,6 +137,7 @@ class StoredMessage(msgspec.Struct, frozen=True):
     delay: float = 0.0
     position: int = 0
     failures: int = 0
+    attempts: int = 0
 
 
 class DueMessage(msgspec.Struct, frozen=True):
@@ -257,6 +269,14 @@ class StateStore(ABC):
     async def close(self) -> None:
         """Disconnect. `open` may be called again."""
 
+    def duplicate(self) -> StateStore | None:
+        """Return a new, closed store for the same database; by default None, which means that there is none.
+
+        While a handler blocks the event loop, another thread calls this method. It then uses the new store in an event loop
+        of its own, to record the message. Without it, such a message blocks three nodes instead of one.
+        """
+        return None
+
     @abstractmethod
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         """Write the claims, at most one for each actor, and return the rows of the actors in the same order.
@@ -278,7 +298,7 @@ class StateStore(ABC):
 
     @abstractmethod
     async def release(self, claims: Sequence[StateClaim]) -> None:
-        """Delete the rows of actors that have stopped and have never stored anything, if the claims are still valid."""
+        """End the claims of actors that have stopped, if they are still valid. Delete the rows that have had no commit."""
 
     @abstractmethod
     async def replay(self, kind: str, entity_id: str, after: int, limit: int) -> list[StoredEvent]:
@@ -310,7 +330,22 @@ class StateStore(ABC):
 
     @abstractmethod
     async def forget_answers(self, age: float) -> None:
-        """Delete the answers that were stored more than so many seconds ago."""
+        """Delete the answers, and the attempts of asks, that were stored more than so many seconds ago."""
+
+    @abstractmethod
+    async def attempts(self, message: MessageId) -> int:
+        """Return the last count of `record_attempts` for a stored message or an ask; 0 if there is none."""
+
+    @abstractmethod
+    async def record_attempts(self, claim: StateClaim, message: MessageId, count: int) -> None:
+        """Store how many attempts to handle a message have begun and have not ended.
+
+        Parameters:
+            claim: the claim of the actor that handles the message. The call has no effect if the row has another cluster or
+                token. The number does not matter: the same owner may have started the actor again.
+            message: the position of a stored message for this actor, or the id of an ask.
+            count: the number of attempts. A stored message with more than two is set aside.
+        """
 
     @abstractmethod
     async def take_messages(self, kind: str, entity_id: str, limit: int) -> list[StoredMessage]:
@@ -337,7 +372,10 @@ class StateStore(ABC):
 
     @abstractmethod
     async def resolve(self, position: int, *, retry: bool) -> bool:
-        """Let the actor get a message again that is set aside, or delete it. Returns whether there was one."""
+        """Let the actor get a message again that is set aside, or delete it. Returns whether there was one.
+
+        A message that is sent again has no failures and no attempts.
+        """
 
     @abstractmethod
     async def running(self, kind: str, shards: Sequence[int], num_shards: int) -> list[list[str]]:
@@ -371,8 +409,29 @@ class StateStore(ABC):
 
 # --- Databases with SQL -----------------------------------------------------------------------------------------------
 
-COLUMNS: Final = "kind, id, message, name, 0 AS delay, position, failures"
+COLUMNS: Final = "kind, id, message, name, 0 AS delay, position, failures, attempts"
 """The columns of a `StoredMessage` that is due."""
+
+IS_OWNER: Final = "EXISTS (SELECT 1 FROM entity e WHERE e.kind = ? AND e.id = ? AND (cluster, term, number) = (?, ?, ?))"
+
+RECORD_MESSAGE: Final = f"""
+UPDATE message SET attempts = ?, failures = coalesce(CAST(? AS integer), failures)
+WHERE position = ? AND kind = ? AND id = ? AND {IS_OWNER} RETURNING 1
+"""
+
+ATTEMPTS_OF: Final = "attempts/"
+"""The prefix of the rows in the table ``answer`` that contain the attempts of an ask. They expire like its reply."""
+
+RECORD_ASK: Final = f"""
+INSERT INTO answer (ask, reply, at) SELECT ?, ?, now() WHERE {IS_OWNER}
+ON CONFLICT (ask) DO UPDATE SET reply = excluded.reply, at = excluded.at RETURNING 1
+"""
+
+
+def claimed_state(*columns: Any) -> StoredState:
+    """The result of a claim. The last two columns are whether the row was still claimed, and whether messages wait."""
+    *row, was_claimed, has_messages = columns
+    return replace(StoredState(*row), has_messages=bool(has_messages), interrupted=bool(has_messages and was_claimed))
 
 
 class SqlStore(StateStore):
@@ -405,6 +464,22 @@ class SqlStore(StateStore):
         rows = await self._execute("SELECT reply FROM answer WHERE ask = ?", ask_id)
         return rows[0][0] if rows else None
 
+    async def attempts(self, message: MessageId) -> int:
+        if isinstance(message, str):
+            rows = await self._execute("SELECT reply FROM answer WHERE ask = ?", ATTEMPTS_OF + message)
+        else:
+            rows = await self._execute("SELECT attempts FROM message WHERE position = ?", message)
+        return int(rows[0][0]) if rows else 0
+
+    async def record_attempts(self, claim: StateClaim, message: MessageId, count: int) -> None:
+        key = claim.kind, claim.entity_id
+        owner = *key, claim.cluster, *claim.token
+        if isinstance(message, str):
+            await self._execute(RECORD_ASK, ATTEMPTS_OF + message, b"%d" % count, *owner)
+        else:
+            failures = MOST_FAILURES if count > MOST_ATTEMPTS else None
+            await self._execute(RECORD_MESSAGE, count, failures, message, *key, *owner)
+
     async def waiting(self, after: DueMessage | None, limit: int) -> list[DueMessage]:
         later, place = ("AND (due, position) > (?, ?)", (after.due, after.position)) if after else ("", ())
         query = (
@@ -426,7 +501,9 @@ class SqlStore(StateStore):
         return [StoredMessage(*row) for row in await self._execute(query, MOST_FAILURES, after, limit)]
 
     async def resolve(self, position: int, *, retry: bool) -> bool:
-        change: LiteralString = "UPDATE message SET failures = 0, due = now()" if retry else "DELETE FROM message"
+        change: LiteralString = (
+            "UPDATE message SET attempts = 0, failures = 0, due = now()" if retry else "DELETE FROM message"
+        )
         statement = f"{change} WHERE position = ? AND failures >= ? RETURNING 1"
         return bool(await self._execute(statement, position, MOST_FAILURES))
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from casty_trio.model.entity import shard_of
 from casty_trio.persistence.store import (
+    MOST_ATTEMPTS,
     MOST_FAILURES,
     MOST_KEY_BYTES,
     RETRY_DELAY,
@@ -361,6 +362,57 @@ async def _check_failed_messages(one: StateStore, other: StateStore) -> None:
     _expect(await texts(), [b"letter"], "delete() deletes the timers, but no messages of other actors")
 
 
+async def _check_interruptions(one: StateStore, other: StateStore) -> None:
+    key = "interrupted", "bob"
+
+    async def is_interrupted(number: int) -> bool:
+        [row] = await other.claim([StateClaim(*key, number)])
+        return row is not None and row.interrupted
+
+    await one.claim([StateClaim(*key, 1)])
+    _require(not await is_interrupted(2), "an actor without messages is not interrupted")
+    await _commit(other, StateCommit(StateClaim(*key, 2), 1, 1, b"1", 1, messages=(StoredMessage(*key, b"letter"),)))
+    await one.release([StateClaim(*key, 1)])
+    _require(await is_interrupted(3), "claim() tells that messages wait, and that the former claim was not released")
+    await other.release([StateClaim(*key, 3)])
+    _require(not await is_interrupted(4), "an actor whose claim was released is not interrupted")
+
+
+async def _check_attempts(one: StateStore, other: StateStore) -> None:
+    bob, ann, key = _claim("bob", 1, kind="poisoned"), _claim("ann", 2, kind="poisoned"), ("poisoned", "bob")
+    await one.claim([bob, ann])
+    await _commit(one, StateCommit(bob, 0, 1, messages=(StoredMessage(*key, b"poison"),)))
+    position = (await other.messages([key], 1))[0].position
+    await one.record_attempts(ann, position, 1)
+    for message in (position, "c.0.1"):
+        _expect(await other.attempts(message), 0, "a message has no attempts until its own actor records one")
+        for count in (1, 0, 1, MOST_ATTEMPTS):
+            await one.record_attempts(replace(bob, number=3), message, count)
+            for former in (replace(bob, token=(0, 0)), replace(bob, cluster=2)):
+                await one.record_attempts(former, message, 0 if count else 1)
+            _expect(await other.attempts(message), count, "attempts() returns the last count of the present owner")
+    _expect([each.attempts for each in await other.messages([key], 1)], [MOST_ATTEMPTS], "messages() returns the attempts")
+    await one.record_attempts(bob, position, MOST_ATTEMPTS + 1)
+    _expect(await other.messages([key], 1), [], "a message with too many attempts is set aside")
+    _expect([each.attempts for each in await other.set_aside(0, 10)], [MOST_ATTEMPTS + 1], "set_aside() returns it")
+    await one.resolve(position, retry=True)
+    _expect(await other.attempts(position), 0, "resolve(retry=True) deletes the attempts")
+    await one.forget_answers(1e3)
+    _expect(await other.attempts("c.0.1"), MOST_ATTEMPTS, "forget_answers() keeps later attempts")
+    await one.forget_answers(-1e3)
+    _expect(await other.attempts("c.0.1"), 0, "forget_answers() deletes old attempts of asks")
+
+
+async def _check_duplicate(one: StateStore, other: StateStore) -> None:
+    duplicate = one.duplicate()
+    if duplicate is not None:
+        _require(duplicate is not one, "duplicate() returns a new object")
+        try:
+            _expect(await duplicate.open(), await other.open(), "duplicate() returns a store for the same database")
+        finally:
+            await duplicate.close()
+
+
 async def _check_running(one: StateStore, other: StateStore) -> None:
     ids = [f"ü-{number}" for number in range(20)]
     first, second = _claim("0/1", 1, kind="order/running"), _claim("0/1", 2, kind="order/running", token=2)
@@ -439,6 +491,9 @@ CHECKS: Final = (
     _check_messages,
     _check_due_messages,
     _check_failed_messages,
+    _check_interruptions,
+    _check_attempts,
+    _check_duplicate,
     _check_running,
     _check_refusals,
     _check_concurrent_claims,

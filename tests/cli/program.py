@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
+import os
+import sys
 from dataclasses import dataclass
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, ServiceKey
@@ -78,3 +81,45 @@ def connect(system: ClusteredActorSystem) -> None:
 async def wait_for_two(system: ClusteredActorSystem) -> None:
     await system.wait_for(2, timeout=30.0)
     print("two are up", flush=True)
+
+
+@dataclass(frozen=True)
+class Harm:
+    """Blocks or ends the node, now or in a timer."""
+
+    how: str
+    reply_to: ActorRef[str] | None = None
+    in_timer: bool = False
+
+
+def harm(how: str) -> None:
+    print(how, flush=True)
+    if how == "exit":
+        os._exit(3)
+    if how == "hold the GIL":
+        ctypes.PyDLL(None).sleep(600)
+    if how == "wait for input":
+        sys.stdin.readline()
+
+
+def victim(entity_id: str) -> Behavior[Harm]:
+    async def harm_in_task() -> None:
+        harm("wait for input")
+
+    def on_command(ctx: ActorContext[Harm], count: int, message: Harm) -> int | Behavior[Harm]:
+        if message.how == "wait in a task":
+            ctx.start_soon(harm_in_task)
+            return Behaviors.same()
+        if message.in_timer:
+            ctx.timers.once("later", 0.2, Harm(message.how))
+        else:
+            harm(message.how)
+        if message.reply_to is not None:
+            message.reply_to.tell("survived")
+        return count + 1
+
+    return Behaviors.durable_state(initial_state=0, on_command=on_command)
+
+
+def spawn_victim(system: ClusteredActorSystem) -> None:
+    system.spawn(Behaviors.sharded(victim, num_shards=1), "victim")

@@ -169,6 +169,24 @@ MUTANTS = [
         ("GuardedCoroutine.send", "gate.time_left <= 0", "False"),
     ),
     _mutant(
+        "D9-crash",
+        "a stored message that has ended its node runs again without a record",
+        "persistence/test_poison_messages.py::test_poison_timer_is_reported_and_can_be_sent_again",
+        ("PersistenceService._claim", "stored.interrupted", "False"),
+    ),
+    _mutant(
+        "D9-alone",
+        "repeated attempts run at the same time, so a crash counts against all of them",
+        "persistence/test_poison_messages.py::test_ask_of_a_client_that_ends_its_node_fails_after_three_crashes",
+        ("Attempts.__init__", "trio.Semaphore(1)", "trio.Semaphore(1000)"),
+    ),
+    _mutant(
+        "D9-blocking",
+        "the watchdog does not record a blocking message",
+        "persistence/test_poison_messages.py::test_blocking_handler_is_recorded_until_it_ends",
+        ("Watchdog._find_message", "attempt is not None", "False"),
+    ),
+    _mutant(
         "W3-secret",
         "any proof of the shared secret is accepted",
         "transport/test_secret.py::test_wrong_or_missing_secret_is_refused_on_both_sides",

@@ -206,6 +206,9 @@ MISTAKES = {
     "finds messages without a limit": ("ORDER BY due, position LIMIT ?", "ORDER BY due, position LIMIT 1000 + ?"),
     "repeats failed messages at once": ("failures + 1, due = now() + ?", "failures + 1, due = now() + 0 * ?"),
     "repeats messages late after resolve()": ("failures = 0, due = now()", "failures = 0, due = now() + 1000"),
+    "keeps released claims": ("UPDATE entity SET claim = 0 WHERE", "UPDATE entity SET claim = claim WHERE"),
+    "records attempts of former owners": ("(cluster, term, number) = (?", "(cluster, term, number) >= (?"),
+    "keeps attempts after resolve()": ("attempts = 0, failures = 0", "failures = 0"),
     "lists actors of other kinds": ("kind = ? AND id > ?", "? <> '' AND id > ?"),
 }
 """For each mistake, a part of a right statement and a wrong one."""

@@ -1,0 +1,125 @@
+"""Ends a node whose event loop stays blocked, and deletes its ready file.
+
+A handler may hold the GIL, for example in a regular expression. Then no thread of the node can do anything. So the node
+starts a small process, the *monitor*, and its event loop writes a byte to it several times per second. The watchdog of
+systemd works in the same way.
+
+| The monitor finds | It does this |
+| --- | --- |
+| no byte for `UNREADY_AFTER` seconds | deletes the ready file; the node creates it again if it continues |
+| no byte for the limit, while the node is not stopped by SIGSTOP | sends SIGABRT; `faulthandler` prints the stacks |
+| the node has ended | deletes the ready file, and ends |
+
+The monitor cannot end process 1 of a container, and only Linux shows whether a process is stopped. In these cases, the timer
+of `faulthandler` ends the node instead. It also counts the time for which the node was stopped.
+
+The monitor runs this file as a script, so the file imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import math
+import os
+import signal
+import subprocess
+import sys
+import threading  # noqa: TID251 - only the monitor's own process has a thread
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+BEAT: Final = 0.25
+"""Seconds between two bytes from the node, and between two checks of the monitor."""
+
+UNREADY_AFTER: Final = 2.0
+"""Seconds without a byte after which the node is not ready."""
+
+ABORT_TIMEOUT: Final = 5.0
+"""Seconds after SIGABRT at which the monitor sends SIGKILL."""
+
+STDERR: Final = 2
+
+
+@contextmanager
+def open_monitor(limit: float, ready_file: Path | None) -> Generator[Callable[[], None]]:
+    """Monitor this process for the duration of the block.
+
+    Parameters:
+        limit: seconds for which the event loop may be blocked; ``math.inf`` for no limit.
+        ready_file: the file that has to disappear while the loop is blocked, and when the process ends.
+
+    Yields:
+        The function that the event loop has to call every `BEAT` seconds.
+    """
+    if not faulthandler.is_enabled():
+        faulthandler.enable(STDERR)
+    can_abort = sys.platform == "linux" and os.getpid() != 1
+    arguments = [str(os.getpid()), str(limit if can_abort else math.inf), str(ready_file or "")]
+    command = [sys.executable, "-I", "-S", __file__, *arguments]
+    # A new session, so that Ctrl-C and other signals to the process group of the node do not end the monitor.
+    with subprocess.Popen(command, 0, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True) as monitor:
+
+        def beat() -> None:
+            assert monitor.stdin is not None  # it is a pipe
+            with suppress(OSError):  # somebody has killed the monitor
+                monitor.stdin.write(b".")
+            if limit < threading.TIMEOUT_MAX and (not can_abort or monitor.poll() is not None):
+                faulthandler.dump_traceback_later(limit, exit=True, file=STDERR)
+
+        try:
+            yield beat
+        finally:
+            if not can_abort or monitor.poll() is not None:
+                faulthandler.cancel_dump_traceback_later()
+            monitor.kill()
+
+
+def run_monitor(node: int, limit: float, ready_file: Path | None) -> None:
+    """Watch the process ``node`` until it ends. Checks count, not seconds: the whole machine may have been suspended."""
+    has_beaten, has_ended, parent = threading.Event(), threading.Event(), os.getppid()
+    threading.Thread(target=_read_beats, args=(has_beaten, has_ended), daemon=True).start()
+    silent = frozen = 0.0
+    while (
+        frozen < limit and not has_ended.wait(BEAT) and os.getppid() == parent
+    ):  # a fork of the node may keep the pipe open
+        silent = 0.0 if has_beaten.is_set() else silent + BEAT
+        frozen = 0.0 if not silent or _is_stopped(node) else frozen + BEAT
+        has_beaten.clear()
+        if silent >= UNREADY_AFTER:
+            _delete(ready_file)
+    _delete(ready_file)
+    if frozen >= limit:
+        with suppress(OSError):  # nobody reads the output any more
+            os.write(
+                STDERR, f"the event loop has been blocked for {limit:g} s, so the node ends (--frozen-after)\n".encode()
+            )
+        os.kill(node, signal.SIGABRT)
+        if not has_ended.wait(ABORT_TIMEOUT) and os.getppid() == parent:
+            os.kill(node, signal.SIGKILL)
+
+
+def _read_beats(has_beaten: threading.Event, has_ended: threading.Event) -> None:
+    while os.read(sys.stdin.fileno(), 1024):
+        has_beaten.set()
+    has_ended.set()
+
+
+def _is_stopped(process: int) -> bool:
+    """Whether SIGSTOP or a debugger such as gdb has stopped a process."""
+    try:
+        status = Path(f"/proc/{process}/stat").read_bytes()
+    except OSError:
+        return False
+    return status.rpartition(b")")[2].split()[0] in (b"T", b"t")
+
+
+def _delete(file: Path | None) -> None:
+    if file is not None:
+        with suppress(OSError):  # usually, it does not exist
+            file.unlink()
+
+
+if __name__ == "__main__":
+    run_monitor(int(sys.argv[1]), float(sys.argv[2]), Path(sys.argv[3]) if sys.argv[3] else None)
