@@ -33,6 +33,7 @@ from casty_trio.errors import (
     DecodeError as DecodeError,
     DiscoveryError as DiscoveryError,
     EncodeError as EncodeError,
+    HandlerTimeoutError as HandlerTimeoutError,
     HandshakeError as HandshakeError,
     HandshakeTimeoutError as HandshakeTimeoutError,
     InsecureListenerError as InsecureListenerError,

@@ -79,6 +79,13 @@ class StashFullError(UsageError, RuntimeError):
     """The stash of an actor is full."""
 
 
+class HandlerTimeoutError(CastyError, TimeoutError):
+    """The handler of an entity took longer than its ``handler_timeout``, and was cancelled.
+
+    Supervision treats this as any exception of the handler. An asker gets `ActorFailedError`.
+    """
+
+
 # Asks without a reply
 
 

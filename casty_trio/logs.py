@@ -10,8 +10,10 @@ import logging
 import math
 import re
 import traceback
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
 LOG_PERIOD: Final = 60.0
@@ -19,6 +21,12 @@ LOG_PERIOD: Final = 60.0
 
 MAX_WARNINGS: Final = 100
 """How many different warnings are logged in a period. Further ones are counted."""
+
+LINES_PER_TOPIC: Final = 5
+"""How many lines a `RepeatLog` allows for one topic in a period."""
+
+MAX_TOPICS: Final = 20
+"""How many topics a `RepeatLog` distinguishes in a period. Further ones count as one."""
 
 MAX_MESSAGE: Final = 2_000
 """Maximum number of characters in the message of a record, and in the text of an exception."""
@@ -123,6 +131,77 @@ class LossLog:
             if self._logged == self._limit:
                 text = f"{text}; further ones are only counted and published for a minute"
             self._log.info(text, *values)
+
+
+class RepeatLog:
+    """Limits log lines about things that can happen to many actors, or many times to one, such as failures.
+
+    Each topic gets `LINES_PER_TOPIC` lines in a period. At the end of the period, one line has the number of the others.
+
+    Parameters:
+        log: writes the lines with the numbers.
+        now: the monotonic clock, in seconds.
+        call_later: calls a function after some seconds.
+    """
+
+    def __init__(
+        self, log: Log, now: Callable[[], float], call_later: Callable[[float, Callable[[], None]], object]
+    ) -> None:
+        self._log = log
+        self._now = now
+        self._call_later = call_later
+        self._period_end = -math.inf
+        self._logged: dict[str, list[str]] = {}  # by topic: the subject of each line
+        self._omitted: Counter[str] = Counter()
+
+    def allows(self, topic: str, *, once_for: str = "") -> bool:
+        """Whether the caller may log a line now.
+
+        Parameters:
+            topic: a noun in the plural, such as ``slow handlers of /cart``.
+            once_for: the subject of the line, if one line about it is enough in a period.
+        """
+        now = self._now()
+        if now >= self._period_end:
+            self.log_omitted()
+            self._logged.clear()
+            self._period_end = now + LOG_PERIOD
+        if topic not in self._logged and len(self._logged) >= MAX_TOPICS:
+            topic = "other problems of actors"
+        subjects = self._logged.setdefault(topic, [])
+        if once_for and once_for in subjects:
+            return False
+        if len(subjects) < LINES_PER_TOPIC:
+            subjects.append(once_for)
+            return True
+        if not self._omitted:
+            self._call_later(self._period_end - now, self.log_omitted)
+        self._omitted[topic] += 1
+        return False
+
+    def allows_failure(self, path: str, failure: BaseException) -> bool:
+        """As `allows`, for the failure of an actor. Each class of exceptions and each raising line is a topic."""
+        lines = [
+            f" at {Path(frame.f_code.co_filename).name}:{line}" for frame, line in traceback.walk_tb(failure.__traceback__)
+        ]
+        return self.allows(f"failures of {family_of(path)} with {type(failure).__name__}{''.join(lines[-1:])}")
+
+    def log_omitted(self) -> None:
+        """Log how many lines were left out."""
+        omitted, self._omitted = self._omitted, Counter()
+        for topic, count in omitted.items():
+            self._log.warning("%d more %s were not logged", count, topic)
+
+
+def family_of(path: str) -> str:
+    """The path of an actor's top-level ancestor, which for an entity is its type. Actors without a name are one family.
+
+    Examples:
+        >>> family_of("/cart/user-1/child"), family_of("/$17")
+        ('/cart', '/$')
+    """
+    name = path[1:].partition("/")[0]
+    return "/$" if name.startswith("$") else f"/{name}"
 
 
 def library_logger(name: str) -> logging.Logger:

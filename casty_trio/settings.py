@@ -81,7 +81,9 @@ class ActorSettings(SettingsSection):
         grace: time in which the current handler may finish before it is cancelled, if the actor has to stop or restart. The
             ``pre_restart`` hooks have the same time.
         hook_timeout: time after which the ``post_stop`` hooks of an actor are cancelled.
-        high_water: number of waiting messages in a mailbox that causes a `MailboxHighWater` event.
+        high_water: number of waiting messages in a mailbox that causes a warning and a `MailboxHighWater` event.
+        slow_after: time after which a warning names an actor whose handler still waits, or whose long mailbox has not become
+            shorter; ``math.inf`` disables it.
         stash_capacity: maximum number of messages in the stash of an actor.
         logged_dead_letters: number of dead letters that are logged in a minute, late replies aside. Further ones are only
             counted and published.
@@ -97,6 +99,7 @@ class ActorSettings(SettingsSection):
     stash_capacity: PositiveInt = 1_000
     logged_dead_letters: NonNegativeInt = 10
     blocked_after: float | None = None
+    slow_after: PositiveSeconds = 10.0
 
     def __post_init__(self) -> None:
         check_fields(self)

@@ -60,18 +60,21 @@ from casty_trio.actors.refs import (
 )
 from casty_trio.actors.supervision import (
     Children,
+    OverdueHandler,
     RestartOrder,
     StoredMessageFailure,
     UndecidedFailure,
     apply_strategies,
     expected_directive,
 )
+from casty_trio.actors.watchdog import waiting_place
 from casty_trio.env import real_time
 from casty_trio.errors import (
     ActorFailedError,
     ActorStoppedError,
     AskError,
     DeathPactError,
+    HandlerTimeoutError,
     OutcomeUnknownError,
     StaleOwnerError,
     SystemClosedError,
@@ -351,6 +354,11 @@ class ActorCell(Generic[M]):
         return 0.0 if self._handler is None else self.runtime.all_settings.entities.stop_timeout
 
     @property
+    def handler_timeout(self) -> float:
+        """The seconds after which a handler is cancelled."""
+        return math.inf
+
+    @property
     def extras(self) -> OptionalParts:
         """Timers, stash and watches; created by the first access."""
         if self._extras is None:
@@ -384,7 +392,12 @@ class ActorCell(Generic[M]):
                                     if pending is not None:
                                         self.busy_since = trio.current_time()
                                 else:
-                                    pending = self._continue(await pending)
+                                    self.runtime.slow_actors.begin_handler(self, self.handler_timeout)
+                                    try:
+                                        pending = await pending
+                                    finally:
+                                        self.runtime.slow_actors.end_handler(self)
+                                    pending = self._continue(pending)
                         self._check_cancelled(pending)
                     break
                 except BaseException as error:
@@ -476,6 +489,8 @@ class ActorCell(Generic[M]):
         signal = cast("RestartOrder | UndecidedFailure", next(filter(self._ends_handler, self._signals), self._signals[0]))
         self._signals.remove(signal)
         why = "its group restarts" if isinstance(signal, RestartOrder) else "a background task or a child failed"
+        if isinstance(signal, OverdueHandler):
+            why = "it took too long"
         self._report_cancelled(why)
         if self.slot is not None and self.slot.repeated:  # a durable actor was searching for the first reply
             error = OutcomeUnknownError(f"{self.path} may have handled the message before, and was cancelled")
@@ -483,6 +498,13 @@ class ActorCell(Generic[M]):
             self.slot = None
         self._fail_ask(signal.failure, f"was cancelled on the message, for {why}")
         raise signal
+
+    def time_out(self) -> None:
+        """Cancel the handler, which has used up `handler_timeout`. The actor then fails."""
+        if self._scope is not None and self._durable is None:  # a durable actor waits only for its store
+            self._scope.cancel()
+            text = f"the handler of {self.path} took more than handler_timeout={self.handler_timeout:g} s"
+            self.signal(OverdueHandler(HandlerTimeoutError(f"{text} ({waiting_place(cast('Task', self.task))})")))
 
     def message_kept(self, message: object) -> None:
         """The present message is in the stash, so it is not lost if its handler is cancelled."""
@@ -663,9 +685,15 @@ class ActorCell(Generic[M]):
 
     def _take_stored_messages(self) -> Awaitable[None] | None:
         if self.runtime.persistence is not None:
-            return self.runtime.persistence.take_messages(self)
+            reading = self.runtime.persistence.take_messages(self)
+            return None if reading is None else self._wait_untimed(reading)
         self.runtime.log.error("a message waits for %s in the store of the cluster: this node needs it, too", self.path)
         return None
+
+    async def _wait_untimed(self, waiting: Awaitable[None]) -> None:
+        """Await something between two messages. The time does not count as that of a handler."""
+        self.runtime.slow_actors.end_handler(self)
+        await waiting
 
     def _handle_terminated(self, item: WatchedActorEnded) -> Pending:
         """Pass a `Terminated` signal to ``on_signal``, unless the watch has ended.
@@ -1149,23 +1177,29 @@ class ActorCell(Generic[M]):
         self, failure: Exception, text: str = "%s failed while it stopped", *, published: bool = True
     ) -> None:
         """Log and publish a failure of the actor; ``text`` contains a placeholder for the path."""
+        if self.runtime.repeat_log.allows_failure(self.path, failure):
+            self._log_failure(failure, text)
+        if published:
+            self.runtime.publish(events.ActorFailed, self.ref, failure)
+        notify_failure_observers(self.ref, failure)
+
+    def _log_failure(self, failure: Exception, text: str) -> None:
         if isinstance(failure, UnstorableIdError):
             self.runtime.log.error("%s", failure)
         elif isinstance(failure, StaleOwnerError):  # hundreds may follow a pause of the node
             self.runtime.log.warning("%s: %s", text % self.path, failure)
         else:
             self.runtime.log.error(text, self.path, exc_info=failure)
-        if published:
-            self.runtime.publish(events.ActorFailed, self.ref, failure)
-        notify_failure_observers(self.ref, failure)
 
     def check_queue(self) -> None:
-        """Publish `MailboxHighWater` if the queue is long, and twice as long as its minimum since the last event."""
+        """Report `MailboxHighWater` if the queue is long, and twice as long as its minimum since the last event."""
         queued = self.queued
+        self.runtime.slow_actors.watch_queue(self)
         if self._extras is not None:
             self._extras.next_high_water = min(self._extras.next_high_water, 2 * queued)
         if queued >= self.runtime.settings.high_water and queued >= self.extras.next_high_water:
             self.extras.next_high_water = 2 * queued
+            self.runtime.slow_actors.log_long_queue(self)
             self.runtime.publish(events.MailboxHighWater, self.ref, queued)
 
     def watch(self, ref: ActorRef[Any], instance: WatchableRef[Any]) -> None:

@@ -238,7 +238,7 @@ class HostedCell(ActorCell[Any]):
 
     async def _continue_when_confirmed(self) -> None:
         self._current = None  # the last message was handled
-        await self.host.wait_confirmed()
+        await self._wait_untimed(self.host.wait_confirmed())
         self._batch_left = self._batch
 
     # --- Planned stop -------------------------------------------------------------------------------------------------

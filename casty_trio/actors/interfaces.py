@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from casty_trio.actors.gate import HandlerGate
     from casty_trio.env import Env
     from casty_trio.errors import AskError
-    from casty_trio.logs import PrefixedLog
+    from casty_trio.logs import PrefixedLog, RepeatLog
     from casty_trio.model.address import ActorAddress
     from casty_trio.model.behavior import Blueprint, Durable
     from casty_trio.model.context import ActorContext, Behavior, Mailbox, System
@@ -72,8 +72,10 @@ class RuntimeView(Protocol):
     high_water_mask: int
     log: PrefixedLog
     name: str
+    repeat_log: RepeatLog
     services: Any  # the `LocalReceptionist`
     settings: ActorSettings
+    slow_actors: Any  # the `SlowActors`
     system: System
     takes_signals: bool
     thread: int
@@ -168,5 +170,6 @@ class ActorView(Protocol):
     def drop_requests(self) -> None: ...
     def put_front(self, items: Iterable[object]) -> None: ...
     def check_queue(self) -> None: ...
+    def time_out(self) -> None: ...
     def report_failure(self, failure: Exception) -> None: ...
     def refuse_circular_ask(self) -> None: ...

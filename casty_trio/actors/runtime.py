@@ -25,16 +25,17 @@ from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetters
 from casty_trio.actors.gate import HandlerGate
 from casty_trio.actors.interfaces import ActorView, PersistenceView
 from casty_trio.actors.refs import AskableRef, LocalRef, ReplySlot
+from casty_trio.actors.slow_actors import SlowActors
 from casty_trio.actors.subscriptions import LocalReceptionist, SystemEventStream
 from casty_trio.actors.supervision import Children, draw
 from casty_trio.actors.system_shutdown import Shutdown
 from casty_trio.actors.watchdog import Watchdog, log_busy_actors
 from casty_trio.env import Env, default_env, entered, running_thread
 from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
-from casty_trio.logs import PrefixedLog, enable_loggers, library_logger
+from casty_trio.logs import PrefixedLog, RepeatLog, enable_loggers, library_logger
 from casty_trio.model.address import ActorAddress, check_name
 from casty_trio.model.context import Behavior, Mailbox, System
-from casty_trio.model.deadlines import Expiring
+from casty_trio.model.deadlines import Expiring, ScheduledCall
 from casty_trio.model.events import Event
 from casty_trio.model.failures import exit_nursery
 from casty_trio.model.ref import ActorRef, BroadcastRef
@@ -95,6 +96,8 @@ class ActorRuntime:
         self.gate: HandlerGate | None = HandlerGate() if self.clustered and not self.env.has_virtual_time else None
         self._process = os.getpid()
         self.log: PrefixedLog = PrefixedLog(library_logger("actors"), "node", self.node_id)
+        self.repeat_log: RepeatLog = RepeatLog(self.log, trio.current_time, self._call_later)
+        self.slow_actors: SlowActors = SlowActors(self)
         self._dead_letters = DeadLetters(self)
         self.event_stream: SystemEventStream = SystemEventStream(self)
         self._root = Children("")
@@ -204,6 +207,7 @@ class ActorRuntime:
             await self.shutdown.run()
         except BaseException as raised:  # noqa: BLE001 - `exit_nursery` raises it; it may be the nursery's own cancellation
             stopping = raised
+        self.repeat_log.log_omitted()
         if self.clustered:
             self.log.info("stopped")
         self._closed = True
@@ -378,6 +382,9 @@ class ActorRuntime:
         """Call ``entry.expire`` when its deadline has come."""
         if entry.deadline < math.inf:
             self.deadlines.add(entry)
+
+    def _call_later(self, delay: float, call: Callable[[], None]) -> None:
+        self.watch_deadline(ScheduledCall(self.clock() + delay, call))
 
     # --- Addresses, events and counts ---------------------------------------------------------------------------------
 

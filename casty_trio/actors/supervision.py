@@ -28,6 +28,7 @@ from trio.lowlevel import Task, current_task
 
 from casty_trio.actors.refs import outer_tasks
 from casty_trio.errors import NameInUseError, NotWatchableError, SystemClosedError
+from casty_trio.logs import family_of
 from casty_trio.model.address import check_name
 from casty_trio.model.behavior_runner import FailureDecision, decide
 from casty_trio.model.failures import flatten
@@ -63,6 +64,10 @@ class StoredMessageFailure(UndecidedFailure):
     """The failure of a handler on a message from the store. It uses up no restart, because the store limits the attempts."""
 
 
+class OverdueHandler(UndecidedFailure):
+    """The failure of a handler that was cancelled at its time limit."""
+
+
 def apply_strategies(cell: ActorView, failure: Exception, *, is_counted: bool = True) -> Directive | RestartOrder:
     """Decide what happens to a failed actor, and notify the siblings that the decision includes.
 
@@ -82,9 +87,10 @@ def apply_strategies(cell: ActorView, failure: Exception, *, is_counted: bool = 
             others = _others(cell, strategy)
             directive, delay, reason = decide([strategy], failure, windows, trio.current_time(), runtime.env.rng)
         except Exception as error:  # a method or function of the program
-            runtime.log.error("%s is stopped, because its strategy failed", cell.path, exc_info=error)
+            if runtime.repeat_log.allows_failure(cell.path, error):
+                runtime.log.error("%s is stopped, because its strategy failed", cell.path, exc_info=error)
             directive, delay, reason = FailureDecision(Directive.stop)
-        if reason:
+        if reason and runtime.repeat_log.allows(f"stops of {family_of(cell.path)} by a strategy"):
             company = f" with {len(others)} of its siblings" if others else ""
             runtime.log.error("%s is stopped%s, because %s", cell.path, company, reason)
         if directive is Directive.resume:

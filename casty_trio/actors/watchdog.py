@@ -168,7 +168,7 @@ async def log_busy_actors(runtime: RuntimeView, top_level: Children) -> None:
         passed = trio.current_time() - began  # more than planned if a handler has blocked the loop
         busy = list(busy_tasks(top_level))
         if busy:
-            named = ", ".join(f"{task.name} {_place(task)}" for task in busy[:MOST_NAMED])
+            named = ", ".join(f"{task.name} {waiting_place(task)}" for task in busy[:MOST_NAMED])
             more = f" and {len(busy) - MOST_NAMED} more" if len(busy) > MOST_NAMED else ""
             runtime.log.warning("still busy %.0f s after the actors began to stop: %s%s", passed, named, more)
         next_log = 2 * passed
@@ -184,17 +184,18 @@ def busy_tasks(top_level: Children) -> Iterator[Task]:
             yield cell.task
 
 
-def _place(task: Task) -> str:
-    """The line of the program in which a task waits, or that it waits for its store."""
-    place = ""
+def waiting_place(task: Task) -> str:
+    """The outermost and the innermost line of the program in which a task waits, or that it waits for its store."""
+    lines: list[str] = []
+    otherwise = "at a line of casty_trio"
     inner = [task]
     while inner:  # a task in a nursery may run a function of a library, which the program has passed to `start_soon`
         task = inner[0]
         for frame, line in task.iter_await_frames():
             module = module_of(frame)
             if module.partition(".")[0] not in LIBRARIES:
-                place = f"at {Path(frame.f_code.co_filename).name}:{line}"
+                lines[1:] = [f"{Path(frame.f_code.co_filename).name}:{line}"]
             elif module.startswith("casty_trio.persistence."):
-                place = place or "waits for its store"
+                otherwise = "waits for its store"
         inner = [child for nursery in task.child_nurseries for child in nursery.child_tasks]
-    return place or "at a line of casty_trio"
+    return f"at {', called at '.join(reversed(lines))}" if lines else otherwise

@@ -400,7 +400,8 @@ class ClientCell:
 
     def report_failure(self, text: str, error: Exception) -> None:
         """Log a failure of the actor; ``text`` contains a placeholder for the path."""
-        log.error(text, self.path, exc_info=error)
+        if self.runtime.repeat_log.allows_failure(self.path, error):
+            log.error(text, self.path, exc_info=error)
         notify_failure_observers(self.ref, error)
 
     def _limit_hooks(self, name: str, timeout: float, *, shield: bool = False) -> Guard:

@@ -32,7 +32,7 @@ from casty_trio.errors import (
     SystemClosedError,
     UsageError,
 )
-from casty_trio.logs import Log, LossLog, enable_loggers, library_logger
+from casty_trio.logs import Log, LossLog, RepeatLog, enable_loggers, library_logger
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.deadlines import DeadlineHeap, Expiring, ScheduledCall
 from casty_trio.model.events import ClientEvent, Event, EventTypes, MessageDropped, check_event_types
@@ -97,6 +97,7 @@ class ClientRuntime:
         self.closed_reason: str = "the client is used outside its block: write 'async with ClusterClient(...) as client'"
         self.dropped: int = 0
         self._loss_log = LossLog(log, env.now, settings.actors.logged_dead_letters)
+        self.repeat_log: RepeatLog = RepeatLog(log, anyio.current_time, self.call_later)
         self.direct: set[tuple[str, int]] = set()
         self.num_shards: dict[str, int] = {}
         self.new_parking: Callable[[], TaskParking] = TrioParking
@@ -137,6 +138,7 @@ class ClientRuntime:
     def close(self) -> None:
         """Cancel all tasks, and refuse calls of the program."""
         assert self._tasks is not None  # `open` was called
+        self.repeat_log.log_omitted()
         self._tasks.cancel_scope.cancel()
         self._tasks = None
 

@@ -13,6 +13,7 @@ not matter, and they cost nothing per message.
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar, Unpack, cast, overload
@@ -143,6 +144,7 @@ class Sharded(Behavior[ShardEnvelope[M]], Generic[M], frozen=True, eq=False):
     passivation: Passivation | None = None
     stop_message: Any = None
     remember_entities: bool = False
+    handler_timeout: float = math.inf
 
 
 class Daemons(Sharded[M], Generic[M], frozen=True, eq=False):
@@ -287,6 +289,7 @@ class _ShardedOptions(TypedDict, total=False):
     remember_entities: bool
     allocation: AllocationStrategy | None
     stop_message: object
+    handler_timeout: float
 
 
 class Behaviors:
@@ -605,6 +608,7 @@ class Behaviors:
         remember_entities: bool = False,
         allocation: AllocationStrategy | None = None,
         stop_message: object = None,
+        handler_timeout: float = math.inf,
     ) -> Any:
         """Run one actor for each entity id, distributed over the cluster in ``num_shards`` shards.
 
@@ -634,6 +638,8 @@ class Behaviors:
             stop_message: message that an entity receives instead of being stopped, when it is passivated, its shard moves,
                 or the node or the type stops. The entity must return `stopped()`, or call ``ctx.passivate()``, within
                 ``EntitySettings.stop_timeout`` seconds.
+            handler_timeout: seconds after which an async handler is cancelled. The entity then fails with
+                `HandlerTimeoutError`, and its supervision decides. By default, there is no limit.
 
         Raises:
             SettingsError: an argument has the wrong type or is out of range.
@@ -656,6 +662,7 @@ class Behaviors:
         if passivation is not None and remember_entities:
             refuse("passivation", passivation, "left out with remember_entities=, whose entities end by ctx.passivate()")
         check_instance("allocation", allocation, AllocationStrategy)
+        check_seconds("handler_timeout", handler_timeout, positive=True)
         return Sharded[Any](
             factory,
             num_shards,
@@ -668,6 +675,7 @@ class Behaviors:
             passivation=passivation,
             stop_message=check_message("stop_message", stop_message),
             remember_entities=remember_entities,
+            handler_timeout=handler_timeout,
         )
 
     @staticmethod
@@ -680,6 +688,7 @@ class Behaviors:
         keep_alive: float = 10.0,
         allocation: AllocationStrategy | None = None,
         stop_message: object = None,
+        handler_timeout: float = math.inf,
     ) -> Daemons[M]:
         """Run a fixed number of workers. Each runs exactly once in the cluster, and starts without a message.
 
@@ -700,6 +709,7 @@ class Behaviors:
                 workers of two members differ by one at most.
             stop_message: message that a worker receives instead of being stopped, when it moves. The worker must return
                 `stopped()` within ``EntitySettings.stop_timeout`` seconds.
+            handler_timeout: seconds after which an async handler is cancelled, as for `sharded`.
 
         Raises:
             SettingsError: an argument has the wrong type or is out of range.
@@ -715,6 +725,7 @@ class Behaviors:
         check_flag("proxy", proxy)
         check_seconds("keep_alive", keep_alive, positive=True)
         check_instance("allocation", allocation, AllocationStrategy)
+        check_seconds("handler_timeout", handler_timeout, positive=True)
         return Daemons(
             lambda entity_id: factory(daemon_index(entity_id), count),
             count,
@@ -723,6 +734,7 @@ class Behaviors:
             proxy=proxy,
             allocation=allocation,
             stop_message=check_message("stop_message", stop_message),
+            handler_timeout=handler_timeout,
             keep_alive=keep_alive,
         )
 

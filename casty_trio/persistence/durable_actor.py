@@ -486,7 +486,8 @@ class DurableActor:
                 call()
             except Exception as error:  # the state is stored, so the handler cannot fail any more
                 text = "%s has stored its state, but could not send something that depends on it"
-                self.cell.runtime.log.error(text, self.cell.path, exc_info=error)
+                if self.cell.runtime.repeat_log.allows_failure(self.cell.path, error):
+                    self.cell.runtime.log.error(text, self.cell.path, exc_info=error)
                 drop_calls([call])
 
 

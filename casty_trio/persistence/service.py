@@ -32,7 +32,7 @@ from casty_trio.errors import (
     StoreUnavailableError,
     UsageError,
 )
-from casty_trio.logs import ThrottledLogger
+from casty_trio.logs import ThrottledLogger, family_of
 from casty_trio.model.behavior import Behaviors, Durable
 from casty_trio.model.context import Behavior
 from casty_trio.model.entity import EntityInfo
@@ -459,7 +459,8 @@ class PersistenceService:
             await self._renew_claims([actor])
         if self._changed.get(actor):
             reason = f"the store refuses its change: {reason}"
-            self._runtime.log.error("%s stops, because %s", actor.cell.path, reason)
+            if self._runtime.repeat_log.allows(f"refused changes of {family_of(actor.cell.path)}"):
+                self._runtime.log.error("%s stops, because %s", actor.cell.path, reason)
             error = OutcomeUnknownError if actor.changes.is_unclear else ActorFailedError
             self._drop(actor, error(f"{actor.cell.path}: {reason}"))
 

@@ -134,6 +134,10 @@ class EntityCell(HostedCell):
         return self.parent
 
     @property
+    def handler_timeout(self) -> float:
+        return self.entities.behavior.handler_timeout
+
+    @property
     def has_failed(self) -> bool:
         """Whether it has ended with a failure, or because its changes could not be stored."""
         return self._lost_changes or self.last_failure is not None
