@@ -76,6 +76,7 @@ from casty_trio.sharding.service import ShardingService
 from casty_trio.sharding.singleton import SingletonService
 from casty_trio.transport.connection import BufferedMessage, Connector
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.messages import RoomQuery
 from casty_trio.validation import check_addresses, check_choice, check_count, check_instance, check_roles, check_seconds
 
 T = TypeVar("T")
@@ -126,6 +127,7 @@ class ClusterRuntime:
         check_choice("on_downed", on_downed, ("raise", "rejoin"))
         check_instance("store", store, StateStore)
         codec.register(MessagesWaiting)
+        codec.register(RoomQuery)
         self._required_quorum = required_quorum
         self._rejoins = on_downed == "rejoin"
         seeds = None if callable(seed_nodes) else check_addresses("seed_nodes", seed_nodes or ())

@@ -107,6 +107,7 @@ from casty_trio.model.failures import (
     unhandled_error,
 )
 from casty_trio.model.restart_strategies import Directive, RestartWindow, SupervisionStrategy
+from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.transport.event_loops import as_failure, delay_ctrl_c, limit_hooks, split_failure
 from casty_trio.validation import check_instance
 
@@ -194,7 +195,7 @@ Pending: TypeAlias = Awaitable[Any] | Instruction | None
 """The result of a step, for the loop of the actor: an awaitable, `STOPPED` if the actor has to end, or None."""
 NextAction: TypeAlias = RestartOrder | NextStep
 
-SPECIAL_TYPES: frozenset[type[object]] = UNCOUNTED | {AdaptedMessage, MessagesWaiting}
+SPECIAL_TYPES: frozenset[type[object]] = UNCOUNTED | {AdaptedMessage, EncodedMessage, MessagesWaiting}
 SLOW_PATH_TYPES: frozenset[type[object]] = SPECIAL_TYPES | {AskedMessage}
 
 
@@ -287,7 +288,7 @@ class ActorCell(Generic[M]):
         self.initial, self.blueprint = collect_wrappers(behavior, known)
         check_initial_behavior(self.initial)
         check_instance("mailbox", mailbox, Mailbox)
-        if mailbox is None or mailbox.capacity == math.inf:
+        if mailbox is None or not mailbox.is_bounded:
             self.ref = self.ref_type(self, self.runtime.next_incarnation())
         else:
             self.ref = BoundedRef(self, self.runtime.next_incarnation(), mailbox)
@@ -616,7 +617,7 @@ class ActorCell(Generic[M]):
         """Pass one item of the queue to the handler. Returns a result that has to be awaited."""
         kind: object = type(item)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
         if kind not in UNCOUNTED:
-            self.ref.release_place()
+            self.ref.release_place(item)
         if kind is AskedMessage:
             if item.slot.closed:
                 self.discard(item, "nobody waits for its reply any more")
@@ -1093,8 +1094,8 @@ class ActorCell(Generic[M]):
         items.clear()
         items.extend(kept)
         if items is self.queue:
-            for _ in ended:  # first, because the mailbox may get an event for each dead letter
-                self.ref.release_place()
+            for item in ended:  # first, because the mailbox may get an event for each dead letter
+                self.ref.release_place(item)
         for item in ended:
             self.discard(item, "nobody waits for its reply any more")
 
@@ -1104,7 +1105,7 @@ class ActorCell(Generic[M]):
         By default, the message becomes a dead letter. An entity that is passivated or moves, and a singleton that moves,
         keep it for their next instance.
         """
-        self.ref.release_place()
+        self.ref.release_place(item)
         error: type[AskError] = ActorStoppedError
         reason = "left in the mailbox when the actor stopped"
         if failure is not None and self._handler is None:
@@ -1140,7 +1141,7 @@ class ActorCell(Generic[M]):
     def put_front(self, items: Iterable[object]) -> None:
         """Put stashed messages at the front of the queue."""
         items = list(items)
-        self.ref.add_unstashed(sum(type(item) not in UNCOUNTED for item in items))
+        self.ref.add_unstashed(item for item in items if type(item) not in UNCOUNTED)
         self.queue.extendleft(reversed(items))
         self.wake()  # the caller may be a background task
 
@@ -1152,12 +1153,12 @@ class ActorCell(Generic[M]):
     def drop_requests(self) -> None:
         """Remove the requests to read stored messages from the queue, because the next read fulfils them all."""
         kept = [item for item in self.queue if type(item) is not MessagesWaiting]
-        dropped = len(self.queue) - len(kept)
+        dropped = [item for item in self.queue if type(item) is MessagesWaiting]
         self.queue.clear()
         self.queue.extend(kept)
-        self.handled += dropped
-        for _ in range(dropped):
-            self.ref.release_place()
+        self.handled += len(dropped)
+        for item in dropped:
+            self.ref.release_place(item)
 
     def _drop_signals(self) -> list[Exception]:
         """Drop the waiting signals, because the actor ends or restarts.

@@ -16,6 +16,7 @@ import trio
 from trio.lowlevel import checkpoint
 
 from casty_trio.actors.mailbox import MESSAGES_WAITING, PipedResult, StoredItem
+from casty_trio.actors.message_size import estimate_size
 from casty_trio.actors.refs import (
     AdapterRef,
     AskedMessage,
@@ -206,6 +207,7 @@ class ActorStash(context.Stash[M]):
 
     _cell: ActorView
     _asked: int = 0  # `id` of the last ask whose message was added: a ref would keep its connection in memory
+    _bytes: int = 0  # at least the memory of the items, if it is limited
     _items: list[object] = field(default_factory=lambda: [])
     stored: StoredItem | None = None
     """The stored message that a durable actor handles now, until `add` has put it into the stash."""
@@ -223,10 +225,7 @@ class ActorStash(context.Stash[M]):
             self._cell.ref.sent += 1
             self._cell.discard(message, "put aside by an actor that has stopped")
             return
-        if len(self._items) >= self.capacity:
-            self.discard_ended_asks()  # makes room
-        if len(self._items) >= self.capacity:
-            raise StashFullError(f"the stash of {self._cell.path} is full: {self.capacity} messages wait in it")
+        self._take_room(message)
         if self.stored is not None and self.stored.message is message:
             self._items.append(self.stored)  # its message stays in the store, and is counted when it is handled
             self.stored = None
@@ -246,6 +245,23 @@ class ActorStash(context.Stash[M]):
         self._cell.ref.sent += 1  # the actor sends it to itself, because it will handle it again
         self._cell.check_queue()  # `tell` checks only at some values of ``sent``, which this one may have skipped
 
+    def _take_room(self, message: object) -> None:
+        """Count the memory of a new message.
+
+        Raises:
+            StashFullError: there is no room.
+        """
+        max_bytes = self._cell.ref.max_bytes
+        if len(self._items) >= self.capacity or self._bytes >= max_bytes:
+            self.discard_ended_asks()  # makes room
+        if self._bytes >= max_bytes:
+            self._bytes = estimate_size(self._items, max_bytes)
+        if len(self._items) >= self.capacity or self._bytes >= max_bytes:
+            size = f", and take Mailbox.max_bytes={max_bytes}" if self._bytes >= max_bytes else ""
+            raise StashFullError(f"the stash of {self._cell.path} is full: {len(self._items)} messages wait in it{size}")
+        if max_bytes < math.inf:
+            self._bytes += estimate_size(message, max_bytes)
+
     def discard_ended_asks(self) -> None:
         """Discard the messages whose askers have given up."""
         self._cell.discard_ended_asks(self._items)
@@ -254,6 +270,7 @@ class ActorStash(context.Stash[M]):
         self._cell.runtime.check_thread()
         self._cell.put_front(self._items)
         self._items.clear()
+        self._bytes = 0
 
     def drop_repeated(self, slot: ReplySlot) -> None:
         """An ask was repeated: drop its earlier message, because the new one takes its place."""

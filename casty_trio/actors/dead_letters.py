@@ -17,6 +17,7 @@ from casty_trio.model.events import DeadLetter, Event
 from casty_trio.model.failures import escaped
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.refs import EncodedMessage, decode_for_logs
+from casty_trio.transport.messages import RoomQuery
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import RuntimeView
@@ -47,10 +48,10 @@ class DeadLetters:
             late: whether it is a late or second reply. That is harmless, and must not use up the log lines for losses.
         """
         self.sent += sent
-        if type(message) is MessagesWaiting:
-            return  # the message itself stays in the store
-        self.count += 1
         message = decode_for_logs(message)
+        if type(message) is MessagesWaiting or type(message) is RoomQuery:
+            return  # the message itself stays in the store, or with its sender
+        self.count += 1
         if isinstance(message, Event):
             return  # else an event that cannot be delivered would cause another one
         kind = type(message).__name__

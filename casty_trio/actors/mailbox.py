@@ -6,13 +6,15 @@ it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 import msgspec
 import trio
 from trio.lowlevel import Abort, checkpoint, current_task, reschedule, wait_task_rescheduled
 
+from casty_trio.actors.message_size import MessageLoad
 from casty_trio.actors.refs import LocalRef, ReplySlot, hold, holding_threads, outer_tasks
 from casty_trio.errors import MailboxFullError, SelfAskError
 from casty_trio.model.deadlines import Timer
@@ -108,24 +110,26 @@ CLEAN_INTERVAL: Final = 0.1
 class BoundedRef(LocalRef[M]):
     """A ref to an actor of this system with a bounded mailbox. It counts the messages, and knows the senders that wait."""
 
-    __slots__ = ("_clean_at", "_mailbox", "_occupied", "_waiting")
+    __slots__ = ("_clean_at", "_mailbox", "_waiting", "load")
     is_bounded: ClassVar[bool] = True
     sent: int
 
     def __init__(self, cell: ActorView, incarnation: int, mailbox: Mailbox) -> None:
         super().__init__(cell, incarnation)
         self._mailbox = mailbox
-        self._occupied = 0
+        self.load: MessageLoad = MessageLoad(mailbox.capacity, mailbox.max_bytes or math.inf)
         self._clean_at = 0.0
         self._waiting: dict[trio.lowlevel.Task, object] = {}  # the messages of senders that wait for room, the oldest first
 
     def _make_room(self) -> bool:
         """Discard ended asks if the mailbox is full. Returns whether there is room and no sender waits for it."""
+        if not self.load.is_full:
+            return not self._waiting
         may_clean = not holding_threads  # else the handler of a durable actor would hold the messages of waiting senders
-        if may_clean and self._occupied >= self._mailbox.capacity and self.cell.runtime.clock() >= self._clean_at:
+        if may_clean and self.cell.runtime.clock() >= self._clean_at:
             self._clean_at = self.cell.runtime.clock() + CLEAN_INTERVAL
             self.cell.discard_ended_asks(self.cell.queue)
-        return self._occupied < self._mailbox.capacity and not self._waiting
+        return not self.load.is_full and not self._waiting
 
     def takes_messages(self) -> bool:
         return self._make_room() or self._mailbox.overflow == "drop_oldest"
@@ -133,7 +137,7 @@ class BoundedRef(LocalRef[M]):
     def tell(self, message: M) -> None:
         self.cell.runtime.check_thread()
         if not (holding_threads and hold(self.tell, message)):
-            self._offer(message)
+            self.offer(message, self.accept)
 
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
         try:
@@ -161,39 +165,64 @@ class BoundedRef(LocalRef[M]):
         await wait_task_rescheduled(give_up)
 
     @delay_ctrl_c
-    def release_place(self) -> None:
+    def release_place(self, item: object) -> None:
         """Free the place of a message that left the mailbox, for the sender that has waited longest."""
-        self._occupied -= 1
-        if self._waiting and self._occupied < self._mailbox.capacity:  # unstashed messages may exceed the capacity
+        self.load.remove(item)
+        while self._waiting and not self.load.is_full:  # unstashed messages may exceed the capacity
             task = next(iter(self._waiting))
             self.accept(self._waiting.pop(task))
             reschedule(task)
 
-    def add_unstashed(self, count: int) -> None:
+    def add_unstashed(self, items: Iterable[object]) -> None:
         """Count stashed messages that return to the mailbox."""
-        self._occupied += count
+        for item in items:
+            self.load.add(item)
+
+    @property
+    def max_bytes(self) -> float:
+        return self.load.max_bytes
 
     def accept(self, item: Any) -> None:
-        self._occupied += 1
-        super().tell(item)
+        if not self.cell.ended:
+            self.load.add(item)
+        LocalRef.tell(self, item)  # pyright: ignore[reportUnknownMemberType] # faster than `super()`
 
-    def _offer(self, item: Any) -> None:
+    def offer(self, item: Any, put: Callable[[Any], None]) -> None:
+        """Pass a new message to ``put`` if there is room, or else apply the overflow rule.
+
+        Raises:
+            MailboxFullError: the rule is ``"reject"``.
+        """
         if self._make_room() or self.cell.ended:
-            self.accept(item)
-            return
-        self.cell.check_queue()  # `tell` checks only at some values of ``sent``, which dropped messages do not change
-        if self._mailbox.overflow == "drop_oldest":
-            queue = self.cell.queue
-            index = next(index for index, queued in enumerate(queue) if type(queued) not in UNCOUNTED)
-            oldest = queue[index]
-            del queue[index]
-            self._occupied -= 1
-            self.accept(item)
-            self.cell.discard(oldest, "the mailbox is full: dropped as the oldest", MailboxFullError)
+            put(item)
         else:
-            self.sent += 1
-            is_rejected = self._mailbox.overflow == "reject"
-            reason = "the mailbox is full: rejected" if is_rejected else "the mailbox is full"
-            self.cell.discard(item, reason, MailboxFullError)
-            if is_rejected:
-                raise MailboxFullError(f"the mailbox of {self.path} is full ({self._occupied} messages wait)")
+            self._overflow(item, put)
+
+    def _overflow(self, item: Any, put: Callable[[Any], None]) -> None:
+        self.cell.check_queue()  # `tell` checks only at some values of ``sent``, which dropped messages do not change
+        if self._mailbox.overflow == "reject":
+            self.refuse(item, "the mailbox is full: rejected")
+            raise MailboxFullError(f"the mailbox of {self.path} is full ({self.load.count} messages wait)")
+        dropped = self._take_oldest() if self._mailbox.overflow == "drop_oldest" else []
+        if not dropped:
+            self.refuse(item, "the mailbox is full")
+            return
+        while self.load.bytes >= self.load.max_bytes and (oldest := self._take_oldest()):
+            dropped += oldest
+        put(item)  # first, because the mailbox may get an event for each dead letter
+        for each in dropped:
+            self.cell.discard(each, "the mailbox is full: dropped as the oldest", MailboxFullError)
+
+    def _take_oldest(self) -> list[object]:
+        """Remove the message that has waited longest. The list is empty if there is none."""
+        for index, queued in enumerate(self.cell.queue):
+            if type(queued) not in UNCOUNTED:
+                del self.cell.queue[index]
+                self.load.remove(queued)
+                return [queued]
+        return []
+
+    def refuse(self, item: object, reason: str) -> None:
+        """Turn a new message into a dead letter, and fail its ask."""
+        self.sent += 1
+        self.cell.discard(item, reason, MailboxFullError)

@@ -10,6 +10,7 @@ The last section holds back what the handler of a durable actor sends or starts,
 from __future__ import annotations
 
 import inspect
+import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -246,13 +247,18 @@ class LocalRef(WatchableRef[M]):
     """Whether the ref passes messages on to other actors. True for refs of sharded types and singletons."""
 
     is_bounded: ClassVar[bool] = False
-    """Whether the mailbox has a limit. Then the ref is a `BoundedRef`, which overrides the next two methods."""
+    """Whether the mailbox has a limit. Then the ref is a `BoundedRef`, which overrides the next three members."""
 
-    def release_place(self) -> None:
+    def release_place(self, item: object) -> None:
         """A message has left the mailbox."""
 
-    def add_unstashed(self, count: int) -> None:
+    def add_unstashed(self, items: Iterable[object]) -> None:
         """Stashed messages have returned to the mailbox."""
+
+    @property
+    def max_bytes(self) -> float:
+        """The limit for the memory of the mailbox, and for that of the stash."""
+        return math.inf
 
     def __init__(self, cell: ActorView, incarnation: int) -> None:
         self.cell: ActorView = cell

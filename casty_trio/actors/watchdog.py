@@ -198,4 +198,4 @@ def waiting_place(task: Task) -> str:
             elif module.startswith("casty_trio.persistence."):
                 otherwise = "waits for its store"
         inner = [child for nursery in task.child_nurseries for child in nursery.child_tasks]
-    return f"at {', called at '.join(reversed(lines))}" if lines else otherwise
+    return f"at {', called from '.join(reversed(lines))}" if lines else otherwise

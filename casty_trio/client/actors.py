@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import math
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -482,6 +483,8 @@ class ClientActors:
             raise SystemClosedError(self.runtime.closed_reason)
         check_supported(behavior)
         check_instance("mailbox", mailbox, Mailbox)
+        if mailbox is not None and (mailbox.max_bytes or math.inf) < math.inf:
+            raise NotSupportedOnClientError("the mailboxes of a client count only messages: leave max_bytes out")
         if mailbox is None:
             settings = self.runtime.settings.client
             mailbox = Mailbox(settings.mailbox, settings.overflow)

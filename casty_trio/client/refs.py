@@ -45,6 +45,7 @@ from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.transport import messages
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.send_windows import SendWindows
 
 M = TypeVar("M", contravariant=True)
 
@@ -64,6 +65,7 @@ class ClientRefs:
         self.router: StreamRouter = router
         self.asks: ClientAsks = runtime.asks
         self.actors: ClientActors = actors
+        self.send_windows: SendWindows = SendWindows()
 
     def encode(self, message: Any) -> tuple[str, bytes]:
         """The wire name and the bytes of a message.
@@ -172,12 +174,17 @@ class ClusterRef(ActorRef[M]):
         self.runtime.check_thread()
         try:
             kind, body = self.frame(message, 0, None)
+            body = await self.wait_for_credit(message, body)
             await self.route(message, None).send(kind, body)
         except LinkClosedError as error:
             self.runtime.drop(message, str(error))
         except UsageError as error:
             self.fail_unsent(error)
             raise
+
+    async def wait_for_credit(self, message: Any, body: bytes) -> bytes:
+        """Wait until the recipient allows a message of `send`, and return the body of its frame. Only entities do this."""
+        return body
 
     def fail_unsent(self, error: Exception) -> None:
         """Handle the error of a message that was not sent. If this is the reply ref of a node's ask, the ask fails."""
@@ -208,6 +215,9 @@ class ClientRegionRef(ClusterRef[ShardEnvelope[M]]):
             return router.contact
         return router.to_entity(shard_type, message.entity_id, ask)
 
+    async def wait_for_credit(self, message: Any, body: bytes) -> bytes:
+        return await ClientEntityRef[M](self.refs, self.shard_type, message.entity_id).wait_for_credit(message.message, body)
+
 
 class ClientEntityRef(ClusterRef[M]):
     """The ref to one entity, by type and id."""
@@ -229,6 +239,20 @@ class ClientEntityRef(ClusterRef[M]):
 
     def route(self, message: Any, ask: ClientAsk | None) -> Stream:
         return self.refs.router.to_entity(self.shard_type, self.entity_id, ask)
+
+    async def wait_for_credit(self, message: Any, body: bytes) -> bytes:
+        await self.refs.send_windows.spend((self.shard_type, self.entity_id), len(body), self._query_room)
+        return messages.with_fields(FrameKind.ENTITY, body, accepted=True)
+
+    async def _query_room(self) -> int:
+        query, contact = messages.RoomQuery(), self.refs.router.contact
+        stream = self.route(query, None)
+        if stream is contact and contact.connected is None:
+            return 1  # the buffer limits the messages, and a query could push one of them out
+        if stream.link is not None:
+            await stream.link.wait_for_room(FrameKind.ENTITY, b"")  # an ask does not wait for its turn
+        credit: int = await self.refs.asks.ask(self, lambda _: query, inf, watch=False)
+        return credit
 
 
 def _entity_frame(

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from casty_trio.errors import SettingsError, UsageError
 from casty_trio.model.allocation import AllocationStrategy
-from casty_trio.model.context import ActorContext, Behavior
+from casty_trio.model.context import ActorContext, Behavior, Mailbox
 from casty_trio.model.entity import DAEMONS_MOST, Passivation, ShardEnvelope, daemon_index
 from casty_trio.model.events import SpyEvent, Terminated
 from casty_trio.model.lease import Lease
@@ -144,6 +144,7 @@ class Sharded(Behavior[ShardEnvelope[M]], Generic[M], frozen=True, eq=False):
     passivation: Passivation | None = None
     stop_message: Any = None
     remember_entities: bool = False
+    mailbox: Mailbox | None = None
     handler_timeout: float = math.inf
 
 
@@ -289,6 +290,7 @@ class _ShardedOptions(TypedDict, total=False):
     remember_entities: bool
     allocation: AllocationStrategy | None
     stop_message: object
+    mailbox: Mailbox | None
     handler_timeout: float
 
 
@@ -608,6 +610,7 @@ class Behaviors:
         remember_entities: bool = False,
         allocation: AllocationStrategy | None = None,
         stop_message: object = None,
+        mailbox: Mailbox | None = None,
         handler_timeout: float = math.inf,
     ) -> Any:
         """Run one actor for each entity id, distributed over the cluster in ``num_shards`` shards.
@@ -638,6 +641,8 @@ class Behaviors:
             stop_message: message that an entity receives instead of being stopped, when it is passivated, its shard moves,
                 or the node or the type stops. The entity must return `stopped()`, or call ``ctx.passivate()``, within
                 ``EntitySettings.stop_timeout`` seconds.
+            mailbox: limits the messages that wait for each entity; by default 10 000 messages and 32 MiB. If it is full,
+                ``await ref.send`` waits, on any node or client. ``Mailbox()`` is no limit.
             handler_timeout: seconds after which an async handler is cancelled. The entity then fails with
                 `HandlerTimeoutError`, and its supervision decides. By default, there is no limit.
 
@@ -663,6 +668,7 @@ class Behaviors:
             refuse("passivation", passivation, "left out with remember_entities=, whose entities end by ctx.passivate()")
         check_instance("allocation", allocation, AllocationStrategy)
         check_seconds("handler_timeout", handler_timeout, positive=True)
+        check_instance("mailbox", mailbox, Mailbox)
         return Sharded[Any](
             factory,
             num_shards,
@@ -675,6 +681,7 @@ class Behaviors:
             passivation=passivation,
             stop_message=check_message("stop_message", stop_message),
             remember_entities=remember_entities,
+            mailbox=mailbox,
             handler_timeout=handler_timeout,
         )
 
@@ -688,6 +695,7 @@ class Behaviors:
         keep_alive: float = 10.0,
         allocation: AllocationStrategy | None = None,
         stop_message: object = None,
+        mailbox: Mailbox | None = None,
         handler_timeout: float = math.inf,
     ) -> Daemons[M]:
         """Run a fixed number of workers. Each runs exactly once in the cluster, and starts without a message.
@@ -709,6 +717,7 @@ class Behaviors:
                 workers of two members differ by one at most.
             stop_message: message that a worker receives instead of being stopped, when it moves. The worker must return
                 `stopped()` within ``EntitySettings.stop_timeout`` seconds.
+            mailbox: limits the messages that wait for each worker, as for `sharded`.
             handler_timeout: seconds after which an async handler is cancelled, as for `sharded`.
 
         Raises:
@@ -726,6 +735,7 @@ class Behaviors:
         check_seconds("keep_alive", keep_alive, positive=True)
         check_instance("allocation", allocation, AllocationStrategy)
         check_seconds("handler_timeout", handler_timeout, positive=True)
+        check_instance("mailbox", mailbox, Mailbox)
         return Daemons(
             lambda entity_id: factory(daemon_index(entity_id), count),
             count,
@@ -734,6 +744,7 @@ class Behaviors:
             proxy=proxy,
             allocation=allocation,
             stop_message=check_message("stop_message", stop_message),
+            mailbox=mailbox,
             handler_timeout=handler_timeout,
             keep_alive=keep_alive,
         )

@@ -44,7 +44,7 @@ class Behavior(msgspec.Struct, Generic[M], frozen=True, eq=False):
 
 @dataclass(frozen=True, slots=True)
 class Mailbox:
-    """Limits the messages that wait for an actor. Without it, the number is unlimited.
+    """Limits the messages that wait for an actor. Without it, only the mailboxes of entities have a limit.
 
     Signals, such as `Terminated`, do not count and are never dropped. The same holds for messages of the actor's own timers,
     and for results of its ``ctx.pipe_to_self``.
@@ -54,7 +54,10 @@ class Mailbox:
         overflow: what `ActorRef.tell` does if the mailbox is full. ``"drop_new"`` turns the new message into a dead letter,
             and ``"drop_oldest"`` the one that has waited longest. ``"reject"`` raises `MailboxFullError` at the sender.
             An ask whose message is dropped fails with the same error. `ActorRef.send` waits until there is room, if the
-            sender is on the same node. So two actors that do this to each other may wait for ever.
+            actor is an entity or on the same node. So two actors that do this to each other may wait for ever.
+        max_bytes: estimated memory of the decoded messages at which the mailbox is full, or ``math.inf``. The stash has the
+            same limit. A single message is never too large. The default is 32 MiB for an entity with a finite ``capacity``,
+            and otherwise no limit.
 
     Raises:
         SettingsError: a value is out of range.
@@ -66,10 +69,18 @@ class Mailbox:
 
     capacity: float = math.inf
     overflow: Overflow = "drop_new"
+    max_bytes: float | None = None
 
     def __post_init__(self) -> None:
         check_count("Mailbox.capacity", self.capacity, 1, math.inf)
         check_choice("Mailbox.overflow", self.overflow, get_args(Overflow))
+        if self.max_bytes is not None:
+            check_count("Mailbox.max_bytes", self.max_bytes, 1, math.inf)
+
+    @property
+    def is_bounded(self) -> bool:
+        """Whether the number or the memory of the messages has a limit."""
+        return min(self.capacity, self.max_bytes or math.inf) < math.inf
 
 
 class BoundFactory(Protocol[R_co, M_co]):

@@ -68,13 +68,15 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
 
     @abstractmethod
     async def send(self, message: M_contra) -> None:
-        """Send a message, and wait while a bounded mailbox of this node, or the connection to another, is full.
+        """Send a message, and wait while there is no room for it.
 
-        Waiting senders are served in order. If the call is cancelled, the message was not sent.
+        It waits for the mailbox of an entity on any node, for the bounded mailbox of another actor of this node, and for the
+        connection to another node. Waiting senders are served in order. If the call is cancelled, the message was not sent.
 
         Raises:
             EncodeError: the message cannot be encoded; see `tell`.
             SelfAskError: an actor waits for room in its own mailbox.
+            CircularAskError: the mailbox of an entity is full, and its handler waits for the caller.
             UsageError: the call comes from the wrong thread; see `tell`.
         """
 

@@ -47,14 +47,25 @@ from casty_trio.actors.refs import (
     holding_threads,
 )
 from casty_trio.actors.supervision import Children
-from casty_trio.errors import ActorStoppedError, AskError, SystemClosedError, UnknownActorError, UsageError
+from casty_trio.errors import ActorStoppedError, AskError, DecodeError, SystemClosedError, UnknownActorError, UsageError
 from casty_trio.model.address import quote_name
 from casty_trio.model.behavior import STOPPED, Behaviors, Daemons, Durable, Sharded
+from casty_trio.model.context import Mailbox
 from casty_trio.model.entity import EntityInfo, EntityStore, Passivation, daemon_id
 from casty_trio.model.ref import ActorRef
-from casty_trio.sharding.held_messages import EntityMessage, OutgoingHandOff, content_of, mailbox_item
+from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.sharding.entity_mailbox import EntityMailbox, entity_bound
+from casty_trio.sharding.held_messages import (
+    AcceptedMessage,
+    EntityMessage,
+    OutgoingHandOff,
+    content_of,
+    mailbox_item,
+    unwrapped,
+)
 from casty_trio.sharding.remembered_entities import RememberedEntities
 from casty_trio.sharding.routing import NodeContext, ShardRouter
+from casty_trio.transport.messages import RoomQuery
 
 CHECKS: Final = 4
 """Number of checks within the idle time. So an idle entity is found after that time, or up to a quarter later."""
@@ -111,6 +122,8 @@ class EntityCell(HostedCell):
     """
 
     __slots__ = ("_lost_changes", "cancelled", "cluster", "entity_id", "fencing_token", "in_use_at", "paused", "shard")
+    ref_type: ClassVar[type[LocalRef[Any]]] = EntityMailbox
+    ref: EntityMailbox  # pyright: ignore[reportIncompatibleVariableOverride] # only the constructor sets it
     context_type: ClassVar[type[Context[Any]]] = EntityContext
 
     def __init__(self, entities: EntityChildren, entity_id: str, name: str, shard: int) -> None:
@@ -218,6 +231,17 @@ class EntityCell(HostedCell):
             await entities.node.wait_changed()
         return False
 
+    def _handle_special(self, item: object) -> Any:
+        if type(item) is EncodedMessage:  # it has come while the mailbox had no room
+            try:
+                item = AdaptedMessage(lambda message: message, item.decode())
+            except DecodeError as error:
+                text = "a message for %s is refused: %s"
+                self.entities.node.throttled_log.warning(("message", self.parent.path), text, self.path, error)
+                self.discard(error, str(error))
+                return None
+        return super()._handle_special(item)
+
     def _look_at_work(self, request: StopAfterQueue) -> bool:
         waits = super()._look_at_work(request)
         is_idle = not self.queue and self.busy_since is None and not self.is_storing  # else it may be about to reply
@@ -287,7 +311,11 @@ class PausedEntity:
         elif self.cell.runs_current_task:
             self.cell.ref.tell(message)
             return
-        self._queued.append((self.cell.entity_id, message, slot))
+        self.cell.ref.admit(message, slot, self._keep)
+
+    def _keep(self, item: object) -> None:
+        self.cell.ref.load.add(item)
+        self._queued.append((self.cell.entity_id, *content_of(item)))
         if self.cell.waits_for_work:
             self.cell.entities.use_again(self)
 
@@ -295,7 +323,18 @@ class PausedEntity:
         """Remove and return all messages, in order."""
         messages = self.unhandled + self._queued
         self.unhandled, self._queued = [], []
+        for _, message, _ in messages:
+            self.cell.ref.load.remove(message)
         return messages
+
+    def take_oldest(self) -> list[object]:
+        """Remove the oldest message, as an item of a mailbox. The list is empty if there is none."""
+        messages = self.unhandled or self._queued
+        if not messages:
+            return []
+        _, message, slot = messages.pop(0)
+        self.cell.ref.load.remove(message)
+        return [mailbox_item(message, slot)]
 
 
 EntityTarget: TypeAlias = LocalRef[Any] | PausedEntity
@@ -318,6 +357,7 @@ class EntityChildren(Children):
         review_hosting: called when an entity starts that only other nodes can store.
 
     Attributes:
+        mailbox: the bound for each entity.
         router: finds the owners of shards.
         outgoing: the messages that leave with shards.
         targets: the target of messages for each entity that has an actor, even if the actor is stopping.
@@ -342,6 +382,7 @@ class EntityChildren(Children):
         self.context: contextvars.Context | None = contextvars.copy_context()
         self.node: NodeContext = node
         self.behavior: Sharded[Any] = behavior
+        self.mailbox: Mailbox = entity_bound(behavior.mailbox)
         self.entity_ref: Callable[[str], ActorRef[Any]] = entity_ref
         self._on_shard_stopped = on_shard_stopped
         self.review_hosting: Callable[[], None] = review_hosting
@@ -375,6 +416,11 @@ class EntityChildren(Children):
         shard = self.router.shard_of(entity_id)
         return not (self.is_draining(shard) or self.remembering.knows(shard, entity_id))
 
+    def has_room(self, entity_id: str) -> bool:
+        """Whether an entity has an actor here whose mailbox takes a message of `send` now."""
+        target = self.targets.get(entity_id)
+        return target is not None and cast("EntityMailbox", target.cell.ref).has_room
+
     def deliver(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
         target = self.targets.get(entity_id)
         if target is None:
@@ -383,6 +429,11 @@ class EntityChildren(Children):
         if self._limit < math.inf:
             self._touch(entity_id)
         target.deliver(message, slot)
+
+    def deliver_accepted(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
+        """Deliver a message that an earlier actor of the entity has left. A full mailbox does not refuse it."""
+        is_exempt = isinstance(message, AcceptedMessage | MessagesWaiting | RoomQuery)
+        self.deliver(entity_id, message if is_exempt else AcceptedMessage(message), slot)
 
     def _deliver_first(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
         """Deliver a message to an entity that has no actor."""
@@ -398,10 +449,10 @@ class EntityChildren(Children):
             why = f"{self.router.shard_type!r} has no worker {entity_id!r:.100}: {ids}"
             self.lose(entity_id, message, slot, UnknownActorError(why))
         elif self.remembering is not None and not self.remembering.knows(shard, entity_id):
-            self.router.held.elsewhere += 1
             if entity_id not in self._unstored:
                 self.remembering.remember(shard, entity_id)  # `on_stored` follows
             self._unstored.setdefault(entity_id, []).append((entity_id, message, slot))
+            self.router.held.load.add(self._unstored[entity_id][-1])
         else:
             try:
                 self.start(entity_id)
@@ -413,7 +464,7 @@ class EntityChildren(Children):
     def lose(self, entity_id: str, message: Any, slot: ReplySlot | None, error: Exception) -> None:
         if slot is not None:
             slot.fail(cast("AskError", error))  # or a `ShardCountError`, which says more
-        self.node.runtime.dead_letter(message, self.entity_ref(entity_id), str(error))
+        self.node.runtime.dead_letter(unwrapped(message), self.entity_ref(entity_id), str(error))
 
     def _refuse(self, entity_id: str, message: Any, slot: ReplySlot | None, reason: str | None = None) -> None:
         self.lose(entity_id, message, slot, ActorStoppedError(reason or self._why_stopping))
@@ -485,7 +536,8 @@ class EntityChildren(Children):
 
     def _take_unstored(self, entity_ids: Iterable[str]) -> list[EntityMessage]:
         messages = [message for entity_id in entity_ids for message in self._unstored.pop(entity_id, ())]
-        self.router.held.elsewhere -= len(messages)
+        for message in messages:
+            self.router.held.load.remove(message)
         return messages
 
     def passivate(self, cell: EntityCell, *, leave_queued: bool = False) -> None:
@@ -552,7 +604,8 @@ class EntityChildren(Children):
                 elif self.is_draining(shard):
                     self.outgoing.add(shard, message)
                 else:
-                    self.deliver(*message)  # which starts the next actor
+                    self.deliver_accepted(*message)  # which starts the next actor
+        cell.ref.dismiss_senders()
         if self.remembering is not None and entity_id not in self.targets and entity_id not in self._unstored:
             self._update_remembered(cell, self.remembering)
         if not running:
@@ -704,7 +757,7 @@ class EntityChildren(Children):
         if self._finishing:
             self.finish()
         for message in self.outgoing.take_back(shard):
-            self.deliver(*message)
+            self.deliver_accepted(*message)
         if self.remembering is not None:
             self.remembering.revive_shard(shard)
 

@@ -12,16 +12,18 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 import trio
 from msgspec.structs import replace
 
 from casty_trio.actors.mailbox import CLEAN_INTERVAL
+from casty_trio.actors.message_size import MessageLoad
 from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import AskError, EncodeError, LinkClosedError, LinkFullError
+from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.sharding.messages import Epoch, ForwardedMessage, HandOffComplete
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import pack
@@ -32,6 +34,21 @@ if TYPE_CHECKING:
 
 EntityMessage: TypeAlias = tuple[str, Any, ReplySlot | None]
 """The id of the entity, the message, and the reply slot of an ask."""
+
+
+MAX_HELD_BYTES: Final = 128 * 1024 * 1024
+"""The memory with which a `ShardMessageBuffer` is full."""
+
+
+class AcceptedMessage(msgspec.Struct, eq=False):
+    """A message that a full mailbox does not refuse: its sender has waited for room, or it comes from an earlier mailbox."""
+
+    message: Any
+
+
+def unwrapped(message: Any) -> Any:
+    """The message in an `AcceptedMessage`, or the message itself."""
+    return message.message if type(message) is AcceptedMessage else message
 
 
 def content_of(item: Any) -> tuple[Any, ReplySlot | None]:
@@ -58,7 +75,7 @@ class ShardMessageBuffer:
 
     Attributes:
         count: the number of messages in the buffer.
-        elsewhere: the number of messages that are held elsewhere and count towards the capacity.
+        load: their number and memory, with those of messages that are held elsewhere and count towards the limits.
     """
 
     def __init__(
@@ -69,8 +86,7 @@ class ShardMessageBuffer:
         senders: dict[trio.lowlevel.Task, None],
     ) -> None:
         self.count: int = 0
-        self.elsewhere: int = 0
-        self._capacity = capacity
+        self.load: MessageLoad = MessageLoad(capacity, MAX_HELD_BYTES)
         self._now = now
         self._discard = discard
         self._messages: dict[int, deque[tuple[float, EntityMessage]]] = {}  # each with the time since when it waits
@@ -78,7 +94,7 @@ class ShardMessageBuffer:
         self._clean_at = 0.0
 
     def __len__(self) -> int:
-        return self.count + self.elsewhere
+        return self.load.count
 
     def __contains__(self, shard: int) -> bool:
         return shard in self._messages
@@ -90,10 +106,10 @@ class ShardMessageBuffer:
     @property
     def has_room(self) -> bool:
         """Whether there is room for one more message."""
-        if len(self) >= self._capacity and self._now() >= self._clean_at:
+        if self.load.is_full and self._now() >= self._clean_at:
             self._clean_at = self._now() + CLEAN_INTERVAL
             self.discard_ended_asks()
-        return len(self) < self._capacity
+        return not self.load.is_full
 
     async def wait_for_room(self, is_routed: Callable[[], bool]) -> None:
         """Wait until there is room for a message, or until `is_routed` says that it need not wait here."""
@@ -109,6 +125,7 @@ class ShardMessageBuffer:
         """Add a message, also beyond the capacity."""
         self._messages.setdefault(shard, deque()).append((self._now(), message))
         self.count += 1
+        self.load.add(message)
 
     def take(self, shard: int, until: float = math.inf) -> deque[EntityMessage]:
         """Remove and return the messages of a shard, in order, without ended asks. Later ones than `until` stay."""
@@ -125,6 +142,8 @@ class ShardMessageBuffer:
         if later:
             self._messages[shard] = later
             self.count += len(later)
+        for message in (*wanted, *ended):
+            self.load.remove(message)
         for message in ended:
             self._discard(message, "nobody waits for its reply any more")
         return wanted
@@ -277,8 +296,8 @@ class OutgoingHandOff:
         entity_id, content, slot = message
         if slot is not None and slot.carrier is peer:  # an earlier attempt to move the shard has sent it
             peer.asks.pop(slot.wire_number, None)
-        number, budget, name, body = peer.encode_with_ask(content, slot)
+        number, budget, name, body = peer.encode_with_ask(unwrapped(content), slot)
         frame = ForwardedMessage(*position, number, budget, entity_id, name, msgspec.Raw(body))
         if slot is None:
-            return frame
+            return replace(frame, encoded=isinstance(unwrapped(content), EncodedMessage))
         return replace(frame, watch=slot.watched, ask_id=slot.ask_id, repeated=bool(slot.repeated))

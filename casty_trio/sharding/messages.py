@@ -252,6 +252,7 @@ class ForwardedMessage(msgspec.Struct, array_like=True, frozen=True):
         watch: whether the ask also ends when the entity does.
         ask_id: see `EntityFrame`.
         repeated: see `EntityFrame`.
+        encoded: whether the message has waited encoded, because its mailbox was full. It stays so until its turn.
     """
 
     shard_type: Name
@@ -266,6 +267,7 @@ class ForwardedMessage(msgspec.Struct, array_like=True, frozen=True):
     watch: bool = False
     ask_id: tuple[int, int, int] | None = None
     repeated: bool = False
+    encoded: bool = False
 
 
 class HandOffComplete(msgspec.Struct, array_like=True, frozen=True):

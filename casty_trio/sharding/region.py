@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any, ClassVar, Final, TypeVar, cast
 
 import msgspec
@@ -32,6 +33,7 @@ import trio
 from trio.lowlevel import checkpoint
 
 from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.message_size import estimate_size
 from casty_trio.actors.refs import (
     AskableRef,
     HeldMessage,
@@ -43,7 +45,7 @@ from casty_trio.actors.refs import (
     holding_threads,
 )
 from casty_trio.cluster.state_machines import EffectQueue
-from casty_trio.errors import ActorStoppedError, AskError, OutcomeUnknownError, ShardCountError, UsageError
+from casty_trio.errors import ActorStoppedError, AskError, CircularAskError, OutcomeUnknownError, ShardCountError, UsageError
 from casty_trio.model.address import ActorAddress, quote_name
 from casty_trio.model.behavior import Daemons, Sharded
 from casty_trio.model.entity import EntityStore, ShardEnvelope, check_entity_message, daemon_id, is_envelope
@@ -55,7 +57,7 @@ from casty_trio.model.statistics import RegionState, ShardingStatistics
 from casty_trio.settings import ShardingSettings
 from casty_trio.sharding.coordinator import describe_config
 from casty_trio.sharding.entities import EntityCell, EntityChildren
-from casty_trio.sharding.held_messages import IncomingHandOff
+from casty_trio.sharding.held_messages import AcceptedMessage, IncomingHandOff
 from casty_trio.sharding.messages import (
     Epoch,
     FlushMarker,
@@ -78,7 +80,8 @@ from casty_trio.sharding.region_assignments import (
 )
 from casty_trio.sharding.routing import NodeContext, ShardRouter
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.messages import pack
+from casty_trio.transport.messages import RoomQuery, pack
+from casty_trio.transport.send_windows import CREDIT_BYTES
 
 M = TypeVar("M", contravariant=True)
 
@@ -426,17 +429,46 @@ class Region:
             self.router.route((entity_id, message, slot))
 
     async def send(self, entity_id: Any, message: Any) -> None:
-        """Like `deliver`, but wait for room on the connection if the entity is on another node."""
+        """Like `deliver`, but wait for room in the entity's mailbox, and on the way there."""
         self.node.runtime.check_thread()
         await checkpoint()
         check_entity_message(self.shard_type, entity_id, message)
-        if await self.router.send(entity_id, message):
-            return
-        current = self.current
-        if current is self:
-            self.deliver(entity_id, message, None)
-        else:
-            await current.send(entity_id, message)
+        message = self.node.remote.check.copy(message)
+        await self._wait_for_credit(entity_id, message)
+        await self._send_accepted(entity_id, AcceptedMessage(message))
+
+    async def _wait_for_credit(self, entity_id: str, message: Any) -> None:
+        """Wait until the entity's mailbox allows a message; see `transport.send_windows`.
+
+        Raises:
+            CircularAskError: the mailbox is full, and the entity waits for the caller.
+        """
+        key, windows = (self.shard_type, entity_id), self.node.send_windows
+        target = self.entities.targets.get(entity_id)
+        if target is not None:
+            has_room = self.entities.has_room(entity_id)
+            if has_room and self._find_direct(entity_id) is not None and not windows.has_waiting(key):
+                return
+            try:
+                target.cell.refuse_circular_ask()
+            except CircularAskError:  # a query would not be answered
+                if has_room:
+                    return
+                raise
+            if not has_room:
+                windows.revoke(key)
+        query = partial(self.node.runtime.ask, EntityRef[Any](self, entity_id), lambda _: RoomQuery(), math.inf)
+        await windows.spend(key, estimate_size(message, CREDIT_BYTES), query)
+
+    async def _send_accepted(self, entity_id: str, accepted: AcceptedMessage) -> None:
+        target = self.entities.targets.get(entity_id)
+        if target is not None and cast("EntityCell", target.cell).runs_current_task:
+            self.deliver(entity_id, accepted.message, None)  # a result, which does not wait for a move
+        elif not await self.router.send(entity_id, accepted):
+            if self.current is self:
+                self.router.route((entity_id, accepted, None))
+            else:
+                await self.current._send_accepted(entity_id, accepted)
 
     def deliver_remote(self, entity_id: str, message: Any, slot: ReplySlot | None, *, from_client: bool) -> None:
         """Deliver a message from another node, which regards this one as the owner, or from a client."""
@@ -600,10 +632,10 @@ class Region:
         self.entities.claim_shard(shard)
         if source == MessageSource.RECEIVED:
             for message in self.incoming.take(shard):
-                self.entities.deliver(*message)
+                self.entities.deliver_accepted(*message)
         for message in kept:
             if source == MessageSource.KEPT_HERE:
-                self.entities.deliver(*message)
+                self.entities.deliver_accepted(*message)
             else:
                 self.entities.lose(*message, OutcomeUnknownError(MAY_HAVE_RUN))
 

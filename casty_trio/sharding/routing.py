@@ -48,11 +48,12 @@ from casty_trio.remote.node import Node
 from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.settings import ShardingSettings
 from casty_trio.sharding.coordinator import can_host
-from casty_trio.sharding.held_messages import EntityMessage, ShardMessageBuffer
+from casty_trio.sharding.held_messages import AcceptedMessage, EntityMessage, ShardMessageBuffer, unwrapped
 from casty_trio.sharding.messages import AssignmentsAck, RegionMessage, ShardTypeMessage
 from casty_trio.sharding.region_assignments import RegionAssignments
 from casty_trio.transport import messages as wire
 from casty_trio.transport.frames import FrameKind
+from casty_trio.transport.send_windows import SendWindows
 
 if TYPE_CHECKING:
     from casty_trio.actors.refs import ReplySlot
@@ -91,6 +92,7 @@ class NodeContext:
         settings: the settings of sharding.
         members: the members by uid, oldest first; empty while this node is no member.
         senders: tasks that wait for room to send a message.
+        send_windows: the credit of this node for messages to entities.
         sent_to_self: messages between a coordinator and a region that are both on this node. `notify` handles them.
         routes_changed: whether a shard has another owner since clients were last informed.
         durable_types: the types whose entities are durable. The node that starts the first one informs all members.
@@ -116,6 +118,7 @@ class NodeContext:
         self.settings: ShardingSettings = cluster.runtime.all_settings.sharding
         self.members: dict[int, Member] = {}
         self.senders: dict[trio.lowlevel.Task, None] = {}
+        self.send_windows: SendWindows = SendWindows()
         self.sent_to_self: EffectQueue[tuple[str, RegionMessage]] = EffectQueue(
             lambda sent: receive(self.runtime.uid, *sent)
         )
@@ -395,6 +398,8 @@ class ShardRouter:
             EncodeError: the message cannot be encoded.
         """
         shard = self.shard_of(entity_id)
+        if self.assignments.is_here(shard) and self.entities.waits_for_store(entity_id):
+            await self.held.wait_for_room(lambda: not self.entities.waits_for_store(entity_id))
         while self.rejection is None and self.successor is None:
             if not self.assignments.routes[shard]:
                 is_routed = lambda: self.assignments.routes[shard] != 0 or self.entities.stopping  # noqa: E731 - a short one
@@ -453,8 +458,12 @@ class ShardRouter:
             return b""
         if slot is None:
             number = 0
-            name, body = peer.encode(content)
-            packed = wire.pack_entity(0, None, self.shard_type, self.num_shards, entity_id, name, body)
+            name, body = peer.encode(unwrapped(content))
+            start = 0, None, self.shard_type, self.num_shards
+            if type(content) is AcceptedMessage:
+                packed = wire.pack(wire.EntityFrame(*start, entity_id, name, wire.raw(body), accepted=True))
+            else:
+                packed = wire.pack_entity(*start, entity_id, name, body)
         elif slot.repeated and self._end_if_too_old(slot):
             return b""
         else:
@@ -472,6 +481,10 @@ class ShardRouter:
         except (LinkFullError, LinkClosedError) as error:
             if not is_new and isinstance(error, LinkFullError):
                 return packed
+            if isinstance(error, LinkFullError) and isinstance(content, AcceptedMessage | wire.RoomQuery):
+                self._hold(message, is_new=True)  # its sender would wait, but may be a client of this node
+                self._send_held_soon(self.shard_of(entity_id), packed)
+                return b""
             failed = MailboxFullError if isinstance(error, LinkFullError) else UnknownActorError
             self._lose(message, failed(f"its owner cannot be reached now: {error}"))
         return b""
@@ -520,9 +533,13 @@ class ShardRouter:
         """Send the held messages of a shard to its owner. If there is no room on the connection, the rest waits."""
         unsent = self.held.send_all(shard, partial(self.route, is_new=False))
         if unsent:
+            self._send_held_soon(shard, unsent)
+        self.entities.find_expected()
+
+    def _send_held_soon(self, shard: int, unsent: bytes) -> None:
+        if shard in self.held:
             continue_later = partial(self._send_held_later, shard, self.assignments.routes[shard], unsent)
             self.node.runtime.start_service(continue_later, "held messages")
-        self.entities.find_expected()
 
     async def _send_held_later(self, shard: int, uid: int, unsent: bytes) -> None:
         """Continue when the connection has room for the next message."""

@@ -45,7 +45,7 @@ from casty_trio.sharding.coordinator import (
     ShardCoordinator,
     StrategyFailed,
 )
-from casty_trio.sharding.held_messages import EntityMessage
+from casty_trio.sharding.held_messages import AcceptedMessage, EntityMessage
 from casty_trio.sharding.messages import (
     AssignmentsAck,
     FlushMarker,
@@ -232,7 +232,8 @@ class ShardingService:
 
     def spawn(self, sharded: Sharded[Any], name: str | None, mailbox: Mailbox | None) -> ActorRef[Any]:
         if mailbox is not None:
-            raise UsageError(f"{type(sharded).__name__}: entities have mailboxes of their own; leave mailbox= out")
+            function = "daemons" if isinstance(sharded, Daemons) else "sharded"
+            raise UsageError(f"entities have mailboxes of their own: pass mailbox= to Behaviors.{function}")
         if name is None:
             raise UsageError("a sharded type needs a name: clients and other nodes call it by that")
         self._register_messages(sharded, name)
@@ -503,7 +504,7 @@ class ShardingService:
         frame = wire.unpack(ForwardedMessage, body)
         slot = _slot_of(connection, frame)
         region = self._regions.get(frame.shard_type)
-        message = self._remote.decode(connection, frame, slot)
+        message = self._remote.decode(connection, frame, slot, forward=frame.encoded and slot is None)
         if region is not None:
             decoded = (frame.entity_id, message, slot) if message is not REFUSED else None
             region.incoming.add(frame, decoded)
@@ -529,8 +530,11 @@ class ShardingService:
             self._remote.refuse_message(connection, frame, slot, problem)
             return
         is_forwarded = from_client and (region is None or not region.is_here(frame.entity_id))
-        message = self._remote.decode(connection, frame, slot, forward=is_forwarded)
+        is_accepted = frame.accepted and slot is None
+        has_to_wait = is_accepted and region is not None and not region.entities.has_room(frame.entity_id)
+        message = self._remote.decode(connection, frame, slot, forward=is_forwarded or has_to_wait)
         if region is not None and message is not REFUSED:
+            message = AcceptedMessage(message) if is_accepted else message
             region.deliver_remote(frame.entity_id, message, slot, from_client=from_client)
 
     def _problem(self, region: Region | None, frame: wire.EntityFrame) -> Exception | None:
@@ -550,7 +554,8 @@ class ShardingService:
             if frame is None or read is None:
                 rest.append(unsent)
             else:
-                returned.setdefault(frame.shard_type, []).append((unsent.uid, (frame.entity_id, *read)))
+                message = frame.entity_id, AcceptedMessage(read[0]) if frame.accepted else read[0], read[1]
+                returned.setdefault(frame.shard_type, []).append((unsent.uid, message))
         for name, messages in returned.items():
             running[name].router.hold_returned(messages)
         return rest

@@ -194,7 +194,7 @@ class SingletonInstanceCell(HostedCell):
 
     def _leave_queued(self, item: object, failure: Exception | None = None) -> None:
         if self.keeps_messages:
-            self.ref.release_place()
+            self.ref.release_place(item)
             self.ref.sent -= 1  # the next actor counts the message
             self.manager.keep(*content_of(item))
         else:

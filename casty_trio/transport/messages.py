@@ -45,6 +45,7 @@ from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.services import ServiceEntry
 from casty_trio.model.shared_data import Entries, Entry, EntryId, Level, Name, ValueChange
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
+from casty_trio.serialization.type_names import message
 from casty_trio.transport.frames import FrameKind
 
 MOST_ENTRIES: Final = 20_000
@@ -130,6 +131,7 @@ class EntityFrame(msgspec.Struct, array_like=True, frozen=True):
         reserved: empty.
         ask_id: identifies the ask, if another node or client than the sender has begun it; see `ReplySlot.ask_id`.
         repeated: whether the ask may have been handled before. Only a durable entity can tell.
+        accepted: whether it comes from `send`, with credit, so that a full mailbox takes it; see `transport.send_windows`.
     """
 
     ask: int
@@ -143,6 +145,12 @@ class EntityFrame(msgspec.Struct, array_like=True, frozen=True):
     reserved: str = ""
     ask_id: tuple[int, int, int] | None = None
     repeated: bool = False
+    accepted: bool = False
+
+
+@message("casty_trio.RoomQuery")
+class RoomQuery(msgspec.Struct, frozen=True):
+    """Asks the mailbox of an entity for credit. The reply is a number of messages. Encoded like a message of a program."""
 
 
 class ActorFrame(msgspec.Struct, array_like=True, frozen=True):

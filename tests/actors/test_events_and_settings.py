@@ -330,6 +330,21 @@ async def blocked_after(settings: ActorSettings) -> object:
     return len(events)
 
 
+async def slow_after(settings: ActorSettings) -> object:
+    """The number of warnings about a handler that waits for 0.1 seconds."""
+    records: list[logging.LogRecord] = []
+    handler, logger = logging.Handler(logging.WARNING), logging.getLogger("casty_trio.actors")
+    handler.emit = records.append  # type: ignore[method-assign, assignment] # a handler that collects
+    logger.addHandler(handler)
+    try:
+        async with ActorSystem(settings=settings) as system:
+            system.spawn(Behaviors.receive(lambda ctx, wait: wait(0.1))).tell(trio.sleep)
+            await trio.sleep(0.1)
+    finally:
+        logger.removeHandler(handler)
+    return len(records)
+
+
 DIFFERENCES: list[tuple[str, Callable[[ActorSettings], Awaitable[object]], Any, object, Any, object]] = [
     ("batch", messages_per_step, 1, 1, 7, 7),
     ("grace", grace_of_stop, 1.5, 1.5, 0.0, 0.0),
@@ -338,6 +353,7 @@ DIFFERENCES: list[tuple[str, Callable[[ActorSettings], Awaitable[object]], Any, 
     ("high_water", high_water, 16, 16, 1024, 1024),
     ("stash_capacity", stash_capacity, 1, 1, 30, 30),
     ("blocked_after", blocked_after, 0.02, 1, math.inf, 0),
+    ("slow_after", slow_after, 0.02, 1, math.inf, 0),
     ("logged_dead_letters", logged_dead_letters, 0, 0, 3, 3),
 ]
 

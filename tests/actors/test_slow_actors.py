@@ -48,7 +48,7 @@ async def test_slow_handler_is_logged_with_its_actor_and_its_line(
         for seconds in (3.0, 12.0, 0.0, 0.0):
             ref.tell(seconds)
         await trio.sleep(60)
-    place = f"at {last_line(call_service)}, called at {last_line(work)}"
+    place = f"at {last_line(call_service)}, called from {last_line(work)}"
     assert warnings(caplog) == [f"app: /worker has been handling one message for 10 s ({place}): 2 messages wait"]
 
 

@@ -358,6 +358,18 @@ MUTANTS = [
         ("ShardCoordinator._on_registration", "(message.num_shards, message.role) != ...", "False"),
     ),
     _mutant(
+        "S9",
+        "a sender does not wait for a full mailbox",
+        "sharding/test_bounded_entities.py::test_send_waits_for_a_full_mailbox_and_other_entities_answer",
+        ("EntityMailbox._add_query", "self.has_room", "True"),
+    ),
+    _mutant(
+        "S9-memory",
+        "a mailbox counts only the number of its messages",
+        "sharding/test_bounded_entities.py::test_default_bound_counts_decoded_memory",
+        ("MessageLoad.is_full", "self.bytes >= self.max_bytes", "False"),
+    ),
+    _mutant(
         "S8",
         "a node starts a singleton without the consent of the nodes that may run it",
         "sim/test_singleton_invariants.py::test_singleton_runs_once_and_handles_all_items_without_faults",

@@ -93,7 +93,7 @@ def test_supervision_decides_about_a_handler_that_took_too_long(directive: Direc
         return Behaviors.supervise(worker(entity_id), OneForOneStrategy(decider=decide))
 
     async def body(sim: Simulation, node: ClusteredActorSystem, ref: ActorRef[Job]) -> None:
-        async with node.event_stream.events(DeadLetter) as letters:
+        async with node.events(DeadLetter) as letters:
             for seconds in (0.0, 100.0, 200.0):
                 ref.tell(Job(seconds))
             assert await node.ask(ref, partial(Job, 1.0), timeout=10) == done

@@ -1,0 +1,145 @@
+"""The mailbox of an entity. It is bounded, and it lets senders on any node or client wait for room.
+
+| Message | If the mailbox is full |
+| --- | --- |
+| `tell`, ask | the overflow rule decides |
+| `AcceptedMessage`; `MessagesWaiting`; `tell` of the entity to itself | it is taken, up to the hard limit |
+| `RoomQuery` | it is answered when there is room; see `transport.send_windows` |
+| timer, result of `pipe_to_self`, stored message, stop message | it is taken, and needs no room |
+
+A sender with credit may exceed the bound by a few messages. These stay encoded until their turn, so they take only their
+size on the wire. The hard limit stops peers that ignore their credit.
+
+While the actor stops, `PausedEntity` keeps new messages. They count towards the same bound.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+from trio.lowlevel import in_trio_task
+
+from casty_trio.actors.interfaces import ActorView
+from casty_trio.actors.mailbox import BoundedRef, MessagesWaiting
+from casty_trio.actors.refs import ReplySlot, running_task
+from casty_trio.errors import MailboxFullError
+from casty_trio.model.context import Mailbox
+from casty_trio.sharding.held_messages import AcceptedMessage, mailbox_item
+from casty_trio.transport.messages import RoomQuery
+from casty_trio.transport.send_windows import MOST_CREDIT
+
+DEFAULT_CAPACITY: Final = 10_000
+DEFAULT_BYTES: Final = 32 * 1024 * 1024
+
+RESERVE_COUNT: Final = 100_000
+"""The number of messages between the bound of a mailbox and its hard limit."""
+
+RESERVE_BYTES: Final = 128 * 1024 * 1024
+"""The memory between the bound of a mailbox and its hard limit: enough for the credit of about 500 senders."""
+
+
+def entity_bound(mailbox: Mailbox | None) -> Mailbox:
+    """The argument ``mailbox`` of a sharded type, completed with the defaults for entities."""
+    mailbox = mailbox or Mailbox(DEFAULT_CAPACITY)
+    return replace(mailbox, max_bytes=DEFAULT_BYTES) if mailbox.max_bytes is None and mailbox.is_bounded else mailbox
+
+
+class EntityMailbox(BoundedRef[Any]):
+    """The ref to the present actor of an entity."""
+
+    __slots__ = ("_queries",)
+
+    def __init__(self, cell: ActorView, incarnation: int) -> None:
+        super().__init__(cell, incarnation, cell.parent.mailbox)
+        self._queries: dict[int, ReplySlot] = {}  # by `id`, the oldest first
+
+    # --- Messages -----------------------------------------------------------------------------------------------------
+
+    def deliver(self, message: Any, slot: ReplySlot | None) -> None:
+        """As for any ref, but ``overflow="reject"`` raises nothing: the caller may be a connection."""
+        kind: object = type(message)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
+        if kind is AcceptedMessage or kind is RoomQuery or (slot is None and self.load.is_full):
+            self.admit(message, slot, self.accept)
+        elif slot is None:
+            self.accept(message)
+        else:
+            super().deliver(message, slot)
+
+    def admit(self, message: Any, slot: ReplySlot | None, put: Callable[[Any], None]) -> None:
+        """Apply the table of this module to a message. If it is taken, ``put`` gets it as an item of a mailbox."""
+        if slot is not None:
+            slot.held_by = self
+        if type(message) is RoomQuery:
+            self._add_query(slot)
+        elif type(message) is not AcceptedMessage:
+            with suppress(MailboxFullError):
+                self.offer(mailbox_item(message, slot), put)
+        elif self._has_reserve:
+            put(mailbox_item(message.message, slot))
+        else:
+            self.cell.runtime.slow_actors.log_full_queue(self.cell)
+            self.refuse(mailbox_item(message.message, slot), "the mailbox is at its hard limit")
+
+    @property
+    def _has_reserve(self) -> bool:
+        load = self.load
+        return load.count < load.capacity + RESERVE_COUNT and load.bytes < load.max_bytes + RESERVE_BYTES
+
+    def _overflow(self, item: Any, put: Callable[[Any], None]) -> None:
+        cell: Any = self.cell
+        is_own = cell.runs_current_task or (in_trio_task() and running_task() is cell.task)
+        if (is_own or type(item) is MessagesWaiting) and self._has_reserve:
+            put(item)
+        else:
+            cell.runtime.slow_actors.log_full_queue(cell)
+            super()._overflow(item, put)
+
+    def _take_oldest(self) -> list[object]:
+        cell: Any = self.cell
+        oldest = super()._take_oldest()
+        if not oldest and cell.paused is not None:
+            oldest = cell.paused.take_oldest()
+            self.sent += len(oldest)  # they were not counted yet
+        return oldest
+
+    # --- Senders that wait --------------------------------------------------------------------------------------------
+
+    @property
+    def has_room(self) -> bool:
+        """Whether a message of `send` may come now, without overtaking a sender that waits."""
+        return not self._queries and self._make_room()
+
+    def _add_query(self, slot: ReplySlot | None) -> None:
+        if slot is None or slot.closed:
+            return
+        if self.has_room:
+            slot.tell(self._credit())
+        else:
+            slot.carrier = self
+            self._queries[id(slot)] = slot
+
+    def ask_ended(self, slot: ReplySlot) -> None:
+        """Forget a query that is over."""
+        self._queries.pop(id(slot), None)
+
+    def release_place(self, item: object) -> None:
+        """Give the free place to the sender that has waited longest. An empty mailbox lets no sender wait."""
+        self.load.remove(item)
+        if self._queries and not self.load.is_full:
+            credit = self._credit()
+            for _ in range(1 if self.load.count else len(self._queries)):
+                self._queries.pop(next(iter(self._queries))).tell(credit)
+
+    def _credit(self) -> int:
+        """The share of one sender in the free places."""
+        share = (self.load.capacity - self.load.count) / max(1, len(self._queries))
+        return math.ceil(min(share, MOST_CREDIT))
+
+    def dismiss_senders(self) -> None:
+        """The actor has ended. The senders that wait ask again, and so find the next actor, on this or another node."""
+        for slot in list(self._queries.values()):
+            slot.tell(0)

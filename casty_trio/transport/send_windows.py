@@ -1,0 +1,117 @@
+"""Flow control for `send` to entities, at the sender. Nodes and clients use it; `sharding.entity_mailbox` is the other end.
+
+A sender has credit for each entity: a number of messages and of bytes. When it is used up, the sender asks the entity's
+mailbox for more with a `RoomQuery`, and the mailbox answers when it has room. This is credit-based flow control, as for the
+streams of HTTP/2: a full mailbox stops its own senders, and the connection continues.
+
+The query is an ordinary ask. So it follows the earlier messages through a contact, waits with them while their shard moves,
+and fails when the owner crashes or the connection ends. Neither the contact nor the owner keeps a record of the credit.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeAlias
+
+import anyio
+import msgspec
+
+from casty_trio.errors import CastyError, CircularAskError, MailboxFullError, OverloadedError
+
+FIRST_CREDIT: Final = 16
+"""The number of messages that a sender may send to an entity before its first query."""
+
+MOST_CREDIT: Final = 256
+"""The largest number of messages that one answer allows."""
+
+CREDIT_BYTES: Final = 256 * 1024
+"""The bytes after which a sender has to ask again, whatever the number of messages."""
+
+MAX_WINDOWS: Final = 10_000
+"""For how many entities a sender remembers its credit. It forgets the least recently used one first."""
+
+QUERY_PAUSE: Final = 0.05
+"""Seconds before a query is repeated that has found no room on its way."""
+
+EntityKey: TypeAlias = tuple[str, str]
+"""The type and the id of an entity."""
+
+
+class _Window(msgspec.Struct):
+    """The credit for one entity, the number of tasks that wait for more, and the lock that keeps them in order."""
+
+    messages: int = FIRST_CREDIT
+    bytes: int = CREDIT_BYTES
+    waiting: int = 0
+    line: anyio.Lock | None = None
+
+    @property
+    def is_open(self) -> bool:
+        return self.messages > 0 and self.bytes > 0
+
+
+class SendWindows:
+    """The credit of one node or client for the entities to which it sends."""
+
+    def __init__(self) -> None:
+        self._windows: OrderedDict[EntityKey, _Window] = OrderedDict()
+
+    def has_waiting(self, key: EntityKey) -> bool:
+        """Whether tasks wait for credit for an entity."""
+        return key in self._windows and self._windows[key].waiting > 0
+
+    def revoke(self, key: EntityKey) -> None:
+        """Give up the credit for an entity whose mailbox is known to be full."""
+        self._window(key).messages = 0
+
+    async def spend(self, key: EntityKey, size: int, query: Callable[[], Awaitable[int]]) -> None:
+        """Take the credit for one message, and wait for it if necessary. Tasks are served in order.
+
+        Parameters:
+            key: the entity.
+            size: the bytes of the message.
+            query: asks the entity with a `RoomQuery`.
+
+        Raises:
+            CircularAskError: the mailbox is full, and the entity waits for the caller.
+        """
+        window = self._window(key)
+        if window.waiting or not window.is_open:
+            window.line = window.line or anyio.Lock(fast_acquire=True)
+            window.waiting += 1
+            try:
+                async with window.line:
+                    while not window.is_open:
+                        window.messages, window.bytes = await _request_credit(query), CREDIT_BYTES
+            finally:
+                window.waiting -= 1
+        window.messages -= 1
+        window.bytes -= size
+
+    def _window(self, key: EntityKey) -> _Window:
+        windows = self._windows
+        if key not in windows:
+            if len(windows) >= MAX_WINDOWS:
+                self._forget_oldest()
+            windows[key] = _Window()
+        windows.move_to_end(key)
+        return windows[key]
+
+    def _forget_oldest(self) -> None:
+        key, window = self._windows.popitem(last=False)
+        if window.waiting:  # it is in use after all
+            self._windows[key] = window
+
+
+async def _request_credit(query: Callable[[], Awaitable[int]]) -> int:
+    """The number of messages that may be sent now; 0 if the query has to be repeated."""
+    try:
+        return await query()
+    except (MailboxFullError, OverloadedError):
+        await anyio.sleep(QUERY_PAUSE)
+        return 0
+    except CircularAskError:
+        raise
+    except CastyError:  # the mailbox is gone or out of reach: the next messages find a new one, or become dead letters
+        return FIRST_CREDIT
