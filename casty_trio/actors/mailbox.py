@@ -169,9 +169,12 @@ class BoundedRef(LocalRef[M]):
         """Free the place of a message that left the mailbox, for the sender that has waited longest."""
         self.load.remove(item)
         while self._waiting and not self.load.is_full:  # unstashed messages may exceed the capacity
-            task = next(iter(self._waiting))
-            self.accept(self._waiting.pop(task))
-            reschedule(task)
+            self._accept_waiting()
+
+    def _accept_waiting(self) -> None:
+        task = next(iter(self._waiting))
+        self.accept(self._waiting.pop(task))
+        reschedule(task)
 
     def add_unstashed(self, items: Iterable[object]) -> None:
         """Count stashed messages that return to the mailbox."""
@@ -216,11 +219,14 @@ class BoundedRef(LocalRef[M]):
     def _take_oldest(self) -> list[object]:
         """Remove the message that has waited longest. The list is empty if there is none."""
         for index, queued in enumerate(self.cell.queue):
-            if type(queued) not in UNCOUNTED:
+            if self._may_drop(queued):
                 del self.cell.queue[index]
                 self.load.remove(queued)
                 return [queued]
         return []
+
+    def _may_drop(self, item: object) -> bool:
+        return type(item) not in UNCOUNTED and type(item) is not MessagesWaiting
 
     def refuse(self, item: object, reason: str) -> None:
         """Turn a new message into a dead letter, and fail its ask."""

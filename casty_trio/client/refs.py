@@ -242,7 +242,8 @@ class ClientEntityRef(ClusterRef[M]):
 
     async def wait_for_credit(self, message: Any, body: bytes) -> bytes:
         await self.refs.send_windows.spend((self.shard_type, self.entity_id), len(body), self._query_room)
-        return messages.with_fields(FrameKind.ENTITY, body, accepted=True)
+        num_shards = self.runtime.num_shards[self.shard_type]  # the cluster may have started again meanwhile
+        return messages.with_fields(FrameKind.ENTITY, body, num_shards=num_shards, accepted=True)
 
     async def _query_room(self) -> int:
         query, contact = messages.RoomQuery(), self.refs.router.contact

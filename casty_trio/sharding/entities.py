@@ -22,7 +22,7 @@ import contextvars
 import math
 import sys
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar, Final, TypeAlias, cast
 
@@ -230,6 +230,10 @@ class EntityCell(HostedCell):
                 return True
             await entities.node.wait_changed()
         return False
+
+    def put_next(self, items: Sequence[object]) -> None:
+        self.ref.protect(items)
+        super().put_next(items)
 
     def _handle_special(self, item: object) -> Any:
         if type(item) is EncodedMessage:  # it has come while the mailbox had no room

@@ -16,7 +16,7 @@ While the actor stops, `PausedEntity` keeps new messages. They count towards the
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
@@ -51,11 +51,12 @@ def entity_bound(mailbox: Mailbox | None) -> Mailbox:
 class EntityMailbox(BoundedRef[Any]):
     """The ref to the present actor of an entity."""
 
-    __slots__ = ("_queries",)
+    __slots__ = ("_queries", "_stored")
 
     def __init__(self, cell: ActorView, incarnation: int) -> None:
         super().__init__(cell, incarnation, cell.parent.mailbox)
         self._queries: dict[int, ReplySlot] = {}  # by `id`, the oldest first
+        self._stored: set[int] | None = None  # the `id` of each waiting message that was taken out of the store
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 
@@ -98,6 +99,14 @@ class EntityMailbox(BoundedRef[Any]):
             cell.runtime.slow_actors.log_full_queue(cell)
             super()._overflow(item, put)
 
+    def protect(self, stored: Iterable[object]) -> None:
+        """Keep ``drop_oldest`` from dropping messages that come from the store."""
+        if self._mailbox.overflow == "drop_oldest":
+            self._stored = {*(self._stored or ()), *(id(item) for item in stored if self._may_drop(item))}
+
+    def _may_drop(self, item: object) -> bool:
+        return super()._may_drop(item) and id(item) not in (self._stored or ())
+
     def _take_oldest(self) -> list[object]:
         cell: Any = self.cell
         oldest = super()._take_oldest()
@@ -128,7 +137,9 @@ class EntityMailbox(BoundedRef[Any]):
 
     def release_place(self, item: object) -> None:
         """Give the free place to the sender that has waited longest. An empty mailbox lets no sender wait."""
-        self.load.remove(item)
+        super().release_place(item)
+        if self._stored:
+            self._stored.discard(id(item))
         if self._queries and not self.load.is_full:
             credit = self._credit()
             for _ in range(1 if self.load.count else len(self._queries)):
@@ -143,3 +154,5 @@ class EntityMailbox(BoundedRef[Any]):
         """The actor has ended. The senders that wait ask again, and so find the next actor, on this or another node."""
         for slot in list(self._queries.values()):
             slot.tell(0)
+        while self._waiting:  # their messages were for an adapter of this actor, and become dead letters
+            self._accept_waiting()

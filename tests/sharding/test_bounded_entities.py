@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -23,6 +23,7 @@ from casty_trio import (
     LinkSettings,
     Mailbox,
     MailboxFullError,
+    MemoryStore,
     ReceptionistSettings,
     SelfAskError,
     Settings,
@@ -395,6 +396,50 @@ def test_full_mailbox_takes_the_entitys_own_messages() -> None:
         sink.opened.set()
         await trio.sleep(1)
         assert sorted(sink.handled) == [0, 1, 10, 11, 12]
+
+    on_one_node(body, mailbox=Mailbox(2))
+
+
+@pytest.mark.parametrize("overflow", ["drop_new", "drop_oldest", "reject"])
+def test_full_mailbox_drops_no_stored_message(overflow: Overflow) -> None:
+    async def scenario(sim: Simulation) -> None:
+        sink = Sink(mailbox=Mailbox(2, overflow))
+        async with make_node(sim, store=MemoryStore()) as node:
+            sink.spawn(node)
+            hot: ActorRef[Item] = node.entity_ref("sink", "hot")
+
+            def send_stored(ctx: ActorContext[int], state: int, count: int) -> int:
+                for number in range(count):
+                    hot.tell(Item(number))
+                return count
+
+            await node.wait_for(1)
+            node.spawn(Behaviors.durable_state(initial_state=0, on_command=send_stored, entity_id="sender"), "sender").tell(
+                10
+            )
+            await trio.sleep(1)
+            for _ in range(20):
+                with suppress(MailboxFullError):
+                    hot.tell(Item(-1))
+            sink.opened.set()
+            await trio.sleep(5)
+            assert [number for number in sink.handled if number >= 0] == list(range(10))
+
+    simulate(scenario, 1)
+
+
+def test_send_to_an_adapter_of_an_entity_waits_for_room() -> None:
+    async def body(sim: Simulation, node: ClusteredActorSystem, sink: Sink, hot: ActorRef[Item]) -> None:
+        async def produce(ctx: ActorContext[Item], item: Item) -> None:
+            ctx.start_soon(Producer(ctx.adapter(lambda item: item), range(10)).run)
+
+        sink.actions["produce"] = produce
+        hot.tell(Item(-1, "produce"))
+        await trio.sleep(1)
+        assert node.statistics().queued == 2
+        sink.opened.set()
+        await trio.sleep(1)
+        assert sink.handled == list(range(10))
 
     on_one_node(body, mailbox=Mailbox(2))
 
