@@ -173,8 +173,7 @@ class ClusterRef(ActorRef[M]):
     async def send(self, message: M) -> None:
         self.runtime.check_thread()
         try:
-            kind, body = self.frame(message, 0, None)
-            body = await self.wait_for_credit(message, body)
+            kind, body = await self.prepare_send(message)
             await self.route(message, None).send(kind, body)
         except LinkClosedError as error:
             self.runtime.drop(message, str(error))
@@ -182,9 +181,9 @@ class ClusterRef(ActorRef[M]):
             self.fail_unsent(error)
             raise
 
-    async def wait_for_credit(self, message: Any, body: bytes) -> bytes:
-        """Wait until the recipient allows a message of `send`, and return the body of its frame. Only entities do this."""
-        return body
+    async def prepare_send(self, message: Any) -> tuple[int, bytes]:
+        """As `frame`, for `send`. The refs of entities also wait until the mailbox allows the message."""
+        return self.frame(message, 0, None)
 
     def fail_unsent(self, error: Exception) -> None:
         """Handle the error of a message that was not sent. If this is the reply ref of a node's ask, the ask fails."""
@@ -215,8 +214,11 @@ class ClientRegionRef(ClusterRef[ShardEnvelope[M]]):
             return router.contact
         return router.to_entity(shard_type, message.entity_id, ask)
 
-    async def wait_for_credit(self, message: Any, body: bytes) -> bytes:
-        return await ClientEntityRef[M](self.refs, self.shard_type, message.entity_id).wait_for_credit(message.message, body)
+    async def prepare_send(self, message: Any) -> tuple[int, bytes]:
+        if not is_envelope(message):
+            return self.frame(message, 0, None)  # which raises the error
+        entity: ClientEntityRef[M] = ClientEntityRef(self.refs, self.shard_type, message.entity_id)
+        return await entity.prepare_send(message.message)
 
 
 class ClientEntityRef(ClusterRef[M]):
@@ -240,10 +242,13 @@ class ClientEntityRef(ClusterRef[M]):
     def route(self, message: Any, ask: ClientAsk | None) -> Stream:
         return self.refs.router.to_entity(self.shard_type, self.entity_id, ask)
 
-    async def wait_for_credit(self, message: Any, body: bytes) -> bytes:
+    async def prepare_send(self, message: Any) -> tuple[int, bytes]:
+        kind, body = self.frame(message, 0, messages.ACCEPTED)
+        num_shards = self.runtime.num_shards[self.shard_type]
         await self.refs.send_windows.spend((self.shard_type, self.entity_id), len(body), self._query_room)
-        num_shards = self.runtime.num_shards[self.shard_type]  # the cluster may have started again meanwhile
-        return messages.with_fields(FrameKind.ENTITY, body, num_shards=num_shards, accepted=True)
+        if num_shards != self.runtime.num_shards[self.shard_type]:  # the cluster has started again meanwhile
+            return self.frame(message, 0, messages.ACCEPTED)
+        return kind, body
 
     async def _query_room(self) -> int:
         query, contact = messages.RoomQuery(), self.refs.router.contact

@@ -459,11 +459,8 @@ class ShardRouter:
         if slot is None:
             number = 0
             name, body = peer.encode(unwrapped(content))
-            start = 0, None, self.shard_type, self.num_shards
-            if type(content) is AcceptedMessage:
-                packed = wire.pack(wire.EntityFrame(*start, entity_id, name, wire.raw(body), accepted=True))
-            else:
-                packed = wire.pack_entity(*start, entity_id, name, body)
+            mark = wire.ACCEPTED if type(content) is AcceptedMessage else None
+            packed = wire.pack_entity(0, mark, self.shard_type, self.num_shards, entity_id, name, body)
         elif slot.repeated and self._end_if_too_old(slot):
             return b""
         else:

@@ -530,7 +530,7 @@ class ShardingService:
             self._remote.refuse_message(connection, frame, slot, problem)
             return
         is_forwarded = from_client and (region is None or not region.is_here(frame.entity_id))
-        is_accepted = frame.accepted and slot is None
+        is_accepted = slot is None and frame.is_accepted
         has_to_wait = is_accepted and region is not None and not region.entities.has_room(frame.entity_id)
         message = self._remote.decode(connection, frame, slot, forward=is_forwarded or has_to_wait)
         if region is not None and message is not REFUSED:
@@ -554,7 +554,7 @@ class ShardingService:
             if frame is None or read is None:
                 rest.append(unsent)
             else:
-                message = frame.entity_id, AcceptedMessage(read[0]) if frame.accepted else read[0], read[1]
+                message = frame.entity_id, AcceptedMessage(read[0]) if frame.is_accepted else read[0], read[1]
                 returned.setdefault(frame.shard_type, []).append((unsent.uid, message))
         for name, messages in returned.items():
             running[name].router.hold_returned(messages)

@@ -82,6 +82,10 @@ FOLLOW_TIME: Final = 30.0
 """Seconds after which a client that follows a shared value gets an answer although nothing has changed."""
 
 
+ACCEPTED: Final = 0
+"""The budget of an `EntityFrame` without an ask that marks it as accepted. So `send` and `tell` have the same size limit."""
+
+
 class Deliver(msgspec.Struct, frozen=True, array_like=True):
     """Asks a node to deliver a published message to some of its actors.
 
@@ -131,7 +135,6 @@ class EntityFrame(msgspec.Struct, array_like=True, frozen=True):
         reserved: empty.
         ask_id: identifies the ask, if another node or client than the sender has begun it; see `ReplySlot.ask_id`.
         repeated: whether the ask may have been handled before. Only a durable entity can tell.
-        accepted: whether it comes from `send`, with credit, so that a full mailbox takes it; see `transport.send_windows`.
     """
 
     ask: int
@@ -145,7 +148,11 @@ class EntityFrame(msgspec.Struct, array_like=True, frozen=True):
     reserved: str = ""
     ask_id: tuple[int, int, int] | None = None
     repeated: bool = False
-    accepted: bool = False
+
+    @property
+    def is_accepted(self) -> bool:
+        """Whether the message comes from `send`, with credit, so that a full mailbox takes it."""
+        return not self.ask and self.budget == ACCEPTED
 
 
 @message("casty_trio.RoomQuery")

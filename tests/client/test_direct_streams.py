@@ -478,12 +478,12 @@ def test_waiting_senders_continue_when_the_stream_breaks() -> None:
         assert await client.ask(desks, to_entity("a", Where)) == "node-2"
         sim.network.set_conditions(Conditions(stalled=True), between=("client-1", "node-2"))
         async with trio.open_nursery() as nursery:
-            for number in range(4_500):
+            for number in range(1_000):
                 nursery.start_soon(desks.send, ShardEnvelope("a", Note(number % 100)))
             await trio.sleep(0.5)
             sim.network.cut("client-1", "node-2")
         notes = await client.ask(desks, to_entity("a", Notes), timeout=60)
-        assert 2_000 < len(notes) < 4_500  # the others were written before the break
+        assert 900 < len(notes) < 1_000  # the others were written before the break
         assert client.statistics().dropped == 0
 
     with_two_nodes(program, [1] * SHARDS, link=small_link())
