@@ -13,6 +13,7 @@ from casty_trio import (
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
+    Lagged,
     Topic,
 )
 
@@ -39,7 +40,8 @@ async def print_prices(client: ClusterClient, task_status: trio.TaskStatus[None]
     async with client.follow(PRICES, Price) as prices:
         task_status.started()
         async for price in prices:
-            print(price)
+            # The change of the contact yields a Lagged when it begins, and another one when it ends.
+            print("some prices may be missing" if isinstance(price, Lagged) else price)
 
 
 def begin(system: ClusteredActorSystem) -> None:
