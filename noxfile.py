@@ -88,9 +88,12 @@ def matrix(session: nox.Session) -> None:
 
 @nox.session(default=False)
 def servers(session: nox.Session) -> None:
-    """Run the tests that need etcd or Azurite. `.ci/run` shows how to install these."""
+    """Run the tests that need etcd, Kubernetes or Azurite. docs/contributing.md shows how to install these."""
     session.install("-e", ".", *group("test"))
-    pytest(session, "-m", "servers", "tests/cli", "tests/discovery", "tests/test_leases.py", *session.posargs)
+    session.env["PATH"] = os.pathsep.join([os.environ["PATH"], str(ROOT / ".nox" / "kubernetes" / "bin")])
+    paths = ["tests/cli", "tests/discovery", "tests/test_leases.py", "tests/test_kubernetes_leases.py"]
+    one_api_server = ["--dist", "loadgroup"]  # one process runs all tests that need Kubernetes
+    pytest(session, "-m", "servers", *one_api_server, *paths, *session.posargs)
 
 
 @nox.session(python=newest())

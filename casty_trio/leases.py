@@ -13,7 +13,8 @@ from base64 import b64encode
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, TypeAlias
 from urllib.parse import quote
 
 import msgspec
@@ -31,6 +32,9 @@ the former holder has stopped before the lease expires."""
 
 TIMEOUT: Final = 5
 """Seconds to wait for a connection to PostgreSQL, and for its answer."""
+
+MOST_ATTEMPTS: Final = 20
+"""How often a call reads a lease of Kubernetes again because somebody else has changed it at the same time."""
 
 TABLE: Final = """
 SELECT pg_advisory_xact_lock(7215110332);
@@ -227,11 +231,15 @@ def _encoded(text: str) -> str:
     return b64encode(text.encode()).decode()
 
 
+_Spec: TypeAlias = dict[str, Any]
+"""The ``spec`` of a lease of Kubernetes, or some of its fields."""
+
+
 class KubernetesLease(Lease):
     """A ``Lease`` of ``coordination.k8s.io``. It works only in a pod.
 
     It needs httpx: ``pip install 'casty-trio[kubernetes]'``, and an account that may get, create and update ``leases`` in
-    the namespace.
+    the namespace. If an operator creates the lease beforehand, with or without a ``spec``, get and update are enough.
 
     Parameters:
         name: name of the lease: lower-case letters, digits, dots and hyphens.
@@ -239,7 +247,7 @@ class KubernetesLease(Lease):
         ttl: seconds from the last renewal until the lease expires; see `EtcdLease`.
         account: folder with ``token``, ``ca.crt`` and ``namespace``.
         timeout: seconds to wait for the API.
-        env: the environment, the files and the clock; the real ones by default.
+        env: the environment variables, and the threads that read files; the real ones by default.
 
     Raises:
         SettingsError: httpx is not installed, or an argument is wrong.
@@ -262,68 +270,64 @@ class KubernetesLease(Lease):
         check_instance("namespace", namespace, str)
         self._name, self._namespace = name, namespace
         self.ttl: float = ttl
-        self._env = env if env is not None else RealEnv()
-        self._api = KubernetesApi(account, timeout, self._env)
+        self._api = KubernetesApi(account, timeout, env if env is not None else RealEnv())
 
     def __repr__(self) -> str:
         return f"KubernetesLease({self._name!r})"
 
     async def acquire(self, holder: str) -> bool:
-        while True:
-            found = await self._read()
-            now = datetime.fromtimestamp(self._env.wall_time(), UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-            mine = {"holderIdentity": holder, "leaseDurationSeconds": math.ceil(self.ttl), "renewTime": now}
-            if found is None:
-                lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": self._name}}
-                if await self._write("POST", {**lease, "spec": {**mine, "acquireTime": now}}):
-                    return True
-                continue
-            spec = found["spec"]
-            if spec.get("holderIdentity") != holder:
-                if spec.get("holderIdentity") and not _has_expired(found):
-                    return False
-                spec |= {"acquireTime": now, "leaseTransitions": spec.get("leaseTransitions", 0) + 1}
-            spec |= mine
-            if await self._write("PUT", found):
-                return True
+        spec = await self._update(partial(self._acquired, holder))
+        return spec.get("holderIdentity") == holder
 
     async def release(self, holder: str) -> None:
-        while True:
-            found = await self._read()
-            if found is None or found["spec"].get("holderIdentity") != holder:
-                return
-            found["spec"]["holderIdentity"] = ""
-            if await self._write("PUT", found):
-                return
+        await self._update(lambda spec, now: {"holderIdentity": ""} if spec.get("holderIdentity") == holder else {})
 
-    async def _read(self) -> Any:
-        """The lease, with the time of the server as ``readAt``; None if it does not exist."""
-        status, body, time = await self._call("GET", self._name)
-        return None if status == 404 else {**msgspec.json.decode(body), "readAt": time}
+    def _acquired(self, holder: str, spec: _Spec, now: float) -> _Spec:
+        """The fields that change when somebody requests the lease. All times are those of the server, in whole seconds."""
+        time = datetime.fromtimestamp(now, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+        mine = {"holderIdentity": holder, "leaseDurationSeconds": math.ceil(self.ttl), "renewTime": time}
+        if spec.get("holderIdentity") == holder:
+            return mine
+        if spec.get("holderIdentity"):
+            duration = spec.get("leaseDurationSeconds") or self.ttl
+            renewed = datetime.fromisoformat(spec["renewTime"]).timestamp() if spec.get("renewTime") else math.inf
+            if renewed > now + duration:  # somebody has edited the lease, and it would never expire
+                return {"renewTime": time}
+            if now <= renewed + duration + 1:
+                return {}
+        return mine | {"acquireTime": time, "leaseTransitions": spec.get("leaseTransitions", -1) + 1}
 
-    async def _write(self, method: str, lease: dict[str, Any]) -> bool:
-        """Create or change the lease. Returns False if somebody has changed it since it was read: then read it again."""
-        lease.pop("readAt", None)
-        status, _, _ = await self._call(method, "" if method == "POST" else self._name, lease)
-        return status != 409
+    async def _update(self, changes: Callable[[_Spec, float], _Spec]) -> _Spec:
+        """Read the lease, and change or create it. Returns its new ``spec``.
 
-    async def _call(self, method: str, name: str, body: object = None) -> ApiResponse:
+        Parameters:
+            changes: returns the fields to write, from the present ``spec`` and the time of the server.
+        """
+        for _ in range(MOST_ATTEMPTS):
+            found = await self._call("GET", self._name, accepted=(404,))
+            exists = found.status != 404
+            lease: dict[str, Any] = msgspec.json.decode(found.body) if exists else {"metadata": {"name": self._name}}
+            spec: _Spec = lease.get("spec") or {}
+            changed = changes(spec, found.time)
+            if not changed:
+                return spec
+            lease["spec"] = spec = spec | changed
+            if exists:  # the API compares the resourceVersion; 404 and 409 mean that the lease was deleted or changed
+                written = await self._call("PUT", self._name, lease, accepted=(404, 409))
+            else:
+                written = await self._call("POST", "", lease, accepted=(409,))
+            if written.status < 300:
+                return spec
+        raise OSError(f"the lease {self._name} has changed during each of {MOST_ATTEMPTS} attempts to write it")
+
+    async def _call(self, method: str, name: str, body: object = None, *, accepted: tuple[int, ...]) -> ApiResponse:
+        """Call the API. ``accepted`` has the statuses of failures that the caller handles."""
         namespace = self._namespace or await self._api.namespace()
         path = f"/apis/coordination.k8s.io/v1/namespaces/{quote(namespace, safe='')}/leases/{quote(name, safe='')}"
         response = await self._api.call(method, path.rstrip("/"), body)
-        if response.status not in (200, 201, 409) and (method, response.status) != ("GET", 404):
-            text = response.body[:200].decode(errors="replace")
-            raise OSError(f"the API answers {response.status} for the lease {self._name}: {text}")
+        if response.status not in (200, 201, *accepted):
+            raise OSError(f"the API answers {response.status} for the lease {self._name}: {response.message}")
         return response
-
-
-def _has_expired(lease: Any) -> bool:
-    """Whether a lease of Kubernetes has not changed for its whole duration. The server notes the time of each change."""
-    metadata = lease["metadata"]
-    if not metadata.get("managedFields"):  # a tool has removed them, and the API adds none to an existing object
-        raise OSError(f"the lease {metadata['name']} has no managedFields, so nobody can tell if it has expired: delete it")
-    changes = [datetime.fromisoformat(each["time"]).timestamp() for each in metadata["managedFields"]]
-    return bool(lease["readAt"] > max(changes) + lease["spec"].get("leaseDurationSeconds", 0) + 1)  # it notes whole seconds
 
 
 LEASES: Final[Mapping[str, Callable[..., Lease]]] = {

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import json
-import shutil
 import socket
 import ssl
-import subprocess
-from collections.abc import AsyncGenerator, Callable, Generator
-from contextlib import asynccontextmanager, closing, contextmanager
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager, closing
 from datetime import UTC, datetime
-from email.utils import formatdate
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -25,7 +21,8 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from casty_trio import HandshakeError, Lease, SettingsError, leases
 from casty_trio.cluster.service import LEASE_TIMEOUT
 from casty_trio.tls import TlsStream
-from tests.discovery.test_kubernetes import TOKEN, Api
+from tests.etcd import etcd_server
+from tests.kubernetes import NEEDS_KUBERNETES, Namespace
 from tests.persistence.postgres import new_database
 
 MakeLease: TypeAlias = Callable[..., Lease]
@@ -33,75 +30,9 @@ MakeLease: TypeAlias = Callable[..., Lease]
 pytestmark = pytest.mark.slow
 
 
-class LeaseApi(Api):
-    """The part of the Kubernetes API that changes objects. It refuses changes of an old version."""
-
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
-        self.version = 0
-
-    async def answer(self, stream: ByteStream) -> None:
-        async with stream:
-            request = b""
-            while b"\r\n\r\n" not in request:
-                request += await stream.receive()
-            head, _, body = request.partition(b"\r\n\r\n")
-            lines = head.decode().lower().splitlines()
-            length = next((int(line.split()[1]) for line in lines if line.startswith("content-length")), 0)
-            while len(body) < length:
-                body += await stream.receive()
-            method, path, _ = head.decode().split(" ", 2)
-            status, answer = self.change(method, path, json.loads(body) if body else {})
-            if f"authorization: bearer {TOKEN}" not in lines:
-                status, answer = 401, {"message": "Unauthorized"}
-            data = json.dumps(answer).encode()
-            headers = f"Date: {formatdate(usegmt=True)}\r\nContent-Length: {len(data)}\r\nConnection: close"
-            await stream.send(f"HTTP/1.1 {status} X\r\n{headers}\r\n\r\n".encode() + data)
-
-    def change(self, method: str, path: str, lease: Any) -> tuple[int, Any]:
-        name = f"{path}/{lease['metadata']['name']}" if method == "POST" else path
-        found = self.answers.get(name)
-        if method == "GET":
-            return (200, found) if found else (404, {})
-        if (method == "POST") == bool(found) or (found and found["metadata"] != lease["metadata"]):
-            return 409, {"message": "the object has been modified"}
-        self.version += 1
-        changed_at = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        metadata = lease["metadata"] | {"resourceVersion": str(self.version), "managedFields": [{"time": changed_at}]}
-        self.answers[name] = lease | {"metadata": metadata}
-        return 200, self.answers[name]
-
-
 @asynccontextmanager
 async def in_postgres(folder: Path) -> AsyncGenerator[MakeLease]:
     yield partial(leases.PostgresLease, "billing", new_database())
-
-
-@contextmanager
-def etcd_server(folder: Path) -> Generator[str]:
-    """Start etcd, and yield its address. Skips the test if it is not installed."""
-    program = shutil.which("etcd")
-    if program is None:
-        pytest.skip("etcd is missing: apt-get install etcd-server")
-    with closing(socket.create_server(("127.0.0.1", 0))) as one, closing(socket.create_server(("127.0.0.1", 0))) as other:
-        url, peers = (f"http://127.0.0.1:{listener.getsockname()[1]}" for listener in (one, other))
-    options = {
-        "data-dir": folder / "etcd",
-        "listen-client-urls": url,
-        "advertise-client-urls": url,
-        "listen-peer-urls": peers,
-        "initial-advertise-peer-urls": peers,
-        "initial-cluster": f"default={peers}",
-    }
-    command = [program, *(f"--{name}={value}" for name, value in options.items())]
-    with subprocess.Popen(command, stderr=subprocess.PIPE) as server:
-        assert server.stderr is not None
-        try:
-            while b"ready to serve client requests" not in server.stderr.readline():
-                assert server.poll() is None, "etcd has ended"
-            yield url
-        finally:
-            server.kill()
 
 
 @asynccontextmanager
@@ -112,13 +43,12 @@ async def in_etcd(folder: Path) -> AsyncGenerator[MakeLease]:
 
 @asynccontextmanager
 async def in_kubernetes(folder: Path) -> AsyncGenerator[MakeLease]:
-    api = LeaseApi(folder)
-    async with api.serve():
-        yield partial(leases.KubernetesLease, "billing", account=str(folder), env=api.env)
+    yield partial(leases.KubernetesLease, "billing", **Namespace(folder).options)
 
 
 on_each_server = pytest.mark.parametrize(
-    "server", [in_postgres, pytest.param(in_etcd, marks=pytest.mark.servers), in_kubernetes]
+    "server",
+    [in_postgres, pytest.param(in_etcd, marks=pytest.mark.servers), pytest.param(in_kubernetes, marks=NEEDS_KUBERNETES)],
 )
 
 
@@ -222,27 +152,6 @@ async def test_postgres_lease_is_acquired_in_time_if_the_first_server_is_silent(
 async def test_unreachable_server_raises_an_error(lease: Lease, reason: str) -> None:
     with pytest.raises(Exception, match=reason):
         await lease.acquire("node-1")
-
-
-async def test_refused_account_raises_an_error(tmp_path: Path) -> None:
-    async with in_kubernetes(tmp_path) as make:
-        lease = make()
-        assert await lease.acquire("node-1")
-        (tmp_path / "token").write_text("expired")
-        with pytest.raises(OSError, match="the API answers 401 for the lease billing"):
-            await lease.acquire("node-1")
-
-
-async def test_lease_without_its_managed_fields_says_to_delete_it(tmp_path: Path) -> None:
-    """Some tools remove these fields, and the API adds none to an existing object."""
-    api = LeaseApi(tmp_path)
-    async with api.serve():
-        lease = leases.KubernetesLease("billing", account=str(tmp_path), env=api.env)
-        assert await lease.acquire("node-1")
-        for found in api.answers.values():
-            del found["metadata"]["managedFields"]
-        with pytest.raises(OSError, match=r"the lease billing has no managedFields.*: delete it"):
-            await lease.acquire("node-2")
 
 
 @pytest.mark.parametrize("url", [None, "", "127.0.0.1:2379", "etcd://etcd", "https://", "http://etcd-1:2379,etcd-2:2379"])

@@ -7,7 +7,7 @@ is read at each call. The account needs the right to list EndpointSlices (or to 
 from __future__ import annotations
 
 import ssl
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from pathlib import Path
@@ -36,6 +36,7 @@ HOST: Final = "KUBERNETES_SERVICE_HOST"
 PORT: Final = "KUBERNETES_SERVICE_PORT"
 SLICES: Final = "/apis/discovery.k8s.io/v1/namespaces/{}/endpointslices?labelSelector=kubernetes.io%2Fservice-name%3D{}"
 ENDPOINTS: Final = "/api/v1/namespaces/{}/endpoints/{}"
+LONGEST_MESSAGE: Final = 400
 
 
 def create_tls_context(cafile: str | None = None, cadata: str | None = None) -> ssl.SSLContext:
@@ -51,6 +52,71 @@ class ApiResponse(NamedTuple):
     status: int
     body: bytes
     time: float
+
+    @property
+    def message(self) -> str:
+        """The reason for a refusal. The API sends a ``Status``, and a proxy in front of it may send any text."""
+        try:
+            text = msgspec.json.decode(self.body, type=_Status).message
+        except (msgspec.MsgspecError, UnicodeDecodeError):
+            text = self.body.decode(errors="replace")
+        return text[:LONGEST_MESSAGE]
+
+
+class _Status(msgspec.Struct):
+    message: str
+
+
+# In the following objects of the API, each optional field may be missing or null.
+
+
+class _Port(msgspec.Struct):
+    name: str | None = None
+    port: int | None = None
+    protocol: str | None = None
+
+
+class _Conditions(msgspec.Struct):
+    ready: bool | None = None
+    terminating: bool | None = None
+
+
+class _Endpoint(msgspec.Struct):
+    addresses: list[str] | None = None
+    conditions: _Conditions | None = None
+
+
+class _Slice(msgspec.Struct):
+    ports: list[_Port] | None = None
+    endpoints: list[_Endpoint] | None = None
+
+    def hosts(self, *, ready_only: bool) -> Iterator[str]:
+        for endpoint in self.endpoints or ():
+            conditions = endpoint.conditions or _Conditions()
+            if not (conditions.terminating or (ready_only and conditions.ready is False)):
+                yield from (endpoint.addresses or [])[:1]  # the API defines no meaning for further addresses
+
+
+class _SliceList(msgspec.Struct):
+    groups: list[_Slice] | None = msgspec.field(name="items")
+
+
+class _Address(msgspec.Struct):
+    ip: str
+
+
+class _Subset(msgspec.Struct, rename="camel"):
+    ports: list[_Port] | None = None
+    addresses: list[_Address] | None = None
+    not_ready_addresses: list[_Address] | None = None
+
+    def hosts(self, *, ready_only: bool) -> Iterator[str]:
+        not_ready = None if ready_only else self.not_ready_addresses
+        return (address.ip for address in (*(self.addresses or ()), *(not_ready or ())))
+
+
+class _Endpoints(msgspec.Struct):
+    groups: list[_Subset] | None = msgspec.field(name="subsets", default=None)
 
 
 class KubernetesApi:
@@ -119,7 +185,8 @@ class Kubernetes:
 
     Parameters:
         service: the name of the service.
-        port_name: the name of the port in the service; needed if the service has several ports.
+        port_name: the name of the port in the service; needed if the service has several ports. Pods without this
+            port, such as those of a job with the same labels, are left out.
         port: the port of the nodes, if the service does not have it.
         namespace: the namespace of the service; that of the pod by default.
         resource: ``"endpointslices"``, or ``"endpoints"`` in old clusters.
@@ -169,41 +236,35 @@ class Kubernetes:
         try:
             namespace = quote(self.namespace or await self._api.namespace(), safe="")
             path = (SLICES if is_new else ENDPOINTS).format(namespace, quote(self.service, safe=""))
-            status, body, _ = await self._api.call("GET", path)
+            response = await self._api.call("GET", path)
         except (OSError, UnicodeDecodeError) as error:
             raise DiscoveryError(f"the pods of {self.service} cannot be looked up: {error_text(error)}") from error
-        if status != 200:
-            raise DiscoveryError(f"the API answers {status} for the pods of {self.service}: {body.decode()[:200]!r}")
+        if response.status != 200:
+            raise DiscoveryError(f"the API answers {response.status} for the pods of {self.service}: {response.message}")
         try:
-            found = (self._from_slices if is_new else self._from_endpoints)(msgspec.json.decode(body))
-            return tuple(dict.fromkeys(sorted(found)))
-        except (AttributeError, LookupError, TypeError, ValueError) as error:
+            answer: _SliceList | _Endpoints = msgspec.json.decode(response.body, type=_SliceList if is_new else _Endpoints)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise DiscoveryError(f"the answer of the API is malformed: {error}") from error
+        return self._nodes_in(answer.groups or ())
 
-    def _from_slices(self, answer: Any) -> Iterator[tuple[str, int]]:
-        for each in answer["items"]:
-            for endpoint in each["endpoints"] or ():
-                conditions = endpoint.get("conditions", {})
-                is_ready = conditions.get("ready") is not False or not self.ready_only
-                if is_ready and not conditions.get("terminating"):
-                    yield endpoint["addresses"][0], self._port_of(each)  # the API defines no meaning for further addresses
-
-    def _from_endpoints(self, answer: Any) -> Iterator[tuple[str, int]]:
-        for subset in answer.get("subsets") or ():
-            for name in ("addresses",) if self.ready_only else ("addresses", "notReadyAddresses"):
-                for address in subset.get(name) or ():
-                    yield address["ip"], self._port_of(subset)
-
-    def _port_of(self, group: Any) -> int:
-        """The port of a group of addresses."""
+    def _nodes_in(self, groups: Sequence[_Slice | _Subset]) -> tuple[tuple[str, int], ...]:
+        """The nodes in some groups of pods. A pod may be in several groups, each with some of its ports."""
+        pods = [(host, group) for group in groups for host in group.hosts(ready_only=self.ready_only)]
         if self.port is not None:
-            return self.port
-        ports = [port for port in group.get("ports") or () if self.port_name in (None, port.get("name"))]
-        fitting: list[int] = [port["port"] for port in ports if port.get("port")]
-        if len(fitting) != 1:
-            wanted = f"no port {self.port_name!r}" if self.port_name is not None else f"{len(fitting)} ports: say which"
-            raise DiscoveryError(f"the service {self.service} has {wanted}")
-        return fitting[0]
+            return tuple(sorted({(host, self.port) for host, _ in pods}))
+        found = {
+            (host, each.port, each.name or "")
+            for host, group in pods
+            for each in group.ports or ()
+            if each.port and each.protocol in (None, "TCP") and self.port_name in (None, each.name)
+        }
+        names = {name for _, _, name in found}
+        if len(names) > 1:
+            raise DiscoveryError(f"the service {self.service} has {len(names)} ports: say which, with port_name")
+        if pods and not found:
+            wanted = "port" if self.port_name is None else f"port {self.port_name!r}"
+            raise DiscoveryError(f"the service {self.service} has no {wanted} in any of its pods")
+        return tuple(sorted((host, port) for host, port, _ in found))
 
 
 def error_text(error: BaseException) -> str:

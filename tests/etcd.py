@@ -1,0 +1,59 @@
+"""An etcd server for the tests, and what other servers of the tests also need."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Generator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import httpx
+import pytest
+
+START_TIMEOUT = 50.0
+
+
+def free_ports(count: int) -> list[int]:
+    """Return different ports that no process uses."""
+    with ExitStack() as stack:
+        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+
+
+@contextmanager
+def running(name: str, folder: Path, options: Mapping[str, object], is_ready: Callable[[], bool]) -> Generator[None]:
+    """Run a server in a folder, and wait until it is ready. Skips the test if the program is not installed."""
+    program, log = shutil.which(name), folder / f"{name}.log"
+    if program is None:
+        pytest.skip(f"{name} is missing: docs/contributing.md shows how to install it")
+    command = [program, *(f"--{option}={value}" for option, value in options.items())]
+    with log.open("wb") as output, subprocess.Popen(command, cwd=folder, stdout=output, stderr=output) as server:
+        try:
+            deadline = time.monotonic() + START_TIMEOUT
+            while True:
+                with suppress(httpx.TransportError):
+                    if is_ready():
+                        break
+                if server.poll() is not None or time.monotonic() > deadline:
+                    pytest.fail(f"{name} has not started:\n{log.read_text()[-3_000:]}")
+                time.sleep(0.1)
+            yield
+        finally:
+            server.kill()
+
+
+@contextmanager
+def etcd_server(folder: Path) -> Generator[str]:
+    """Start etcd, and yield its address."""
+    url, peers = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+    options = {
+        "listen-client-urls": url,
+        "advertise-client-urls": url,
+        "listen-peer-urls": peers,
+        "initial-advertise-peer-urls": peers,
+        "initial-cluster": f"default={peers}",
+    }
+    with running("etcd", folder, options, lambda: httpx.get(f"{url}/health", trust_env=False).is_success):
+        yield url
