@@ -26,7 +26,7 @@ PURE = [  # state machines and values; pyproject.toml lists them, too
     *(f"casty_trio/transport/{name}.py" for name in ("frames", "messages", "session")),
     *(f"casty_trio/cluster/{name}.py" for name in ("bootstrap", "downing", "failure_detector")),
     *(f"casty_trio/cluster/{name}.py" for name in ("gossip", "membership_view", "messages")),
-    "casty_trio/data/replica.py",
+    *(f"casty_trio/data/{name}.py" for name in ("journal", "kinds", "replica")),
     "casty_trio/registry/registry.py",
     *(f"casty_trio/sharding/{name}.py" for name in ("coordinator", "messages", "region_assignments")),
     "casty_trio/sharding/singleton_placement.py",

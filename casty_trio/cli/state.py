@@ -26,7 +26,9 @@ from casty_trio.env import Env
 from casty_trio.errors import CastyError, DecodeError, SettingsError
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.failures import describe_error
-from casty_trio.model.shared_data import RESERVED, Entries, Entry, EntryId, value_of
+from casty_trio.model.shared_data import RESERVED, Entries, Entry, EntryId, ValueName
+from casty_trio.model.shared_views import ItemReader, View
+from casty_trio.model.snapshots import MapSnapshot, SetSnapshot
 from casty_trio.persistence.postgres_store import CONNECT_TIMEOUT, PostgresStore
 from casty_trio.persistence.sqlite_store import SqliteStore
 from casty_trio.persistence.store import MOST_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
@@ -313,10 +315,20 @@ async def _list(
 
 def _plain_shared(entries: Entries) -> Any:
     """Convert a shared value to plain JSON values. The order of items is the same in every run."""
-    first = next(iter(entries.values()))
-    ordered = dict(sorted(entries.items(), key=lambda item: item[1].payload))
-    kind = "map" if first.field else first.kind
-    return value_of(kind, ordered, lambda items: [plain_value(item)["value"] for item in items], collect=list)
+    first = min(entries.values(), key=lambda entry: entry.by_client)  # of several kinds, the one that nodes use
+    name = ValueName(first.key, "", first.kind_under(""))
+    view = View.create(name.kind, ItemReader(name, bytes, lambda *warning: None))
+    view.apply(entries)
+    return _plain_items(view.value)
+
+
+def _plain_items(value: Any) -> Any:
+    """Decode the items in a shared value."""
+    if isinstance(value, MapSnapshot):
+        return {name: _plain_items(each) for name, each in value.items()}
+    if isinstance(value, SetSnapshot):
+        return [_plain_items(item) for item in sorted(cast("SetSnapshot[bytes]", value))]
+    return plain_value(value)["value"] if isinstance(value, bytes) else value
 
 
 async def _events(

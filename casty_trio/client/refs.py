@@ -6,8 +6,9 @@ A ref encodes a message, asks the `StreamRouter` for a connection, and writes th
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -39,7 +40,8 @@ from casty_trio.model.address import ActorAddress, quote_name
 from casty_trio.model.entity import ShardEnvelope, check_entity_message, is_envelope
 from casty_trio.model.events import Connected
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.shared_data import DataAccess, Entries, Level, ValueChange, ValueName, check_level, own_entries
+from casty_trio.model.shared_data import DataAccess, Level, Position, ValueChange, ValueName, check_level
+from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.serialization import refs as ref_codec
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec
@@ -353,10 +355,11 @@ class ClientData(DataAccess):
         def write_ref(ref: ActorRef[Any]) -> tuple[int, bytes] | None:
             return refs.write_ref(ref) if isinstance(ref, ClientEntityRef) else None  # others do not outlive their nodes
 
-        throttled_log = ThrottledLogger(log, refs.runtime.env.now)
-        super().__init__(StateCodec(refs.codec, write_ref, refs.read_ref), throttled_log.warning)
+        codec = StateCodec(refs.codec, write_ref, refs.read_ref)
+        super().__init__(codec)
+        self._reader = partial(ItemReader, decode=codec.decode, warn=ThrottledLogger(log, refs.runtime.env.now).warning)
 
-    def start_sharing(self) -> None:
+    def declare(self, name: ValueName) -> None:
         self._runtime.check_open()
 
     def value(self, name: ValueName) -> NoReturn:
@@ -374,44 +377,64 @@ class ClientData(DataAccess):
 
     async def read(self, name: ValueName, level: Level, timeout: float) -> Any:
         check_level(level, timeout)
-        deadline = self._runtime.clock() + timeout
+        deadline, copy = self._runtime.clock() + timeout, _ValueCopy(name, self._reader)
         while True:
             remaining = max(0.0, deadline - self._runtime.clock())
-            request = messages.ReadValue(name.key, level, _timeout_of_contact(remaining))
+            request = messages.ReadValue(name.key, name.field, copy.position, level, _timeout_of_contact(remaining))
             try:
-                return self.decode(name, messages.unpack_entries(await self._ask(request, remaining)))
+                if copy.receive(await self._ask(request, remaining)):
+                    return copy.view.value
             except (AskTimeoutError, OutcomeUnknownError) as error:  # the contact has gone, and another one can answer
                 if self._runtime.clock() + PAUSE >= deadline:
                     raise NotEnoughNodesError(f"no node has answered about {name.key!r} within {timeout:g} s") from error
                 await anyio.sleep(PAUSE)
 
     async def changes(self, name: ValueName) -> AsyncGenerator[Any]:
-        entries = await self._next_entries(name.key, None)
+        copy = _ValueCopy(name, self._reader)
+        await self._wait_changed(name, copy)
         with suppress(SystemClosedError):  # the client has stopped
             while True:
-                own = own_entries(entries, name)
-                yield self.decode(name, own)
-                while own_entries(entries, name) == own:  # another value of the same map may have changed
-                    entries = await self._next_entries(name.key, entries)
+                yield copy.view.value
+                await self._wait_changed(name, copy)
 
-    async def _next_entries(self, key: str, last: Entries | None) -> Entries:
-        """Wait until the entries of a value differ from the last ones, and return them. At first, ``last`` is None."""
-        known = None if last is None else messages.digest(last)
+    async def _wait_changed(self, name: ValueName, copy: _ValueCopy) -> None:
+        """Wait until a value differs from a copy, and update the copy."""
+        if copy.view.reader.knows_more_classes():
+            copy.position = None
         while True:
             self._runtime.check_open()
             async with self._runtime.events.events(Connected) as contacts:
                 await anext(contacts, None)  # wait for a contact: a buffered request could push out messages of the program
+            request = messages.FollowValue(name.key, name.field, copy.position)
             try:
-                reply = await self._ask(messages.FollowValue(key, known), messages.FOLLOW_TIME + MARGIN)
+                reply = await self._ask(request, messages.FOLLOW_TIME + MARGIN)
             except (AskTimeoutError, MailboxFullError, OutcomeUnknownError, OverloadedError):
                 await anyio.sleep(PAUSE)
             else:
-                if reply is not None:
-                    return messages.unpack_entries(reply)
+                if reply is not None and copy.receive(reply):
+                    return
 
     async def _ask(self, request: messages.ValueRequest, timeout: float) -> Any:
         await checkpoint_if_cancelled()  # `ask` does not check this on asyncio
         return await self._asks.ask(self._ref, lambda _: request, timeout, watch=False)
+
+
+class _ValueCopy:
+    """A client's copy of one shared value, during a read or an iteration."""
+
+    def __init__(self, name: ValueName, reader: Callable[[ValueName], ItemReader]) -> None:
+        self._create_view: Callable[[], View] = lambda: View.create(name.kind, reader(name), name.field)
+        self.view: View = self._create_view()
+        self.position: Position | None = None
+
+    def receive(self, reply: bytes) -> bool:
+        """Apply a `Delta` of the contact. Returns whether the copy is complete: a large value arrives in several parts."""
+        delta = messages.unpack_delta(reply)
+        if delta.is_reset:
+            self.view = self._create_view()
+        self.view.apply(delta.added, delta.removed)
+        self.position = delta.position
+        return delta.position.last is None
 
 
 def _timeout_of_contact(timeout: float) -> float:

@@ -21,15 +21,18 @@ keep all of these edits any more.
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Iterator
-from itertools import chain
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
+from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 
+from casty_trio.data.journal import SMALL, Journal, Shape, delta_since, digest_of, shape_of, size_of
 from casty_trio.errors import UsageError
-from casty_trio.model.shared_data import RESERVED, Entries, Entry, EntryId, Name, ValueChange, ValueName, own_entries, sum_of
+from casty_trio.model.shared_data import RESERVED, Delta, Entries, Entry, EntryId, Position, ValueChange
+from casty_trio.model.shared_views import sum_of
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
 
 T = TypeVar("T")
@@ -49,10 +52,13 @@ MOST_REMOVED: Final = 1_000
 """The largest number of entries that one edit removes."""
 
 MOST_SCANNED: Final = 100
-"""The number of entries with one key, after which an `EntryIndex` finds those that a change replaces."""
+"""The number of entries of a set, after which an `ItemIndex` finds those that a change replaces."""
 
 VersionMap: TypeAlias = dict[int, int]
 """The number of the last edit of each author."""
+
+Place: TypeAlias = tuple[str, str]
+"""The key and the field of a value."""
 
 
 class Edit(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -112,19 +118,16 @@ class StatePart(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class ReadRequest(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Requests the versions of another node. Nodes of an earlier release also request the entries of the value ``key``."""
+    """Requests the versions of another node."""
 
     number: int
-    key: Name = ""
 
 
 class ReadAnswer(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Answers a `ReadRequest` with the same number. Only nodes of an earlier release use ``entries`` and ``removed``."""
+    """Answers a `ReadRequest` with the same number."""
 
     number: int
-    entries: tuple[tuple[EntryId, Entry], ...]
     versions: VersionMap
-    removed: tuple[EntryId, ...]
 
 
 Message: TypeAlias = Edits | Versions | Missing | StatePart | ReadRequest | ReadAnswer
@@ -133,8 +136,8 @@ pack: Final = encode_message
 unpack: Final[StrictDecoder[Message]] = strict_decoder(Message, "a message about shared values")
 
 
-class EntryIndex:
-    """The entries of a large set or map, by their field and the hash of their content.
+class ItemIndex:
+    """The entries of a large set, by the hash of their item.
 
     Parameters:
         entries: the entries.
@@ -144,31 +147,24 @@ class EntryIndex:
     def __init__(self, entries: Entries, comparable: Callable[[bytes], Hashable]) -> None:
         self._comparable = comparable
         self._hashes: dict[EntryId, int] = {}  # `comparable` may know more classes later, and return others
-        self._ids: dict[str, dict[int, tuple[EntryId, ...]]] = {}
+        self._ids: dict[int, tuple[EntryId, ...]] = {}
         for entry_id, entry in entries.items():
             self.add(entry_id, entry)
 
     def add(self, entry_id: EntryId, entry: Entry) -> None:
-        content = self._comparable(entry.payload) if entry.kind == "set" else entry.payload
-        number = self._hashes[entry_id] = hash(content)
-        ids = self._ids.setdefault(entry.field, {})
-        ids[number] = (*ids.get(number, ()), entry_id)
+        number = self._hashes[entry_id] = hash(self._comparable(entry.payload))
+        self._ids[number] = (*self._ids.get(number, ()), entry_id)
 
-    def remove(self, entry_id: EntryId, entry: Entry) -> None:
-        ids, number = self._ids[entry.field], self._hashes.pop(entry_id)
-        ids[number] = tuple(each for each in ids[number] if each != entry_id)
-        if not ids[number]:
-            del ids[number]
-        if not ids:
-            del self._ids[entry.field]
+    def remove(self, entry_id: EntryId) -> None:
+        number = self._hashes.pop(entry_id)
+        self._ids[number] = tuple(each for each in self._ids[number] if each != entry_id)
+        if not self._ids[number]:
+            del self._ids[number]
 
-    def find(self, field: str, item: bytes | None) -> Iterable[EntryId]:
-        """The entries of a field that may have an item, and some others. Without an item, all of the field."""
-        ids = self._ids.get(field, {})
-        if item is None:
-            return chain.from_iterable(ids.values())
+    def find(self, item: bytes) -> Iterable[EntryId]:
+        """The entries that may have an item."""
         numbers = hash(self._comparable(item)), hash(item)  # the second one if the class was unknown in `add`
-        return chain(*(ids.get(number, ()) for number in numbers), next(iter(ids.values()), ()))
+        return [entry_id for number in numbers for entry_id in self._ids.get(number, ())]
 
 
 class Replica:
@@ -176,7 +172,7 @@ class Replica:
 
     Parameters:
         author: the uid of this node.
-        changed: called after each change with the key of the value and, for a value in a map, its field.
+        changed: called after each change with the key and the field of the value, and again for the map that contains it.
         comparable: see `StateCodec.comparable`.
 
     Attributes:
@@ -196,11 +192,12 @@ class Replica:
         self.kept: int = KEPT_BYTES
         self._changed = changed
         self._comparable = comparable
-        self._entries: dict[str, dict[EntryId, Entry]] = {}  # by the key of the value
-        self._indexes: dict[str, EntryIndex] = {}  # of large values, by key
-        self._keys: dict[EntryId, str] = {}
+        self._all: dict[EntryId, Entry] = {}
+        self._entries: dict[Place, dict[EntryId, Entry]] = {}  # a whole map also has the entries of the values in it
+        self._indexes: dict[Place, ItemIndex] = {}  # of large sets
+        self._journals: dict[Place, Journal] = {}  # of all values that are not small
         self._removed: set[EntryId] = set()  # see `removed`
-        self._changed_values: set[tuple[str, str]] = set()  # key and field of each, since the last report
+        self._changed_values: set[Place] = set()  # since the last report
         self._history: deque[Edit] = deque()
         self._history_size = 0  # in bytes
         self._forgotten: dict[int, None] = {}  # former authors
@@ -209,26 +206,41 @@ class Replica:
         self._transfer = (0, 0)  # the sender and the number of this copy
         self._last_state = 0  # the number of the last one that this node has sent
 
-    def entries(self, key: str) -> dict[EntryId, Entry]:
-        """The entries of a value."""
-        return self._entries.get(key, {})
+    def entries(self, key: str, field: str = "") -> dict[EntryId, Entry]:
+        """The entries of a value, with those of other kinds that have the same name."""
+        return self._entries.get((key, field), {})
+
+    def shapes(self, key: str, field: str) -> Collection[Shape]:
+        """The shapes of the entries of a value."""
+        journal = self._journals.get((key, field))
+        return journal.shapes if journal else {shape_of(entry, field) for entry in self.entries(key, field).values()}
+
+    def digest(self, key: str, field: str) -> int:
+        """Identifies the entries of a value."""
+        journal = self._journals.get((key, field))
+        return journal.digest if journal else digest_of(self.entries(key, field))
+
+    def delta(self, key: str, field: str, known: Position | None, most: float = math.inf) -> Delta:
+        """The changes of a value that a reader lacks; see `delta_since`."""
+        return delta_since(known, self.entries(key, field), self._journals.get((key, field)), most)
 
     @property
     def removed(self) -> tuple[EntryId, ...]:
         """Entries that were removed before they have arrived."""
         return tuple(self._removed)
 
-    def change(self, change: ValueChange, time: int) -> list[Edit]:
+    def change(self, change: ValueChange, time: int, *, by_client: bool = False) -> list[Edit]:
         """Change a value. The caller sends the edits to the others. There are none if the value is as requested already.
 
         Parameters:
             change: the change.
             time: present time in milliseconds since 1970.
+            by_client: whether a client has requested the change.
 
         Raises:
-            UsageError: the name belongs to a value of another kind, or there is no room.
+            UsageError: there is no room.
         """
-        added, replaced = self._plan(change, time)
+        added, replaced = self._plan(change, time, by_client=by_client)
         if added is None and not replaced:
             return []
         growth = (_memory(added) if added is not None else 0) - sum(map(_memory, replaced.values()))
@@ -244,14 +256,15 @@ class Replica:
         self._report_changes()
         return edits
 
-    def _plan(self, change: ValueChange, time: int) -> tuple[Entry | None, Entries]:
+    def _plan(self, change: ValueChange, time: int, *, by_client: bool) -> tuple[Entry | None, Entries]:
         """The entry that a change adds, and those that it replaces: all of the value, unless its kind has another rule."""
         key, field, kind, payload, entry_time = change.key, change.field, change.kind, change.payload, 0
+        if change.action == "delete" and (not by_client or (field and kind == "map")):
+            return None, dict(self.entries(key, field))  # of all kinds
+        found = self._find_item(key, field, payload) if kind == "set" and payload else self.entries(key, field)
+        replaced = {each: entry for each, entry in found.items() if entry.kind_under(field) == kind}
         if change.action == "delete":
-            present = self.find(key, field).items()
-            return None, {each: entry for each, entry in present if not field or entry.field == field}
-        found = self.find(key, field, payload if kind == "set" else None)
-        replaced = own_entries(found, ValueName(key, field, kind))
+            return None, replaced
         if kind == "set" and change.action == "add":
             replaced = {each: entry for each, entry in replaced.items() if entry.payload == payload}
         elif kind == "set":
@@ -265,19 +278,17 @@ class Replica:
             if abs(total) >= LARGEST_COUNT:
                 raise UsageError(f"the counter {field or key!r} cannot have more than 64 bits")
             payload = pack(total)
-        return Entry(key, field, kind, payload, entry_time) if change.action == "add" else None, replaced
+        by_client = by_client and all(entry.by_client for entry in replaced.values())
+        return Entry(key, field, kind, payload, entry_time, by_client) if change.action == "add" else None, replaced
 
-    def find(self, key: str, field: str, item: bytes | None = None) -> Entries:
-        """The entries of a value, or those of one item of a set, and some others with the same key.
-
-        From the others, `own_entries` detects that the name belongs to a value of another kind.
-        """
-        entries = self.entries(key)
-        if len(entries) <= MOST_SCANNED or (not field and item is None):
+    def _find_item(self, key: str, field: str, item: bytes) -> Entries:
+        """The entries of one item of a set, and some others."""
+        entries = self.entries(key, field)
+        if len(entries) <= MOST_SCANNED:
             return entries
-        if key not in self._indexes:
-            self._indexes[key] = EntryIndex(entries, self._comparable)
-        return {each: entries[each] for each in (next(iter(entries)), *self._indexes[key].find(field, item))}
+        if (key, field) not in self._indexes:
+            self._indexes[key, field] = ItemIndex(entries, self._comparable)
+        return {each: entries[each] for each in self._indexes[key, field].find(item)}
 
     def receive(self, edits: Iterable[Edit]) -> bool:
         """Apply edits of others. Returns False if earlier ones are missing."""
@@ -306,27 +317,38 @@ class Replica:
             self._history_size -= _size_of_edit(self._history.popleft())
 
     def _add(self, entry_id: EntryId, entry: Entry) -> None:
-        self._changed_values.add((entry.key, entry.field))
+        self._changed_values.update(_places_of(entry))  # in any case, so that the store gets the new versions
         if entry_id in self._removed:
             self._removed.remove(entry_id)
-        else:
-            self._entries.setdefault(entry.key, {})[entry_id] = entry
-            self._keys[entry_id] = entry.key
-            self._memory += _memory(entry)
-            if entry.key in self._indexes:
-                self._indexes[entry.key].add(entry_id, entry)
+            return
+        self._all[entry_id] = entry
+        self._memory += _memory(entry)
+        for place in _places_of(entry):
+            entries = self._entries.setdefault(place, {})
+            entries[entry_id] = entry
+            if place in self._indexes:
+                self._indexes[place].add(entry_id, entry)
+            if place in self._journals:
+                self._journals[place].record(entry_id, entry)
+            elif len(entries) > SMALL:
+                self._journals[place] = Journal(entries, place[1])
 
     def _remove(self, entry_id: EntryId) -> None:
-        key = self._keys.pop(entry_id, None)
-        if key is not None:
-            entry = self._entries[key].pop(entry_id)
-            self._memory -= _memory(entry)
-            if key in self._indexes:
-                self._indexes[key].remove(entry_id, entry)
-            if not self._entries[key]:
-                del self._entries[key]
-                self._indexes.pop(key, None)
-            self._changed_values.add((key, entry.field))
+        entry = self._all.pop(entry_id, None)
+        if entry is None:
+            return
+        self._memory -= _memory(entry)
+        for place in _places_of(entry):
+            self._changed_values.add(place)
+            del self._entries[place][entry_id]
+            if place in self._indexes:
+                self._indexes[place].remove(entry_id)
+            if place in self._journals:
+                self._journals[place].record(entry_id, entry)
+            if not self._entries[place]:
+                del self._entries[place]
+                self._indexes.pop(place, None)
+                self._journals.pop(place, None)
 
     def _report_changes(self) -> None:
         changed, self._changed_values = self._changed_values, set()
@@ -341,6 +363,10 @@ class Replica:
             number > self.versions.get(author, 0) and author not in self._forgotten for author, number in versions.items()
         )
 
+    def versions_for(self, others: VersionMap) -> VersionMap:
+        """The versions of this node for a node that has these. They confirm the edits of authors that it has forgotten."""
+        return {author: number for author, number in others.items() if author in self._forgotten} | self.versions
+
     def missing_at(self, versions: VersionMap, part: int) -> Iterable[Message]:
         """The messages for a node that has only these versions: the missing edits, or all entries.
 
@@ -349,14 +375,16 @@ class Replica:
             part: size in bytes, after which the next message begins.
         """
         count = sum(max(0, number - versions.get(author, 0)) for author, number in self.versions.items())
-        missing = [  # without the edits of forgotten authors
-            edit for edit in self._history if edit.author in self.versions and edit.number > versions.get(edit.author, 0)
-        ]
+        newest = (  # without the edits of forgotten authors
+            edit
+            for edit in reversed(self._history)
+            if edit.author in self.versions and edit.number > versions.get(edit.author, 0)
+        )
+        missing = list(islice(newest, count))
         if len(missing) == count:
-            yield from edits_in_parts(missing, part, confirm=True)
+            yield from edits_in_parts(reversed(missing), part, confirm=True)
             return
-        entries = [item for entries in self._entries.values() for item in entries.items()]
-        parts = list(split(entries, part, lambda item: _size(item[1]))) or [()]
+        parts = list(split(self._all.items(), part, lambda item: size_of(item[1]))) or [()]
         versions, removed = dict(self.versions), self.removed  # they may change before the last part is sent
         self._last_state = number = self._last_state + 1
         for index, some in enumerate(parts[:-1]):
@@ -384,10 +412,10 @@ class Replica:
             removed: see `removed`.
         """
         for entry_id, entry in entries.items():
-            is_new = entry_id not in self._keys and entry_id not in self._removed and not _covers(self.versions, entry_id)
+            is_new = entry_id not in self._all and entry_id not in self._removed and not _covers(self.versions, entry_id)
             if is_new and entry_id[0] not in self._forgotten:
                 self._add(entry_id, entry)
-        removed_there = [each for each in self._keys if _covers(versions, each) and each not in entries]
+        removed_there = [each for each in self._all if _covers(versions, each) and each not in entries]
         for entry_id in (*removed_there, *removed):
             self._remove(entry_id)
         for author, number in versions.items():
@@ -397,14 +425,9 @@ class Replica:
         self._clear_history()  # it has a gap
         self._report_changes()
 
-    def answer(self, request: ReadRequest) -> ReadAnswer:
-        """Answer a request. If the entries were missing, a node of an earlier release would take them for removed."""
-        entries = tuple(self.entries(request.key).items())
-        return ReadAnswer(request.number, entries, dict(self.versions), self.removed)
-
     def unused_authors(self) -> set[int]:
         """Other nodes of which there is no entry."""
-        return self.versions.keys() - {author for author, _ in self._keys} - {self.author}
+        return self.versions.keys() - {author for author, _ in self._all} - {self.author}
 
     def forget_authors(self, authors: Iterable[int]) -> None:
         """Forget nodes that will make no more changes."""
@@ -416,9 +439,9 @@ class Replica:
 
     def clear(self) -> None:
         """Forget everything, because this node was away for too long."""
-        self._changed_values.update((entry.key, entry.field) for each in self._entries.values() for entry in each.values())
-        self.versions, self._entries, self._keys, self._memory = {}, {}, {}, 0
-        self._indexes.clear()
+        for entry_id in list(self._all):
+            self._remove(entry_id)
+        self.versions = {}
         self._removed.clear()
         self._clear_history()
         self._report_changes()
@@ -450,16 +473,17 @@ def split(items: Iterable[T], most: int, size_of: Callable[[T], int]) -> Iterato
 
 
 def _size_of_edit(edit: Edit) -> int:
-    return 32 + (_size(edit.added) if edit.added else 0) + 16 * len(edit.removed)
+    return 32 + (size_of(edit.added) if edit.added else 0) + 16 * len(edit.removed)
 
 
-def _size(entry: Entry) -> int:
-    return len(entry.payload) + len(entry.key) + len(entry.field) + 32
+def _places_of(entry: Entry) -> tuple[Place, ...]:
+    """The value that contains an entry, and its map."""
+    return ((entry.key, entry.field), (entry.key, "")) if entry.field else ((entry.key, ""),)
 
 
 def _memory(entry: Entry) -> int:
     """The approximate memory of an entry in bytes."""
-    return 500 + _size(entry)
+    return 500 + size_of(entry)
 
 
 def _covers(versions: VersionMap, entry_id: EntryId) -> bool:

@@ -1,8 +1,8 @@
 """Exchanges shared values with the other nodes, so that all copies become equal.
 
 `DataService` sends the changes of its node, compares its copy with other nodes, and waits for their confirmations if a
-program wants that. `Replica` is the copy in memory, and `DataStorage` writes it to the store of the system. `ClientRequests`
-answers the requests of clients.
+program wants that. `Replica` is the copy in memory, and `DataStorage` writes it to the store of the system. `KindChecker`
+refuses changes of the wrong kind, and `ClientRequests` answers the requests of clients.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -22,7 +22,8 @@ from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.cluster.service import ClusterService
 from casty_trio.cluster.state_machines import WakeupTimer
 from casty_trio.data import replica as protocol
-from casty_trio.data.replica import Edit, Message, Replica, VersionMap, Versions
+from casty_trio.data.kinds import KindChecker
+from casty_trio.data.replica import Edit, Message, Place, Replica, VersionMap, Versions
 from casty_trio.data.storage import DataStorage
 from casty_trio.env import running_thread
 from casty_trio.errors import (
@@ -42,10 +43,12 @@ from casty_trio.model.shared_data import (
     Entries,
     EntryId,
     Level,
+    Position,
     ValueChange,
     ValueName,
     check_level,
 )
+from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.remote.connection import PeerConnection, RemoteReplyRef
 from casty_trio.serialization import refs
@@ -92,13 +95,16 @@ class DataService(DataAccess):
         calls: StoreCalls | None,
         members_with_store: Callable[[], set[int]],
     ) -> None:
-        super().__init__(codec, cluster.node.throttled_log.warning)
+        super().__init__(codec)
         self._part = min(LARGEST_PART, cluster.runtime.all_settings.link.max_message // 2)
         self.largest: int = self._part // 2
         self._cluster = cluster
         self._runtime = cluster.runtime
         self._now = cluster.runtime.env.now
         self._replica = Replica(cluster.runtime.uid, self._on_changed, codec.comparable)
+        self._kinds = KindChecker(self._replica.shapes, codec.codec.class_named)
+        reader = partial(ItemReader, decode=codec.decode, warn=cluster.node.throttled_log.warning)
+        self._views = _Views(self._replica, reader)
         self._storage = (
             DataStorage(calls, self._replica, cluster.runtime.log, self._on_loaded) if calls is not None else None
         )
@@ -122,10 +128,9 @@ class DataService(DataAccess):
         self._reads: dict[int, dict[int, VersionMap]] = {}  # the answers of other nodes, by number of the read
         self._last_read = 0
         self._answered = ParkingLot()  # calls that wait for other nodes
-        self._changes = WeakValueDictionary[tuple[str, str], trio.Event]()  # by key and field; see `follow`
-        self._values: dict[tuple[str, str], tuple[ValueName, Any]] = {}  # decoded sets and maps, until they change
+        self._changes = WeakValueDictionary[Place, trio.Event]()  # see `follow`
         self._is_closed = False
-        self._clients = ClientRequests(cluster.runtime, self, codec)
+        self._clients = ClientRequests(cluster.runtime, self, self._replica, codec)
         self._timer = WakeupTimer(self._now, self._next_wakeup, self._tick)
         cluster.node.handlers[FrameKind.DATA] = self._on_frame
         self._runtime.shutdown.add_limited_step("connections", "storing shared data", self._close)
@@ -150,7 +155,12 @@ class DataService(DataAccess):
 
     # --- Values -------------------------------------------------------------------------------------------------------
 
+    def declare(self, name: ValueName) -> None:
+        self._kinds.declare(name)
+        self.start_sharing()
+
     def start_sharing(self) -> None:
+        """Begin to exchange values with other nodes."""
         if not self._is_used:
             self._is_used = True
             self._choose_storing_node()
@@ -162,15 +172,7 @@ class DataService(DataAccess):
         return self._replica.entries(key)
 
     def value(self, name: ValueName) -> Any:
-        place = name.key, name.field
-        value: Any
-        decoded, value = self._values.get(place, (None, None))
-        if decoded != name:
-            value = self.decode(name, self._replica.find(*place))
-            in_own_thread = running_thread() == self._runtime.thread  # else the value may have changed meanwhile
-            if value and in_own_thread and name.kind in ("set", "map") and _is_immutable(value):
-                self._values[place] = name, value  # not if it is empty: programs may look up any number of unused names
-        return dict(value) if name.kind == "map" else value
+        return self._views.value(name, in_own_thread=running_thread() == self._runtime.thread)
 
     async def changes(self, name: ValueName) -> AsyncGenerator[Any]:
         async with aclosing(self.follow(name.key, name.field)) as changes:
@@ -197,21 +199,22 @@ class DataService(DataAccess):
             await changed.wait()
 
     def _on_changed(self, key: str, field: str) -> None:
-        if self._storage is not None:
+        if self._storage is not None and not field:
             self._storage.on_changed(key)
-        self._clients.on_changed(key)
-        for place in ((key, field), (key, "")):
-            self._values.pop(place, None)
-            event = self._changes.pop(place, None)
-            if event is not None:
-                event.set()
+        self._kinds.on_changed(key, field)
+        self._views.on_changed(key, field)
+        self._clients.on_changed(key, field)
+        event = self._changes.pop((key, field), None)
+        if event is not None:
+            event.set()
 
-    async def change(self, change: ValueChange, write: Level, timeout: float) -> None:
+    async def change(self, change: ValueChange, write: Level, timeout: float, *, by_client: bool = False) -> None:
         """Change a value, and wait until enough nodes have the change.
 
         Raises:
             NotEnoughNodesError: there were too few in time. The change stays, and may reach the others later.
             EncodeError: the item or the content is too large.
+            UsageError: the name belongs to a value of another kind, or with items of another class.
             SystemClosedError: this node has left the cluster.
         """
         self._check(write, timeout)
@@ -224,18 +227,30 @@ class DataService(DataAccess):
         deadline = self._now() + timeout
         if change.action != "add" and not self._initialized.is_set():  # it could not remove values that it does not have
             await self._wait_for(1, deadline, "", self._initialized.is_set, self._compare_all)
-        if write != "local" and change.action != "add":  # also remove what has not reached this node
-            await self.catch_up(write, deadline - self._now())
-        self.change_here(change)
+        if write != "local" and change.replaces:
+            try:
+                await self.catch_up(write, deadline - self._now())  # so that it also replaces what has not arrived yet
+            except NotEnoughNodesError:
+                self._check_and_change(change, by_client=by_client)  # as after a missing confirmation
+                self.send_soon()
+                raise
+        self._check_and_change(change, by_client=by_client)
         if write == "local":
             self.send_soon()
             await trio.lowlevel.cancel_shielded_checkpoint()
         else:
-            await self.wait_confirmed(write, deadline - self._now())
+            await self.wait_confirmed(write, deadline - self._now(), with_others=change.replaces)
 
-    def change_here(self, change: ValueChange) -> None:
+    def _check_and_change(self, change: ValueChange, *, by_client: bool) -> None:
+        if change.action == "delete" and not by_client:
+            self._kinds.on_deleted(change.key, change.field)
+        else:
+            self._kinds.check(change, by_client=by_client)
+        self.change_here(change, by_client=by_client)
+
+    def change_here(self, change: ValueChange, *, by_client: bool = False) -> None:
         """Change a value on this node. Then call `send_soon`, or wait for a confirmation."""
-        self._unsent += self._replica.change(change, int(self._runtime.env.wall_time() * 1000))
+        self._unsent += self._replica.change(change, int(self._runtime.env.wall_time() * 1000), by_client=by_client)
 
     def send_soon(self) -> None:
         """Send the changes of this node without waiting for a confirmation."""
@@ -246,28 +261,33 @@ class DataService(DataAccess):
         """The last `Edit` of this node."""
         return self._replica.author, self._replica.versions.get(self._replica.author, 0)
 
-    def _count_with(self, edit: EntryId) -> int:
-        """The number of nodes that have an edit of this node, itself included."""
-        author, number = edit
-        return 1 + sum(each.versions.get(author, 0) >= number for each in self._versions.values())
+    def _count_with(self, versions: VersionMap) -> int:
+        """The number of nodes that have these edits, this node included."""
+        return 1 + sum(_includes(each.versions, versions) for each in self._versions.values())
 
-    async def wait_confirmed(self, write: Level, timeout: float) -> None:
+    async def wait_confirmed(self, write: Level, timeout: float, *, with_others: bool = False) -> None:
         """Wait until enough nodes have all changes that were made by this node until now.
+
+        Parameters:
+            write: how many nodes are needed.
+            timeout: time limit in seconds.
+            with_others: whether they also need the changes that this node has received. A change does not remove an entry
+                again that another node has removed, so it is complete only together with that removal.
 
         Raises:
             NotEnoughNodesError: there are too few in time.
         """
-        edit = self.last_edit
+        versions = dict(self._replica.versions) if with_others else dict([self.last_edit])
 
         def ask() -> None:
-            if self._unsent:
-                self._send_edits(confirm=True)
-            else:
-                self._compare_all()
+            is_enough = bool(self._unsent) and not with_others
+            self._send_edits(confirm=is_enough)
+            if not is_enough:
+                self._compare_all()  # the others request what they lack, and confirm it
 
         try:
             deadline = self._now() + timeout
-            await self._wait_for(write, deadline, "have the change", lambda: self._count_with(edit), ask)
+            await self._wait_for(write, deadline, "have the change", lambda: self._count_with(versions), ask)
         finally:
             self.send_soon()  # nothing was sent if no other node is needed, or if the caller was cancelled
 
@@ -341,8 +361,7 @@ class DataService(DataAccess):
             staying = {member.uid for member in state.members if member.status < MemberStatus.LEAVING}
             staying -= {self._runtime.uid, *(member.uid for member in state.unreachable)}
             reports = [each.versions for uid, each in self._versions.items() if uid in staying]
-            complete = [each for each in reports if all(each.get(author, 0) >= versions[author] for author in versions)]
-            return len(complete) if staying else 1
+            return sum(_includes(each, versions) for each in reports) if staying else 1
 
         if self._is_used and self._others:
             try:
@@ -406,7 +425,7 @@ class DataService(DataAccess):
 
     def is_confirmed(self, edit: EntryId) -> bool:
         """Whether most nodes have an edit of this node."""
-        return self._count_with(edit) >= self._needed("majority")
+        return self._count_with(dict([edit])) >= self._needed("majority")
 
     @property
     def is_receiving(self) -> bool:
@@ -551,8 +570,8 @@ class DataService(DataAccess):
                     self._runtime.start_service(partial(self._send_missing, connection, versions), "shared values")
             case protocol.StatePart():
                 self._on_state_part(uid, message)
-            case protocol.ReadRequest() if self._may_answer:
-                self._send(self._replica.answer(message), uid)
+            case protocol.ReadRequest(number) if self._may_answer:
+                self._send(protocol.ReadAnswer(number, self._replica.versions), uid)
             case protocol.ReadAnswer(number) if number in self._reads:
                 self._reads[number][uid] = message.versions
             case _:
@@ -622,16 +641,61 @@ class DataService(DataAccess):
         if self._replica.lacks(message.versions):
             self._request_missing(uid)
         if message.answer:  # in any case, because the other node may lack something, too
-            self._send(Versions(self._replica.versions, False, self._has_stored_values), uid)
+            self._send(Versions(self._replica.versions_for(message.versions), False, self._has_stored_values), uid)
 
 
-def _is_immutable(value: frozenset[Any] | dict[str, Any]) -> bool:
-    """Whether the content of a set or map is immutable, so that programs may share it."""
-    try:
-        hash(tuple(value.values()) if isinstance(value, dict) else value)
-    except TypeError:  # a register contains a list, for example
-        return False
-    return True
+def _includes(versions: VersionMap, others: VersionMap) -> bool:
+    """Whether a node with these versions has all edits of some other versions."""
+    return all(versions.get(author, 0) >= number for author, number in others.items())
+
+
+class _Views:
+    """The values that the program of this node reads. Sets and maps stay decoded, and get their changes at the next read.
+
+    Parameters:
+        replica: the entries of the values.
+        reader: creates the reader for the items of a value.
+    """
+
+    def __init__(self, replica: Replica, reader: Callable[[ValueName], ItemReader]) -> None:
+        self._replica = replica
+        self._reader = reader
+        self._kept: dict[Place, dict[ValueName, tuple[View, Position]]] = {}
+        self._current: dict[Place, dict[ValueName, View]] = {}  # the kept views that have all changes
+
+    def value(self, name: ValueName, *, in_own_thread: bool) -> Any:
+        """Return a value. Another thread changes no view, because the entries may change meanwhile."""
+        place = name.key, name.field
+        view = self._current.get(place, {}).get(name)
+        if view is None or view.reader.knows_more_classes():
+            entries = self._replica.entries(*place)
+            if in_own_thread and entries and name.kind in ("set", "map"):  # programs may look up any number of unused names
+                view = self._current.setdefault(place, {})[name] = self._update(name)
+            else:
+                view = self._create(name)
+                view.apply(dict(entries))
+        return view.value
+
+    def _update(self, name: ValueName) -> View:
+        kept = self._kept.setdefault((name.key, name.field), {})
+        view, known = kept.pop(name, (None, None))
+        if view is not None and view.reader.knows_more_classes():
+            known = None
+        delta = self._replica.delta(name.key, name.field, known)
+        if view is None or delta.is_reset:
+            view = self._create(name)
+        view.apply(delta.added, delta.removed)
+        kept[name] = view, delta.position
+        return view
+
+    def _create(self, name: ValueName) -> View:
+        return View.create(name.kind, self._reader(name), name.field)
+
+    def on_changed(self, key: str, field: str) -> None:
+        """A value has changed."""
+        self._current.pop((key, field), None)
+        if not self._replica.entries(key, field):
+            self._kept.pop((key, field), None)
 
 
 # --- Clients ----------------------------------------------------------------------------------------------------------
@@ -645,15 +709,18 @@ class ClientRequests:
     Parameters:
         runtime: the actors of this node.
         data: the values of this node.
+        replica: their entries.
         codec: encodes them.
     """
 
-    def __init__(self, runtime: ActorRuntime, data: DataService, codec: StateCodec) -> None:
+    def __init__(self, runtime: ActorRuntime, data: DataService, replica: Replica, codec: StateCodec) -> None:
         self._runtime = runtime
         self._data = data
+        self._replica = replica
         self._read_any_ref = codec.read_ref
         self._codec = StateCodec(codec.codec, lambda _: None, self._read_ref)
-        self._last_used: _Snapshot | None = None  # often, many clients read or follow the same value
+        # Often, many clients read or follow the same value. This has the arguments of `_encode_delta`, and its result.
+        self._last_reply: tuple[tuple[str, str, Position | None, int], bytes] | None = None
         self._replying = WeakValueDictionary[PeerConnection, trio.Lock]()  # held while a reply waits for room
 
     def on_frame(self, connection: PeerConnection, body: memoryview) -> None:
@@ -672,10 +739,11 @@ class ClientRequests:
             try:
                 self._check_access(request)
                 self._data.start_sharing()
-                key = await self._handle(request)
+                reading = await self._handle(request)
                 # Encode a reply only when it can be sent: many short requests for a large value would fill the memory.
                 async with self._replying.setdefault(slot.connection, trio.Lock()):
-                    await slot.send(None if key is None else self._snapshot(key).encoded)
+                    most = slot.connection.link.session.max_message // 2
+                    await slot.send(reading and self._encode_delta(reading.key, reading.field, reading.known, most))
             except SystemClosedError:
                 pass  # the connection ends soon, and the client asks another node
             except Exception as error:  # noqa: BLE001 - no request may end this node
@@ -690,29 +758,32 @@ class ClientRequests:
         if (request.change if isinstance(request, messages.ChangeValue) else request).key.startswith(RESERVED):
             raise RequestRefusedError(f"clients cannot use names that begin with {RESERVED}")
 
-    async def _handle(self, request: messages.ValueRequest) -> str | None:
-        """Carry out a request, and return the key of the value whose entries the client gets, if any."""
+    async def _handle(self, request: messages.ValueRequest) -> messages.ReadValue | messages.FollowValue | None:
+        """Carry out a request. Returns the request if the client gets a `Delta`."""
         match request:
             case messages.ChangeValue(change, level, timeout):
-                if change.kind == "map" and change.action != "delete":
-                    raise RequestRefusedError("a map has no content of its own: change the values in it")
-                if change.kind in ("set", "register") and change.action != "delete":
-                    self._check_payload(change)
-                await self._data.change(change, level, timeout)
+                self._check_change(change)
+                await self._data.change(change, level, timeout, by_client=True)
                 return None
-            case messages.ReadValue(key, level, timeout):
+            case messages.ReadValue(level=level, timeout=timeout):
                 await self._data.prepare_read(level, timeout)
-                return key
-            case messages.FollowValue(key, known):
+                return request
+            case messages.FollowValue(key, field, known):
                 with trio.move_on_after(messages.FOLLOW_TIME):
-                    async with aclosing(self._data.follow(key)) as changes:
+                    async with aclosing(self._data.follow(key, field)) as changes:
                         async for _ in changes:
-                            if self._snapshot(key).digest != known:
-                                return key
+                            if known != Position(self._replica.digest(key, field)):
+                                return request
                 return None
 
-    def _check_payload(self, change: ValueChange) -> None:
-        """Refuse an item that nodes cannot decode: they could not read the whole value any more."""
+    def _check_change(self, change: ValueChange) -> None:
+        """Refuse a malformed change, and an item that nodes cannot decode."""
+        if change.kind == "map" and change.action != "delete":
+            raise RequestRefusedError("a map has no content of its own: change the values in it")
+        if change.kind not in ("set", "register") or change.action == "delete":
+            if change.payload:
+                raise RequestRefusedError(f"this change of a {change.kind} has no item")
+            return
         try:
             item = self._codec.decode(change.payload)
         except DecodeError as error:
@@ -727,31 +798,16 @@ class ClientRequests:
             raise DecodeError(f"a client cannot store a ref of extension type {code}")
         return self._read_any_ref(code, payload)
 
-    def on_changed(self, key: str) -> None:
+    def on_changed(self, key: str, field: str) -> None:
         """A value has changed."""
-        if self._last_used is not None and self._last_used.key == key:
-            self._last_used = None
+        if self._last_reply is not None and self._last_reply[0][:2] == (key, field):
+            self._last_reply = None
 
-    def _snapshot(self, key: str) -> _Snapshot:
-        if self._last_used is None or self._last_used.key != key:
-            self._last_used = _Snapshot(key, self._data.entries(key))
-        return self._last_used
-
-
-class _Snapshot:
-    """The entries of a value, until it changes. Thousands of them are not encoded again for each client."""
-
-    def __init__(self, key: str, entries: Entries) -> None:
-        self.key: str = key
-        self._entries = entries
-
-    @cached_property
-    def digest(self) -> bytes:
-        return messages.digest(self._entries)
-
-    @cached_property
-    def encoded(self) -> bytes:
-        return messages.pack(self._entries)
+    def _encode_delta(self, key: str, field: str, known: Position | None, most: int) -> bytes:
+        arguments = key, field, known, most
+        if self._last_reply is None or self._last_reply[0] != arguments:
+            self._last_reply = arguments, messages.pack(self._replica.delta(*arguments))
+        return self._last_reply[1]
 
 
 class _RequestTask(Carrier):

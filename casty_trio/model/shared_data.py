@@ -1,23 +1,21 @@
 """Values of which every node has a copy: flags, counters, registers, sets and maps.
 
 `SharedData` creates them, on nodes as ``system.data`` and on clients as ``client.data``. A value consists of *entries*. The
-classes below convert entries into what programs see, and a program's call into a `ValueChange`. `DataAccess` does the rest:
-it is `DataService` on nodes, where a `Replica` merges the changes, and `ClientData` on clients.
+classes below convert a program's call into a `ValueChange`, and a `View` converts entries into what programs see.
+`DataAccess` does the rest: it is `DataService` on nodes, where a `Replica` merges the changes, and `ClientData` on clients.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Set as AbstractSet
 from contextlib import aclosing, asynccontextmanager
-from functools import partial
 from types import NoneType
 from typing import Annotated, Any, ClassVar, Final, Generic, Literal, NamedTuple, Protocol, TypeAlias, TypeVar, is_typeddict
 
 import msgspec
 from msgspec import Meta
 
-from casty_trio.errors import UnknownTypeNameError, UsageError
 from casty_trio.validation import check_count, check_flag, check_seconds, check_text, refuse
 
 T = TypeVar("T")
@@ -41,7 +39,7 @@ EntryId: TypeAlias = tuple[int, int]
 
 
 Kind: TypeAlias = Literal["flag", "counter", "register", "set", "map"]
-"""The kinds of values. A map has only the entries of the values in it. `value_of` reads each kind, `Replica` changes it."""
+"""The kinds of values. A map has only the entries of the values in it. A `View` reads each kind, `Replica` changes it."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):  # there may be millions, without cycles
@@ -54,6 +52,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):  # there ma
         payload: encoded content.
         time: time of the change in milliseconds since 1970, by the clock of its author; only in registers. If the former
             entry has the same time or a later one, it is a millisecond later than that.
+        by_client: whether a client has written this entry, and it replaces none that a node has written.
     """
 
     key: Name
@@ -61,9 +60,35 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):  # there ma
     kind: Kind
     payload: bytes
     time: int = 0
+    by_client: bool = False
+
+    def kind_under(self, field: str) -> Kind:
+        """The kind of the value with this field that contains the entry. Without a field, this may be a whole map."""
+        return self.kind if self.field == field else "map"
 
 
 Entries: TypeAlias = Mapping[EntryId, Entry]
+
+
+class Position(msgspec.Struct, frozen=True, array_like=True):
+    """Identifies a reader's copy of a value.
+
+    Attributes:
+        digest: identifies the entries of the value; see `Journal`.
+        last: if the reader has only the entries up to some id, this id.
+    """
+
+    digest: int
+    last: EntryId | None = None
+
+
+class Delta(msgspec.Struct, frozen=True, array_like=True):
+    """Brings a reader's copy of a value to a new position. With ``is_reset``, the reader begins with an empty copy."""
+
+    position: Position
+    added: dict[EntryId, Entry]
+    removed: tuple[EntryId, ...] = ()
+    is_reset: bool = False
 
 
 class ValueName(NamedTuple):
@@ -90,6 +115,7 @@ class ValueChange(msgspec.Struct, frozen=True, array_like=True):
             remove an item from a set; ``delete`` to return any value to its beginning, and a map with all values in it.
         payload: the encoded item of a set, or the new content of a register.
         amount: the number that is added to a counter.
+        item_type: wire name of the class that the program expects in a set or register.
     """
 
     key: Name
@@ -98,14 +124,20 @@ class ValueChange(msgspec.Struct, frozen=True, array_like=True):
     action: Literal["add", "remove", "delete"]
     payload: bytes = b""
     amount: Annotated[int, Meta(ge=-LARGEST_AMOUNT, le=LARGEST_AMOUNT)] = 0
+    item_type: Name = ""
+
+    @property
+    def replaces(self) -> bool:
+        """Whether the effect depends on earlier changes. It does not for a new item of a set, or a flag that goes on."""
+        return self.action != "add" or self.kind in ("register", "counter")
 
 
 class ValueCodec(Protocol):
     """Encodes items and the contents of registers; see `StateCodec`."""
 
     def declare(self, cls: type, /) -> None: ...
+    def name_of(self, cls: type, /) -> str: ...
     def encode(self, value: object) -> bytes: ...
-    def decode(self, stored: bytes) -> Any: ...
 
 
 class DataAccess(ABC):
@@ -113,16 +145,14 @@ class DataAccess(ABC):
 
     Parameters:
         codec: encodes items and the contents of registers.
-        warn: logs a warning; see `ThrottledLogger.warning`.
     """
 
-    def __init__(self, codec: ValueCodec, warn: Callable[..., None]) -> None:
+    def __init__(self, codec: ValueCodec) -> None:
         self.codec: ValueCodec = codec
-        self._warn = warn
 
     @abstractmethod
-    def start_sharing(self) -> None:
-        """Begin to exchange values with other nodes.
+    def declare(self, name: ValueName) -> None:
+        """The program uses a value. A node then begins to exchange values with other nodes.
 
         Raises:
             SystemClosedError: the client is used outside its block.
@@ -148,31 +178,6 @@ class DataAccess(ABC):
     async def change(self, change: ValueChange, write: Level, timeout: float) -> None:
         """Change a value, and wait until enough nodes have the change."""
 
-    def decode(self, name: ValueName, entries: Entries) -> Any:
-        """The value that consists of its entries among these.
-
-        Raises:
-            UsageError: the name belongs to a value of another kind.
-        """
-        return value_of(name.kind, own_entries(entries, name), partial(self._decode_items, name))
-
-    def _decode_items(self, name: ValueName, payloads: Iterable[bytes]) -> Iterator[Any]:
-        """Decode the items that the program expects. There may be others, because clients choose the types of theirs."""
-        for payload in payloads:
-            try:
-                item = self.codec.decode(payload)
-            except UnknownTypeNameError as error:
-                if object in name.item_types:
-                    raise
-                problem = str(error)
-            else:
-                if isinstance(item, name.item_types):
-                    yield item
-                    continue
-                problem = f"its class is {type(item).__qualname__}, and not {name.item_types[0].__qualname__}"
-            text = "an item of the shared %s %r is ignored: %s"
-            self._warn(("ignored", name.key), text, name.kind, name.field or name.key, problem)
-
 
 def check_level(level: Level, timeout: float) -> None:
     """Check for which nodes a call waits, and for how long."""
@@ -183,25 +188,6 @@ def check_level(level: Level, timeout: float) -> None:
     check_seconds("timeout", timeout)
 
 
-def own_entries(entries: Entries, name: ValueName) -> dict[EntryId, Entry]:
-    """The entries of one value among all with its key.
-
-    Raises:
-        UsageError: the name belongs to a value of another kind.
-    """
-    key, field, kind, _ = name
-    own: dict[EntryId, Entry] = {}
-    for entry_id, entry in entries.items():
-        is_map = bool(entry.field)
-        if is_map is not (kind == "map" or bool(field)) or (entry.field == field and entry.kind != kind):
-            wanted = f"map {key!r}" if field and not is_map else f"{kind} {field or key!r}"
-            found = "map" if is_map and not field else entry.kind
-            raise UsageError(f"the {wanted} cannot be used: the name belongs to a {found}")
-        if kind == "map" or entry.field == field:
-            own[entry_id] = entry
-    return own
-
-
 class SharedValue(Generic[T]):
     """A value of which every node has a copy. The methods of `SharedData` create it.
 
@@ -210,7 +196,8 @@ class SharedValue(Generic[T]):
 
     All methods that change a value take ``write``: how many nodes must have the change before they return: ``"local"``, a
     number of nodes, ``"majority"`` or ``"all"``, and ``timeout`` in seconds. If there are too few in time, they raise
-    `NotEnoughNodesError`; the change stays, and may reach the others later.
+    `NotEnoughNodesError`; the change stays, and may reach the others later. If the name belongs to a value of another kind,
+    or with items of another class, they raise `UsageError`, and `RequestRefusedError` on a client.
 
     On a client, all methods work through its contact, whose copy is the ``"local"`` one. If the connection ends while a
     change is on its way, `OutcomeUnknownError` is raised; if the change was not sent in time, `NotConnectedError`.
@@ -220,10 +207,11 @@ class SharedValue(Generic[T]):
 
     def __init__(self, access: DataAccess, key: str, field: str = "", item_type: Any = object) -> None:
         self._access = access
-        item_types = _classes_of(item_type)
+        item_types = classes_of(item_type)
         if self._kind == "register":
             item_types = *item_types, NoneType
         self._name = ValueName(key, field, self._kind, item_types)
+        access.declare(self._name)
 
     def __repr__(self) -> str:
         key, field, *_ = self._name
@@ -269,7 +257,7 @@ class SharedValue(Generic[T]):
     async def delete(self, *, write: Level = "local", timeout: float = TIMEOUT) -> None:
         """Return to the initial value. Changes that have not reached this node stay.
 
-        It also deletes a value of another kind that has the same name.
+        On a node, it also deletes a value of another kind that has the same name. Then the name is free for any kind.
         """
         await self._change("delete", write, timeout)
 
@@ -287,12 +275,13 @@ class SharedValue(Generic[T]):
         payload: bytes = b"",
         amount: int = 0,
     ) -> None:
-        key, field, kind, _ = self._name
-        change = ValueChange(key, field, kind, action, payload, amount)
+        key, field, kind, item_types = self._name
+        self._access.declare(self._name)
+        change = ValueChange(key, field, kind, action, payload, amount, self._access.codec.name_of(item_types[0]))
         await self._access.change(change, write, timeout)
 
 
-def _classes_of(item_type: Any) -> tuple[type, ...]:
+def classes_of(item_type: Any) -> tuple[type, ...]:
     """The classes of the items that a program expects. Only classes can be checked, and no types such as ``list[int]``."""
     if item_type is float:
         return float, int  # an int may stand for a float
@@ -300,41 +289,6 @@ def _classes_of(item_type: Any) -> tuple[type, ...]:
         cls: type[Any] = item_type
         return (cls,)
     return (object,)
-
-
-def value_of(
-    kind: Kind,
-    entries: Entries,
-    decode: Callable[[Iterable[bytes]], Iterable[Any]],
-    collect: Callable[[Iterable[Any]], Any] = frozenset,
-) -> Any:
-    """The value that consists of these entries.
-
-    Parameters:
-        kind: kind of the value.
-        entries: its entries.
-        decode: decodes items of a set, or the content of a register. It may leave some out.
-        collect: converts the items of a set to the result.
-    """
-    if kind == "flag":
-        return bool(entries)
-    if kind == "counter":
-        return sum_of(entries)
-    if kind == "register":
-        last = max(entries.items(), key=lambda item: (item[1].time, item[0]), default=None)
-        return None if last is None else next(iter(decode([last[1].payload])), None)
-    if kind == "set":
-        payloads = dict.fromkeys(entry.payload for entry in entries.values())  # each once, in order
-        return collect(decode(payloads))
-    fields: dict[str, dict[EntryId, Entry]] = {}  # of a map
-    for entry_id, entry in entries.items():
-        fields.setdefault(entry.field, {})[entry_id] = entry
-    return {field: value_of(next(iter(own.values())).kind, own, decode, collect) for field, own in sorted(fields.items())}
-
-
-def sum_of(entries: Entries) -> int:
-    """The value of a counter with these entries."""
-    return sum(msgspec.msgpack.decode(entry.payload, type=int) for entry in entries.values())
 
 
 class SharedFlag(SharedValue[bool]):
@@ -370,8 +324,11 @@ class SharedRegister(SharedValue[T]):
         await self._change("add", write, timeout, payload=self._encode("value", value))
 
 
-class SharedSet(SharedValue[frozenset[I]]):
-    """A set, empty at first. An item that is added and removed at the same time is in the set."""
+class SharedSet(SharedValue[AbstractSet[I]]):
+    """A set, empty at first. An item that is added and removed at the same time is in the set.
+
+    Its value is an immutable set that shares its memory with earlier values. ``frozenset(banned.value)`` makes a copy.
+    """
 
     _kind = "set"
 
@@ -409,7 +366,7 @@ class _Values:
 
         Parameters:
             name: its name, the same on all nodes.
-            value_type: class of the value, which is encoded like a message. A value of another class is read as None.
+            value_type: class of the value, which is encoded like a message. Changes with other classes are refused.
         """
         self._access.codec.declare(value_type)
         return SharedRegister[T | None](self._access, *self._place(name), value_type)
@@ -419,26 +376,27 @@ class _Values:
 
         Parameters:
             name: its name, the same on all nodes.
-            item_type: class of the items, which are encoded like messages, and must be hashable. Items of other classes are
-                left out when the set is read.
+            item_type: class of the items, which are encoded like messages, and must be hashable. Changes with other classes
+                are refused.
         """
         self._access.codec.declare(item_type)
         return SharedSet[I](self._access, *self._place(name), item_type)
 
     def _place(self, name: str) -> tuple[str, str]:
-        """Key and field of a value, which the program is about to use."""
+        """Key and field of a value."""
         check_text("name", name)
         if name.startswith(RESERVED):
             refuse("name", name, f"a name that does not begin with {RESERVED}")
-        self._access.start_sharing()
         return (self._key, name) if self._key else (name, "")
 
 
-class SharedMap(SharedValue[dict[str, Any]], _Values):
+class SharedMap(SharedValue[Mapping[str, Any]], _Values):
     """A map from names to values of any kind, empty at first. Its methods return values, such as ``scores.counter("ann")``.
 
     A flag is in the map while it is on, and a set while it has items. Counters and registers are in it from their first
     change until they are deleted. If a value is changed and its name removed at the same time, the change stays.
+
+    Its value is an immutable mapping that shares its memory with earlier values. ``dict(scores.value)`` makes a copy.
     """
 
     _kind = "map"
@@ -464,7 +422,7 @@ class SharedData(_Values):
         >>> await banned.add("ann")  # this node; the others follow
         >>> await banned.add("bob", write="majority", timeout=3.0)  # returns when most nodes have it
         >>> print(banned.value)
-        frozenset({'ann', 'bob'})
+        {'ann', 'bob'}
     """
 
     def map(self, name: str) -> SharedMap:

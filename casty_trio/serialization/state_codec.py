@@ -28,6 +28,14 @@ encode: Final = msgspec.msgpack.Encoder().encode
 decode_row: Final = msgspec.msgpack.Decoder(tuple[str, int, msgspec.Raw]).decode
 
 
+def stored_name(stored: bytes) -> str:
+    """Return the wire name of the class of a stored value; empty if these bytes are no stored value."""
+    try:
+        return decode_row(stored)[0]
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return ""
+
+
 class StateCodec:
     """Encodes and decodes the states and events of one system.
 
@@ -73,6 +81,10 @@ class StateCodec:
                     f"{name_of(cls)} has upcasters, which are not called for values inside {name_of(stored)}: "
                     "convert them in an upcaster of the class that is stored"
                 )
+
+    def name_of(self, cls: type) -> str:
+        """Return the wire name of a class."""
+        return wire_name(cls)
 
     def check_declared(self, value: object) -> None:
         """Check that a restarted program knows the class of a value.

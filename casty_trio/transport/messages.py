@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import cache
-from hashlib import blake2b
 from typing import Annotated, Any, Final, TypeAlias, TypeVar
 
 import msgspec
@@ -43,7 +42,7 @@ from casty_trio.errors import (
 from casty_trio.model.address import ActorAddress, quote_name
 from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.services import ServiceEntry
-from casty_trio.model.shared_data import Entries, Entry, EntryId, Level, Name, ValueChange
+from casty_trio.model.shared_data import Delta, Level, Name, Position, ValueChange
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
 from casty_trio.serialization.type_names import message
 from casty_trio.transport.frames import FrameKind
@@ -177,9 +176,15 @@ class ActorFrame(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ReadValue(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """Requests a shared value, merged from the copies of several nodes. The reply has its entries, encoded."""
+    """Requests a shared value, merged from the copies of several nodes. The reply is an encoded `Delta`.
+
+    Attributes:
+        known: the part of the value that the client has got in earlier replies.
+    """
 
     key: Name
+    field: Name
+    known: Position | None
     level: Level
     timeout: float
 
@@ -193,14 +198,15 @@ class ChangeValue(msgspec.Struct, array_like=True, frozen=True, tag=2):
 
 
 class FollowValue(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """Requests a shared value as soon as it has changed. The reply is None if that takes too long.
+    """Requests the next changes of a shared value. The reply is an encoded `Delta`, or None if that takes too long.
 
     Attributes:
-        known: the `digest` of the entries that the client has; None if it has none.
+        known: the copy of the client; None if it has none.
     """
 
     key: Name
-    known: bytes | None
+    field: Name
+    known: Position | None
 
 
 ValueRequest: TypeAlias = ReadValue | ChangeValue | FollowValue
@@ -540,12 +546,7 @@ def pack_actor(ask: int, budget: float | None, target: tuple[str, int], name: st
     return pack((ask, budget, *target, name, raw(body)))
 
 
-unpack_entries: Final[StrictDecoder[dict[EntryId, Entry]]] = strict_decoder(dict[EntryId, Entry], "a shared value")
-
-
-def digest(entries: Entries) -> bytes:
-    """Identifies the entries of a value, so that a client need not send them."""
-    return blake2b(pack(sorted(entries)), digest_size=16).digest()
+unpack_delta: Final[StrictDecoder[Delta]] = strict_decoder(Delta, "a shared value")
 
 
 class ServiceRow(msgspec.Struct, frozen=True, array_like=True, order=True):

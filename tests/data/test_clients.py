@@ -25,7 +25,7 @@ from casty_trio import (
     RequestRefusedError,
     SettingsError,
 )
-from casty_trio.model.shared_data import ValueChange
+from casty_trio.model.shared_data import Delta, ValueChange
 from casty_trio.serialization.refs import pack_singleton
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.testing import Simulation
@@ -165,7 +165,7 @@ def test_node_encodes_a_value_once_for_many_reads(monkeypatch: pytest.MonkeyPatc
     encoded, pack = list[object](), messages.pack
 
     def record(value: object) -> bytes:
-        if isinstance(value, dict):  # the entries of a value
+        if isinstance(value, Delta):
             encoded.append(value)
         return pack(value)
 
@@ -189,7 +189,7 @@ def test_node_encodes_no_value_while_another_one_waits_for_room(monkeypatch: pyt
         [connected] = node_of(nodes.systems["n1"]).clients.clients.values()
 
         def record(value: object) -> bytes:
-            if isinstance(value, dict):  # the entries of a value
+            if isinstance(value, Delta):
                 waiting.append(connected.connections[0].link.statistics().waiting)
             return pack(value)
 
@@ -265,7 +265,7 @@ def test_read_without_an_answer_fails_at_its_timeout() -> None:
 
 
 def test_names_in_requests_have_a_maximum_length() -> None:
-    for request in (messages.ReadValue("x" * 2_000, 1, 1.0), messages.FollowValue("x" * 2_000, None)):
+    for request in (messages.ReadValue("x" * 2_000, "", None, 1, 1.0), messages.FollowValue("x", "x" * 2_000, None)):
         with pytest.raises(ProtocolError, match="Expected `str` of length <= 1000"):
             messages.unpack(messages.DataRequest, messages.pack(messages.DataRequest(1, None, request)))
 
@@ -311,55 +311,14 @@ def test_node_refuses_a_malformed_value() -> None:
             await client.data.set("users", Unknown).add(Unknown())
         with pytest.raises(RequestRefusedError, match="a map has no content of its own"):
             await access.change(ValueChange("scores", "ann", "map", "add"), "local", 1.0)
+        with pytest.raises(RequestRefusedError, match="this change of a flag has no item"):
+            await access.change(ValueChange("on", "", "flag", "add", b"junk"), "local", 1.0)
         kind: Any = "heap"
         with pytest.raises(OutcomeUnknownError):  # the node closes the connection
             await access.change(ValueChange("users", "", kind, "add"), "local", 1.0)
         assert nodes.systems["n1"].data.set("users", str).value == set()
 
     with_client(scenario)
-
-
-def test_items_of_other_types_from_a_client_are_left_out() -> None:
-    async def scenario(nodes: Cluster, client: ClusterClient) -> None:
-        banned = nodes.systems["n1"].data.set("banned", str)
-        await banned.add("ann")
-        await client.data.set("banned", int).add(5)
-        await client.data.set("banned", type(None)).add(None)
-        assert banned.value == {"ann"}
-        assert await client.data.set("banned", str).read() == {"ann"}
-
-    with_client(scenario)
-
-
-def test_register_with_another_type_from_a_client_counts_as_none() -> None:
-    async def scenario(nodes: Cluster, client: ClusterClient) -> None:
-        await client.data.register("rate", str).set("high")
-        assert nodes.systems["n1"].data.register("rate", float).value is None
-
-    with_client(scenario)
-
-
-def test_item_whose_class_only_other_nodes_know_is_left_out() -> None:
-    async def scenario(nodes: Cluster, client: ClusterClient) -> None:
-        banned = nodes.systems["n2"].data.set("banned", str)
-        await banned.add("ann", write="all")
-        nodes.systems["n1"].data.set("unknown", Unknown)  # n1 is the contact, and learns the class
-        await client.data.set("banned", Unknown).add(Unknown(), write="all")
-        assert banned.value == {"ann"}
-
-    with_client(scenario)
-
-
-def test_ignored_items_are_logged_once_for_each_value(caplog: pytest.LogCaptureFixture) -> None:
-    async def scenario(nodes: Cluster, client: ClusterClient) -> None:
-        banned = nodes.systems["n1"].data.set("banned", str)
-        for number in range(5):
-            await client.data.set("banned", int).add(number)
-            assert not banned.value
-
-    with_client(scenario)
-    [line] = [each for each in caplog.messages if "banned" in each]
-    assert line == "n1: an item of the shared set 'banned' is ignored: its class is int, and not str"
 
 
 def test_client_cannot_store_a_forged_ref() -> None:
@@ -400,7 +359,3 @@ async def test_client_follows_values_on_trio_and_asyncio() -> None:
                 assert await anext(values) == {1} == await numbers.read()
     finally:
         await anyio.to_thread.run_sync(node.stop)
-
-
-def test_digest_does_not_depend_on_the_order_of_entries() -> None:
-    assert messages.digest({(1, 2): None, (3, 4): None}) == messages.digest({(3, 4): None, (1, 2): None})  # type: ignore[dict-item] # only the keys count

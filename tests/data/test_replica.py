@@ -16,15 +16,13 @@ from casty_trio.data import replica
 from casty_trio.data.replica import KEPT_AUTHORS, Edit, Edits, Message, Replica, StatePart, edits_in_parts
 from casty_trio.model.shared_data import (
     DataAccess,
-    Entries,
     Entry,
-    EntryId,
     Level,
     SharedData,
     ValueChange,
     ValueName,
-    own_entries,
 )
+from casty_trio.model.shared_views import ItemReader, View
 
 NODES = 3
 
@@ -37,15 +35,19 @@ class PlainCodec:
     def encode(self, value: object) -> bytes:
         return msgspec.msgpack.encode(value)
 
-    def decode(self, stored: bytes) -> Any:
-        return msgspec.msgpack.decode(stored)
+    def name_of(self, cls: type) -> str:
+        return cls.__name__
+
+
+def new_view(name: ValueName) -> View:
+    return View.create(name.kind, ItemReader(name, msgspec.msgpack.decode, pytest.fail), name.field)
 
 
 class Node(DataAccess):
     """One replica with its values. A test decides when other nodes receive its changes."""
 
     def __init__(self, author: int) -> None:
-        super().__init__(PlainCodec(), pytest.fail)
+        super().__init__(PlainCodec())
         self.replica = Replica(author, lambda key, field: None)
         self.clock = 0
         self.incoming: dict[int, deque[Message]] = defaultdict(deque)  # by sender; each keeps its order
@@ -57,10 +59,12 @@ class Node(DataAccess):
     def author(self) -> int:
         return self.replica.author
 
-    def start_sharing(self) -> None: ...
+    def declare(self, name: ValueName) -> None: ...
 
     def value(self, name: ValueName) -> Any:
-        return self.decode(name, self.replica.find(name.key, name.field))
+        view = new_view(name)
+        view.apply(self.replica.entries(name.key, name.field))
+        return view.value
 
     async def read(self, name: ValueName, level: Level, timeout: float) -> Any:
         raise NotImplementedError
@@ -171,20 +175,49 @@ def test_changes_replace_the_same_entries_in_large_values_as_in_small_ones(seed:
         assert [node.replica._entries for node in changed_nodes(seed, history_size)] == entries
 
 
-async def test_change_of_a_large_set_reads_only_equal_items(monkeypatch: pytest.MonkeyPatch) -> None:
-    node, read = Node(1), list[int]()
+def test_change_of_a_large_set_reads_only_equal_items() -> None:
+    read = list[bytes]()
+
+    def comparable(item: bytes) -> bytes:
+        read.append(item)
+        return item
+
+    numbers = Replica(1, lambda key, field: None, comparable)
     for number in range(1_000):
-        await node.map.set(str(number % 3), int).add(number)
+        numbers.change(ValueChange("map", str(number % 3), "set", "add", b"%d" % number), 0)
+    read.clear()
+    for item in (b"3", b"1002"):
+        numbers.change(ValueChange("map", "0", "set", "add", item), 0)
+        numbers.change(ValueChange("map", "0", "set", "remove", item), 0)
+    assert set(read) == {b"3", b"1002"}
 
-    def count(entries: Entries, name: ValueName) -> dict[EntryId, Entry]:
-        read.append(len(entries))
-        return own_entries(entries, name)
 
-    monkeypatch.setattr(replica, "own_entries", count)
-    for number in (3, 1_002):
-        await node.map.set("0", int).add(number)
-        await node.map.set("0", int).remove(number)
-    assert max(read) <= 3
+@settings(max_examples=100)
+@given(st.integers(0, 2**32), st.sampled_from([1, 300, 1_000_000]))
+def test_reader_gets_the_value_of_the_node_that_it_asks(seed: int, most: int) -> None:
+    """V6: also if the value arrives in parts and changes meanwhile, and if the reader changes between nodes."""
+    rng, nodes = random.Random(seed), [Node(1), Node(2)]
+    name = ValueName("map", "", "map")
+
+    async def run() -> None:
+        view, position = new_view(name), None
+        for _ in range(200):
+            one, other = nodes if rng.random() < 0.9 else reversed(nodes)
+            numbers = one.map.set(str(rng.randrange(3)), int)
+            match rng.randrange(8):
+                case 0:
+                    await numbers.remove(rng.randrange(20))
+                case 1 | 2:
+                    await numbers.add(rng.randrange(20))
+                case 3:
+                    synchronize([one, other], rng)
+                case _:
+                    delta = one.replica.delta("map", "", position, most)
+                    view, position = new_view(name) if delta.is_reset else view, delta.position
+                    view.apply(delta.added, delta.removed)
+                    assert position.last is not None or view.value == one.map.value
+
+    trio.run(run)
 
 
 def test_item_of_a_large_set_can_be_removed_although_its_class_was_unknown_at_first() -> None:
@@ -297,3 +330,11 @@ def test_forgotten_authors_are_limited() -> None:
     replica.receive([Edit(author, 1) for author in range(3, KEPT_AUTHORS + 5)])
     replica.forget_authors(list(replica.versions))
     assert len(replica._forgotten) == KEPT_AUTHORS
+
+
+def test_replica_confirms_the_edits_of_an_author_that_it_has_forgotten() -> None:
+    """Otherwise, a node that forgets the author later would wait for a confirmation in vain."""
+    replica, _ = changed_replica()
+    replica.receive([Edit(3, 1)])
+    replica.forget_authors([3])
+    assert replica.versions_for({2: 5, 3: 1, 4: 1}) == {2: 1, 3: 1}

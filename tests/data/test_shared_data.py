@@ -25,8 +25,8 @@ from casty_trio import (
 )
 from casty_trio.data import replica, service
 from casty_trio.model.shared_data import Level, SharedData, SharedSet, SharedValue, ValueName
+from casty_trio.model.shared_views import ItemReader
 from casty_trio.testing import Conditions, Simulation
-from casty_trio.transport.frames import FrameKind
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.internals import node_of, services_of
 from tests.sim.shop import Fill, Msg, Name, cart, small_link
@@ -304,7 +304,7 @@ def test_set_is_decoded_once_until_it_changes() -> None:
 
 async def test_set_that_changes_while_another_thread_reads_it_is_decoded_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async with ClusteredActorSystem(NAME, "127.0.0.1", 0, "n1") as system:
-        online, decode = system.data.set("online", str), service.DataService.decode
+        online, decode = system.data.set("online", str), ItemReader.read
         await online.add("ann")
 
         def decode_during_a_change(*arguments: Any) -> Any:
@@ -313,16 +313,18 @@ async def test_set_that_changes_while_another_thread_reads_it_is_decoded_again(m
             trio.from_thread.run(online.add, "bob")
             return decoded
 
-        monkeypatch.setattr(service.DataService, "decode", decode_during_a_change)
+        monkeypatch.setattr(ItemReader, "read", decode_during_a_change)
         await trio.to_thread.run_sync(lambda: online.value)
         assert online.value == {"ann", "bob"}
 
 
-def test_changing_the_result_of_a_read_does_not_change_the_map() -> None:
+def test_value_of_a_map_cannot_be_changed() -> None:
     async def scenario(data: SharedData) -> None:
         users = data.map("users")
         await users.flag("ann").switch(True)
-        users.value.clear()
+        value: Any = users.value
+        with pytest.raises(TypeError):
+            value["bob"] = True
         assert users.value == {"ann": True}
 
     on_one_node(scenario)
@@ -537,24 +539,6 @@ def test_nodes_that_join_together_get_the_values_of_all_at_once() -> None:
             online = [nodes.systems[name].data.set("online", str) for name in FIVE]
             assert [each.value for each in online] == [set(FIVE)] * 5
             await online[0].remove("n1", timeout=0.1)
-
-    run(scenario)
-
-
-def test_node_of_an_earlier_release_gets_the_entries_that_it_reads() -> None:
-    """It merges the entries of all answers. If they were missing in one, it would take them for removed."""
-
-    async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", "n2") as nodes:
-            one, two = await start_cluster(nodes, "n1", "n2")
-            await one.data.flag("on").switch(True, write="all")
-            received: list[object] = []
-            handlers, data = node_of(one).handlers, services_of(one).data
-            handlers[FrameKind.DATA] = lambda connection, body: received.append(replica.unpack(body))
-            data._send(replica.ReadRequest(7, "on"), two.address.uid)
-            await trio.sleep(1)
-            [answer] = [each for each in received if isinstance(each, replica.ReadAnswer)]
-            assert (answer.number, dict(answer.entries)) == (7, data.entries("on"))
 
     run(scenario)
 
@@ -844,3 +828,84 @@ def test_memory_and_counters_have_limits(monkeypatch: pytest.MonkeyPatch) -> Non
                 await system.data.counter("count").add(1)
 
     run(scenario)
+
+
+def on_three_nodes(scenario: Callable[[Cluster, SharedData, SharedData, SharedData], Awaitable[None]]) -> None:
+    """Simulate a scenario in which the clock of n1 is an hour ahead."""
+
+    async def form(sim: Simulation) -> None:
+        sim.host("n1").skew(3_600)
+        async with cluster(sim, *FIVE[:3], downing=None) as nodes:
+            one, two, three = (system.data for system in await start_cluster(nodes, *FIVE[:3]))
+            await three.flag("ready").read("all")
+            await scenario(nodes, one, two, three)
+
+    run(form)
+
+
+def test_later_write_to_a_register_in_a_map_wins_although_its_clock_is_behind() -> None:
+    """V3"""
+
+    async def scenario(nodes: Cluster, one: SharedData, two: SharedData, three: SharedData) -> None:
+        nodes.split(["n1"], ["n3"])
+        await one.map("prices").register("tea", int).set(1, write="majority")
+        await three.map("prices").register("tea", int).set(2, write="majority")
+        assert await two.map("prices").read() == {"tea": 2}
+
+    on_three_nodes(scenario)
+
+
+def test_addition_after_a_confirmed_deletion_does_not_bring_the_counter_back() -> None:
+    """V3"""
+
+    async def scenario(nodes: Cluster, one: SharedData, two: SharedData, three: SharedData) -> None:
+        await three.counter("visits").add(10, write="all")
+        nodes.split(["n1"], ["n3"])
+        await one.counter("visits").delete(write="majority")
+        await three.counter("visits").add(1, write="majority")
+        assert await two.counter("visits").read() == 1
+
+    on_three_nodes(scenario)
+
+
+@pytest.mark.parametrize("last", [None, "closed"])
+def test_confirmed_write_includes_the_unconfirmed_deletion_that_it_has_seen(last: str | None) -> None:
+    """V3: the write does not remove the first value itself, because the deletion has done that on its node."""
+
+    async def scenario(nodes: Cluster, online: list[SharedSet[str]]) -> None:
+        modes = [nodes.systems[name].data.register("mode", str) for name in FIVE]
+        nodes.sim.host("n5").skew(3_600)
+        await modes[4].set("open", write="all")
+        nodes.split(["n1"], FIVE[2:])
+        await modes[0].delete(write=2)
+        await (modes[1].delete(write="majority") if last is None else modes[1].set(last, write="majority"))
+        nodes.split(["n2"], FIVE[2:])
+        assert await modes[3].read() == last
+
+    on_five_nodes(scenario, downing=None)
+
+
+def test_addition_stays_if_its_node_cannot_ask_a_majority() -> None:
+    async def scenario(nodes: Cluster, one: SharedData, two: SharedData, three: SharedData) -> None:
+        nodes.split(["n1"], ["n2", "n3"])
+        with pytest.raises(NotEnoughNodesError):
+            await one.counter("visits").add(1, write="majority", timeout=1.0)
+        nodes.heal(["n1"], ["n2", "n3"])
+        assert await two.counter("visits").read("all") == 1
+
+    on_three_nodes(scenario)
+
+
+def test_confirmed_writes_of_all_nodes_at_once_wait_for_no_repetition() -> None:
+    async def scenario(nodes: Cluster, online: list[SharedSet[str]]) -> None:
+        async def count(data: SharedData) -> None:
+            for _ in range(40):
+                await data.counter("visits").add(1, write="all", timeout=service.CONFIRM_INTERVAL / 2)
+
+        await online[0].read("all")
+        async with trio.open_nursery() as nursery:
+            for system in nodes.systems.values():
+                nursery.start_soon(count, system.data)
+        assert nodes.systems["n1"].data.counter("visits").value == 200
+
+    on_five_nodes(scenario)

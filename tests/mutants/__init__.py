@@ -409,7 +409,7 @@ MUTANTS = [
         "V2-flag",
         "a flag that is switched on and off at the same time is off",
         "data/test_replica.py::test_concurrent_changes_are_merged_by_the_rules_of_each_type",
-        ("value_of", "bool(entries)", "len(entries) > 1"),
+        ("_FlagView.value", "bool(self.entries)", "len(self.entries) > 1"),
     ),
     _mutant(
         "V2-counter",
@@ -421,7 +421,7 @@ MUTANTS = [
         "V2-register",
         "of two concurrent values, the one of a certain node is kept instead of the latest one",
         "data/test_replica.py::test_concurrent_changes_are_merged_by_the_rules_of_each_type",
-        ("value_of", "(item[1].time, item[0])", "(-item[0][0], item[1].time)"),
+        ("_latest_content", "(item[1].time, item[0])", "(-item[0][0], item[1].time)"),
     ),
     _mutant(
         "V2-set",
@@ -433,12 +433,36 @@ MUTANTS = [
         "V2-map",
         "removing a name from a map removes others, too",
         "data/test_replica.py::test_concurrent_changes_are_merged_by_the_rules_of_each_type",
-        ("Replica._plan", "entry.field == field", "True"),
+        ("Replica._plan", "dict(self.entries(key, field))", "dict(self.entries(key))"),
     ),
     _mutant(
         "V3",
         "a third of the nodes counts as a majority",
         "data/test_shared_data.py::test_majority_read_sees_majority_writes_during_a_partition",
         ("DataService._needed", "members // 2 + 1", "members // 3 + 1"),
+    ),
+    _mutant(
+        "V3-clocks",
+        "a write to a register does not get the earlier writes first",
+        "data/test_shared_data.py::test_later_write_to_a_register_in_a_map_wins_although_its_clock_is_behind",
+        ("ValueChange.replaces", "('register', 'counter')", "('counter',)"),
+    ),
+    _mutant(
+        "V3-removals",
+        "a write is confirmed without the removals on which it depends",
+        "data/test_shared_data.py::test_confirmed_write_includes_the_unconfirmed_deletion_that_it_has_seen",
+        ("DataService.wait_confirmed", "dict(self._replica.versions)", "dict([self.last_edit])"),
+    ),
+    _mutant(
+        "V5",
+        "the entries of a client decide about the kind of a name",
+        "data/test_kinds.py::test_client_cannot_take_a_name_from_the_nodes",
+        ("KindChecker._check", "not shape.by_client", "True"),
+    ),
+    _mutant(
+        "V6",
+        "a follower gets the whole value after each change",
+        "data/test_following.py::test_slow_client_gets_only_the_changes_also_from_its_next_contact",
+        ("Journal.changed_since", "before == digest", "False"),
     ),
 ]

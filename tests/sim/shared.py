@@ -4,13 +4,14 @@
 
 Nodes add numbers to a set and never remove them. So no node may ever lose a number, and a read from a majority must
 return all numbers that a majority of the same cluster had confirmed before. Half of the runs have a store with faults,
-which must contain the same values as the nodes at the end.
+which must contain the same values as the nodes at the end. `tests.sim.majorities` adds load of all kinds, with wrong
+clocks and stalled links.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Set as AbstractSet
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,6 +23,7 @@ from casty_trio.model.shared_data import Entry, EntryId
 from casty_trio.testing.observer import Invariant, Life
 from casty_trio.testing.simulation import NodeProgram, SimulatedEnv
 from tests.sim.accounts import SimulatedStore
+from tests.sim.majorities import MajorityReads, write_and_read
 
 if TYPE_CHECKING:
     from casty_trio.testing.plan import Bench
@@ -43,9 +45,9 @@ class SharedNumbers(Invariant):
         self.confirmed: dict[int, int] = {}  # the cluster of each number that a majority has
         self.changes = self.reads = 0
         self.store: SimulatedStore | None = None
-        self._seen: dict[Life, frozenset[int]] = {}
+        self._seen: dict[Life, AbstractSet[int]] = {}
 
-    def numbers(self, life: Life) -> frozenset[int]:
+    def numbers(self, life: Life) -> AbstractSet[int]:
         """The numbers that a node has stored."""
         return self.systems[life].data.set("numbers", int).value
 
@@ -65,7 +67,7 @@ class SharedNumbers(Invariant):
         """The numbers that a majority of a cluster has confirmed."""
         return frozenset(number for number, where in self.confirmed.items() if where == cluster)
 
-    def check_read(self, life: Life, confirmed: frozenset[int], found: frozenset[int]) -> None:
+    def check_read(self, life: Life, confirmed: frozenset[int], found: AbstractSet[int]) -> None:
         """Check the result of a read from a majority.
 
         Parameters:
@@ -153,6 +155,7 @@ async def _generate_load(
 def shared(bench: Bench) -> NodeProgram:
     """Setup of the simulated runs: the nodes of one cluster with shared values."""
     numbers = bench.observer.add(SharedNumbers())
+    reads = bench.observer.add(MajorityReads(numbers.living))
     bench.expected = (NodeDownedError,)
     link = bench.plan.knobs.link(keep_alive=1.0, dead_after=6.0)
     seeds = [(name, PORT) for name in bench.names]
@@ -170,6 +173,7 @@ def shared(bench: Bench) -> NodeProgram:
             life = bench.observer.attach(name, system)
             numbers.systems[life] = system
             nursery.start_soon(_generate_load, bench, system, life, numbers, bench.sim.rng(f"values of {name}"))
+            nursery.start_soon(write_and_read, bench, system, life, reads, bench.sim.rng(f"majorities of {name}"))
             await bench.told_to_leave(name)
             nursery.cancel_scope.cancel()
 

@@ -1,0 +1,171 @@
+"""Load and invariant for V3: a read from a majority returns no value that a confirmed write has replaced.
+
+All nodes write and read the same value for some seconds, and then the next one, of another kind. Meanwhile their clocks are
+set wrong and single links stall, so that a writer often lacks the last write. The check is that of a regular register
+(Lamport, "On Interprocess Communication", 1986). It uses the true times of the calls, which no node knows.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from math import inf
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from casty_trio import ClusteredActorSystem, NotEnoughNodesError
+from casty_trio.model.shared_data import Level, SharedData
+from casty_trio.testing import faults
+from casty_trio.testing.observer import Invariant, Life
+
+if TYPE_CHECKING:
+    from casty_trio.testing.plan import Bench
+
+KINDS: Final = ("register", "flag", "set", "map", "counter")
+TURN: Final = 4.0
+"""Seconds for which the nodes use one value."""
+
+TIMEOUT: Final = 3.0
+MOST_WRITES: Final = 48
+"""The number of writes to one value. Each addition to a counter has a bit of its own."""
+
+
+@dataclass
+class Write:
+    """A call that writes a number, or None to remove it. A call that no majority has confirmed never ends."""
+
+    life: Life
+    number: int | None
+    began: float
+    ended: float = inf
+
+
+class MajorityReads(Invariant):
+    """Checks each read against the writes of its value.
+
+    Parameters:
+        living: returns the running members. The writes of others may have been lost with a crashed majority.
+    """
+
+    name = "V3 majority reads of all kinds"
+
+    def __init__(self, living: Callable[[], list[Life]]) -> None:
+        self.writes = defaultdict[str, list[Write]](list)  # by the name of the value
+        self._living = living
+        self._reads = dict.fromkeys(KINDS, 0)
+
+    def check(self, life: Life, kind: str, name: str, began: float, found: Any) -> None:
+        """Check the result of a read that has begun at some time."""
+        self._reads[kind] += 1
+        living, writes = self._living(), self.writes[name]
+        confirmed = [write for write in writes if write.ended < began and write.life in living]
+        if kind == "counter":
+            is_right = _is_possible_sum(found, writes, confirmed)
+        else:
+            latest = max((write.began for write in confirmed), default=-inf)
+            numbers = [write.number for write in writes if write not in confirmed or write.ended >= latest]
+            numbers += [] if confirmed else [None]
+            is_right = found in (numbers if kind in ("register", "map") else [each is not None for each in numbers])
+        if not is_right:
+            self.fail(f"a read of {name} that began at {began:.3f} has returned {found} after {writes}", life.node)
+
+    def report(self) -> Mapping[str, float]:
+        return {f"{kind} reads": count for kind, count in self._reads.items()}
+
+
+def _is_possible_sum(found: int, writes: list[Write], confirmed: list[Write]) -> bool:
+    """Whether a counter contains the confirmed additions, and none that a confirmed deletion has removed."""
+    deletions = [write for write in writes if write.number is None]
+    for write in confirmed:
+        if write.number is None:
+            continue
+        is_kept = all(each in confirmed and each.ended < write.began for each in deletions)
+        # An addition during a deletion brings back the earlier ones of its node.
+        own = [each for each in writes if each.life == write.life and each.number is not None]
+        is_deleted = any(
+            write.ended < deletion.began
+            and all(each.ended < deletion.began or (deletion.ended < each.began and each.ended < inf) for each in own)
+            for deletion in deletions
+            if deletion in confirmed
+        )
+        if is_deleted if found >> write.number & 1 else is_kept:
+            return False
+    return True
+
+
+async def _write(data: SharedData, kind: str, name: str, number: int | None, level: Level) -> None:
+    how: dict[str, Any] = {"write": level, "timeout": TIMEOUT}
+    match kind, number:
+        case "flag", _:
+            await data.flag(name).switch(number is not None, **how)
+        case "set", None:
+            await data.set(name, str).remove("item", **how)
+        case "set", _:
+            await data.set(name, str).add("item", **how)
+        case "map", None:
+            await data.map(name).remove("field", **how)
+        case "map", _:
+            await data.map(name).register("field", int).set(number, **how)
+        case "register", None:
+            await data.register(name, int).delete(**how)
+        case "register", _:
+            await data.register(name, int).set(number, **how)
+        case _, int():
+            await data.counter(name).add(1 << number, **how)
+        case _:
+            await data.counter(name).delete(**how)
+
+
+async def _read(data: SharedData, kind: str, name: str) -> Any:
+    match kind:
+        case "flag":
+            return await data.flag(name).read(timeout=TIMEOUT)
+        case "set":
+            return "item" in await data.set(name, str).read(timeout=TIMEOUT)
+        case "map":
+            return (await data.map(name).read(timeout=TIMEOUT)).get("field")
+        case "register":
+            return await data.register(name, int).read(timeout=TIMEOUT)
+        case _:
+            return await data.counter(name).read(timeout=TIMEOUT)
+
+
+def _stall_links(bench: Bench, node: str, rng: random.Random) -> None:
+    """Keep the next write of a node from a minority. The stalls are too short for the failure detector."""
+    others = [name for name in bench.names if name != node]
+    for other in rng.sample(others, len(others) // 2):
+        bench.inject(faults.OneWay(trio.current_time(), node, other, seconds=rng.uniform(0.2, 0.8)))
+
+
+async def write_and_read(
+    bench: Bench, system: ClusteredActorSystem, life: Life, reads: MajorityReads, rng: random.Random
+) -> None:
+    """Use the value of each turn, until the faults are healed."""
+    bench.inject(faults.Skew(trio.current_time(), life.node, jump=rng.uniform(-60, 60), seconds=0.0))
+    while True:
+        await trio.sleep(rng.expovariate(4 / bench.plan.nodes))
+        began, cluster = trio.current_time(), system.cluster_state.cluster
+        if began >= bench.observer.healed_at:
+            return
+        turn = int(began / TURN)
+        kind = KINDS[turn % len(KINDS)]
+        name = f"{kind} {turn} of {cluster}"
+        writes = reads.writes[name]
+        try:
+            if rng.random() < 0.8 and len(writes) < MOST_WRITES:
+                _stall_links(bench, life.node, rng)
+                write = Write(life, len(writes) if rng.random() < 0.7 else None, began)
+                level: Level = "local" if rng.random() < 0.1 else "majority"
+                writes.append(write)
+                await _write(system.data, kind, name, write.number, level)
+                if level == "majority" and system.cluster_state.cluster == cluster:
+                    write.ended = trio.current_time()
+            began = trio.current_time()
+            found = await _read(system.data, kind, name)
+            if system.cluster_state.cluster == cluster:
+                reads.check(life, kind, name, began, found)
+        except NotEnoughNodesError as error:
+            bench.observer.note(life.node, error)
