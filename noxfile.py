@@ -195,6 +195,14 @@ def simulate(session: nox.Session) -> None:
 
 
 @nox.session(default=False)
+def splits(session: nox.Session) -> None:
+    """Simulate 200 clusters with long pauses and partitions, and check that each becomes one cluster again."""
+    session.install("-e", ".", *group("test"))
+    setup = ["--program", "tests.sim.splits:splits", "--swarm", "tests.sim.splits:SWARM"]
+    session.run("python", "-m", "tests.sim.swarm", *setup, *(session.posargs or ["--seeds", "0..200"]))
+
+
+@nox.session(default=False)
 def planned(session: nox.Session) -> None:
     """Let nodes of simulated clusters join, leave and restart one after the other, and check that no message is lost.
 

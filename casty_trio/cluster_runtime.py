@@ -74,7 +74,7 @@ from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.sharding.service import ShardingService
 from casty_trio.sharding.singleton import SingletonService
-from casty_trio.transport.connection import BufferedMessage, Connector
+from casty_trio.transport.connection import BufferedMessage, Connector, Link
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import RoomQuery
 from casty_trio.validation import check_addresses, check_choice, check_count, check_instance, check_roles, check_seconds
@@ -150,6 +150,7 @@ class ClusterRuntime:
             required=required_quorum if callable(seed_nodes) and required_quorum != 1 else None,
             hosts_nothing=lambda: self.hosts_nothing,
             on_changed=self._on_cluster_changed,
+            on_merged=self._on_clusters_merged,
             on_ended=self._on_membership_ended,
         )
         self._discovery = SeedDiscovery(self.cluster, seed_nodes) if callable(seed_nodes) else None
@@ -429,6 +430,12 @@ class ClusterRuntime:
         self._singletons.cluster_changed()
         self.topology.changed()
 
+    def _on_clusters_merged(self) -> None:
+        """Find out what the other cluster has changed in the store. Otherwise, actors would answer from old states."""
+        self.sharding.reload_remembered()
+        if self.runtime.persistence is not None:
+            self.runtime.persistence.check_claims()
+
     def _initial_events(self, event_types: EventTypes) -> Iterable[Event]:
         """The events that a new subscriber receives first: they describe the present state."""
         if event_types == (Event,):
@@ -440,8 +447,12 @@ class ClusterRuntime:
 
     # --- Connections: the methods of `ClusterHooks` -------------------------------------------------------------------
 
+    @property
+    def cluster_id(self) -> int:
+        return self.cluster.state.cluster
+
     def peer_connected(self, peer: Peer) -> None:
-        self.cluster.connected(peer.uid)
+        self.cluster.connected(peer)
         self._receptionist.registry.state.connected(peer.uid)
         self.topics.registry.state.connected(peer.uid)
         self.topics.followed.feeds.update_sources()
@@ -464,6 +475,13 @@ class ClusterRuntime:
 
     def refused_as_gone(self, peer: Peer) -> None:
         self.cluster.refused_as_gone(peer.host, peer.port)
+
+    async def exchange_views(self, link: Link) -> None:
+        await self.cluster.exchange_views(link)
+
+    def was_removed(self, uid: int) -> bool:
+        view = self.cluster.gossip.view
+        return view is not None and view.was_removed(uid)
 
     def take_back(self, peer: Peer, unsent: list[BufferedMessage]) -> list[BufferedMessage]:
         return self._singletons.take_back(peer, self.sharding.take_back(peer, unsent))
@@ -564,7 +582,9 @@ class ClusterRuntime:
     def _read_message_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
         """Decode a ref in a stored message. Its actor or ask may have ended since."""
         if code == refs.ADDRESS:
-            return self.node.resolve_address(refs.unpack_address(payload), dial=True)
+            address = refs.unpack_address(payload)
+            # The message may be older than the cluster, and then the address of its sender may belong to a stranger.
+            return self.node.resolve_address(address, dial=not address.uid or address.uid in self.cluster.by_uid)
         return self._read_stored_ref(code, payload)
 
     # --- Sharded types; see `ClusteredActorSystem` --------------------------------------------------------------------

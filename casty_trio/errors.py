@@ -202,7 +202,10 @@ class NodeDownedError(CastyError):
 
 
 class StaleOwnerError(CastyError):
-    """A store refused a write for a shard, because the shard has a later owner. Nothing was changed."""
+    """A store refused a write for a shard, because the shard has a later owner. Nothing was changed.
+
+    If an entity ends with this error although its node still owns the shard, the shard gets a higher fencing token.
+    """
 
 
 class StateVersionError(CastyError):

@@ -214,7 +214,7 @@ class ClusterSettings(SettingsSection):
             depends on the size of the cluster: 3 s up to 10 members, 5 s up to 20, 8 s up to 50, 12 s up to 100, 20 s above.
         removal_margin: time until a member that is down is removed, so that it can stop its own actors first. ``"auto"`` is
             the same as ``stable_after``.
-        contact_interval: time between two requests to seed nodes and former members that are not in this cluster.
+        contact_interval: time between two requests to fixed seed nodes that are not in this cluster.
     """
 
     gossip_interval: Interval = 1.0

@@ -3,6 +3,9 @@
 Members that the cluster names come first, then the nodes that the program gave or that its discovery found last. The order
 depends on the client's uid, so many clients spread over all nodes, and a change of the membership moves few of them. Nodes
 that could not be dialled come last. `ContactFinder` dials the list round after round until a node accepts the client.
+
+The address of a former member may belong to a stranger by now: a node of another deployment with the same name and secret.
+So the client changes to another cluster only at an address that the program gave, or at a seed after a new look-up.
 """
 
 from __future__ import annotations
@@ -69,6 +72,7 @@ class ContactFinder:
         self._settings = runtime.settings.client
         self._discovery = contact_points if callable(contact_points) else None
         self._members: tuple[Contact, ...] = ()
+        self._seeds_are_current = True  # False from a connection until the next look-up
         self._failed: list[Contact] = []  # the latest failure is the last one
         self._rounds = 0  # rounds of dials since a node has sent the state of the cluster
         self._throttled_log = ThrottledLogger(log, runtime.env.now)
@@ -114,6 +118,7 @@ class ContactFinder:
     def mark_working(self, contact: Contact) -> None:
         """Note that a node has sent the state of the cluster; the next search starts without a delay."""
         self._rounds = 0
+        self._seeds_are_current = self._discovery is None
         self._failed = [each for each in self._failed if each != contact]
 
     def mark_failed(self, contact: Contact) -> None:
@@ -147,6 +152,7 @@ class ContactFinder:
                 if answer is not None:
                     return answer
                 found = self._discovery is not None and await self._discover(self._discovery, errors)
+                self._seeds_are_current = True  # after a look-up that has found nothing, the old ones are the best guess
                 refusals = [errors.get(format_address(*contact)) for contact in self.points]
                 if is_first and refusals and all(getattr(error, "code", "") in LASTING_REFUSALS for error in refusals):
                     first = refusals[0]
@@ -182,7 +188,8 @@ class ContactFinder:
             errors.setdefault(place, TimeoutError("it has not answered"))
             self.mark_failed(contact)  # counts as failed until it has sent the state of the cluster
             try:
-                answers.append((contact, await self._runtime.dial(contact)))
+                is_given = self._seeds_are_current and contact in self.seeds
+                answers.append((contact, await self._runtime.dial(contact, any_cluster=is_given)))
                 tasks.cancel_scope.cancel()
             except (OSError, HandshakeError) as error:
                 errors[place] = error

@@ -23,6 +23,7 @@ from casty_trio.env import Env, entered, running_thread
 from casty_trio.errors import (
     AskTimeoutError,
     CastyError,
+    HandshakeError,
     LinkClosedError,
     LinkFullError,
     MailboxFullError,
@@ -53,7 +54,7 @@ from casty_trio.transport.event_loops import (
 )
 from casty_trio.transport.event_subscriptions import EventSubscriptions
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.session import Dial, Identity, uid_of
+from casty_trio.transport.session import Dial, Identity, Offer, uid_of
 from casty_trio.validation import check_given, check_seconds, message_factory_error
 
 log: Log = library_logger("client")
@@ -99,6 +100,7 @@ class ClientRuntime:
         self._loss_log = LossLog(log, env.now, settings.actors.logged_dead_letters)
         self.repeat_log: RepeatLog = RepeatLog(log, anyio.current_time, self.call_later)
         self.direct: set[tuple[str, int]] = set()
+        self.cluster: int = 0  # the id of the cluster of the last contact
         self.num_shards: dict[str, int] = {}
         self.new_parking: Callable[[], TaskParking] = TrioParking
         self.clock: Callable[[], float] = anyio.current_time
@@ -177,9 +179,19 @@ class ClientRuntime:
             "client of its own there, as in a forked process, which has only a copy that sends nothing"
         )
 
-    async def dial(self, address: tuple[str, int]) -> Link:
-        """Open a connection to a node; see `Connector.dial`."""
-        return await self._connector.dial(self.identity, *address, numbers=Dial(int(address in self.direct)))
+    async def dial(self, address: tuple[str, int], *, any_cluster: bool = False) -> Link:
+        """Open a connection to a node; see `Connector.dial`.
+
+        A stranger may have got the address of a former member. So the node has to be in the cluster of the last contact,
+        unless ``any_cluster`` is set.
+        """
+        admit = None if any_cluster else self._refuse_stranger
+        return await self._connector.dial(self.identity, *address, admit, Dial(int(address in self.direct)))
+
+    def _refuse_stranger(self, offer: Offer) -> HandshakeError | None:
+        if offer.cluster == self.cluster:
+            return None
+        return HandshakeError("address", "the node at this address is not in the cluster that the client has used")
 
     # --- Tasks and timers -------------------------------------------------------------------------------------------------
 

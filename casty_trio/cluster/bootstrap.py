@@ -87,9 +87,10 @@ class Bootstrap:
         me: this node, as it joins.
         seeds: the addresses to ask, with or without that of this node. None if they are unknown: then nothing is founded
             before `set_seeds`.
-        contacts: further nodes that may be in a cluster. They do not count when one is founded.
         now: the time in seconds.
         required: how many nodes found a cluster together, this node included; None for a majority of the seeds.
+        found_after: the time before which this node founds nothing, because it expects a survey from a cluster.
+        moves: see `Join`.
 
     Attributes:
         may_found: whether this node has the right to found a cluster now.
@@ -99,18 +100,20 @@ class Bootstrap:
         self,
         me: Member,
         seeds: Iterable[Address] | None,
-        contacts: Iterable[Address],
         now: float,
         required: int | None = None,
+        *,
+        found_after: float = -math.inf,
+        moves: bool = False,
     ) -> None:
         self.may_found: bool = False
-        self._me = me
+        self._join = Join(me, moves)
         self._address = me.address
         self._seeds: tuple[Address, ...] = ()  # without this node
         self._seeds_known = False
         self._is_seed = False
         self._enough_listed = True  # whether the latest look-up has found 2 * required - 1 nodes: there cannot be more
-        self._contacts = tuple(contacts)
+        self._found_after = found_after
         self._required = required
         self._started = now
         self._next_survey = now
@@ -128,11 +131,6 @@ class Bootstrap:
     def next_wakeup(self) -> float:
         """When `tick` is due."""
         return min(self._next_survey, self._claim_until) if self._claiming else self._next_survey
-
-    @property
-    def addresses(self) -> tuple[Address, ...]:
-        """The seeds without this node. With ``required``, all nodes that answer are seeds."""
-        return self._seeds
 
     def set_seeds(self, now: float, seeds: Iterable[Address]) -> None:
         unique = dict.fromkeys(seeds)
@@ -159,7 +157,7 @@ class Bootstrap:
             first = now < self._started + FIRST_SURVEYS_FOR
             self._next_survey = now + (FIRST_SURVEY_INTERVAL if first else SURVEY_INTERVAL)
             self._claim_sent_to.clear()  # send it again with the answers: grants of other claims may have ended
-            messages = [_send(address, Survey(0, 0)) for address in dict.fromkeys((*self._seeds, *self._contacts))]
+            messages = [_send(address, Survey(0, 0)) for address in self._seeds]
         return messages
 
     def receive(self, now: float, sender: Address, message: Message) -> list[SendToAddress]:
@@ -199,7 +197,7 @@ class Bootstrap:
         if contact is not None:
             self._joining_until = now + JOIN_TIMEOUT
             self._drop_claim()
-            return [_send(contact, Join(self._me))]
+            return [_send(contact, self._join)]
         if not self._claiming and self._may_claim(now):
             self._claim_number += 1
             self._claim_until = now + CLAIM_TIMEOUT
@@ -243,6 +241,8 @@ class Bootstrap:
 
     def _is_able(self, now: float) -> bool:
         """Whether enough seeds have answered that they are in no cluster."""
+        if now < self._found_after:
+            return False
         first = now < self._started + FIRST_SURVEYS_FOR
         if self._required is not None and first and (self.survey_progress(now).missing or not self._enough_listed):
             return False  # the others may be in a cluster

@@ -141,7 +141,7 @@ class ClientTopology:
             for m in members
         )
         leader_index = state.members.index(state.leader) if state.leader is not None else -1
-        frame = messages.StateFrame(0, rows, leader_index, self._shard_types(), role)
+        frame = messages.StateFrame(state.cluster, rows, leader_index, self._shard_types(), role)
         if frame != self._state:
             self._state = frame
             self.clients.changed(self.clients.all_frames)

@@ -6,6 +6,16 @@ and, on the leader, changes the statuses of members (`LeaderActions`). It does n
 which members are unreachable, and which are down.
 
 Messages may be lost, repeated or late: nothing depends on a single one.
+
+A node dials only its seeds and the members in its view (`Gossip.addresses`). Any other address may belong to a stranger by
+now: a node of another deployment with the same name and secret. There can be two clusters, or two parts of one:
+
+| The two have | They meet by | The one that yields |
+| --- | --- | --- |
+| different ids | a `Survey` to a seed that is no member | the smaller one, or that with the higher id |
+| one id, and no common member | a `GossipView` | the smaller one, or that without the lowest uid |
+
+The members of a cluster that yields end their memberships, and join the other one as new members.
 """
 
 from __future__ import annotations
@@ -19,7 +29,7 @@ import msgspec
 from msgspec.structs import replace
 
 from casty_trio.cluster import membership_view
-from casty_trio.cluster.bootstrap import Bootstrap, SurveyProgress, rank
+from casty_trio.cluster.bootstrap import JOIN_TIMEOUT, Bootstrap, SurveyProgress, rank
 from casty_trio.cluster.membership_view import LeaderActions, MembershipView
 from casty_trio.cluster.messages import (
     Address,
@@ -29,7 +39,6 @@ from casty_trio.cluster.messages import (
     Join,
     JoinRefused,
     Message,
-    OtherClusterFound,
     SendToAddress,
     Survey,
     SurveyAnswer,
@@ -39,8 +48,9 @@ from casty_trio.settings import ClusterSettings
 
 UID_BITS: Final = 48
 
-MAX_CONTACTS: Final = 100
-"""How many addresses of former members a node remembers, to find members that have formed another cluster."""
+MOVE_TIMEOUT: Final = 15.0
+"""Seconds, in addition to ``contact_interval``, for which a node founds no cluster after its own has yielded. If the other
+cluster has none of its seeds, the node has to wait until that cluster dials it again."""
 
 NEWS_DELAY: Final = 0.02
 """Seconds before a change is gossiped, so that changes at the same time travel together."""
@@ -110,11 +120,13 @@ class Gossip:
     Parameters:
         me: this node, as it joins.
         seeds: the addresses to ask for a cluster. If there is none, the node founds one at once. None: wait for `set_seeds`.
-        contacts: further addresses of possible members, such as those of an earlier membership.
+        former_members: the addresses of the other members of an earlier membership. Their cluster may still exist, so they
+            count like seeds when a cluster is founded. But they are not dialled.
         settings: intervals and margins.
         rng: selects the receivers of gossip, and the id of a new cluster.
         now: the time in seconds.
         required: how many nodes found a cluster together, this node included; None for a majority of the seeds.
+        moves: whether the cluster of the earlier membership has yielded to another one.
 
     Attributes:
         view: the members; None before the node has joined or founded a cluster.
@@ -130,11 +142,13 @@ class Gossip:
         self,
         me: Member,
         seeds: Iterable[Address] | None,
-        contacts: Iterable[Address],
+        former_members: Iterable[Address],
         settings: ClusterSettings,
         rng: random.Random,
         now: float,
         required: int | None = None,
+        *,
+        moves: bool = False,
     ) -> None:
         self.me: Member = me
         self.view: MembershipView | None = None
@@ -145,13 +159,13 @@ class Gossip:
         self._settings = settings
         self._rng = rng
         self._seeds = tuple(seeds or ())
-        self._contacts: dict[Address, None] = {}  # former members, and members of other clusters
-        for address in contacts:
-            self._remember(address)
+        self._seeds_are_fixed = seeds is not None
+        self._former_members = tuple(former_members)
         self._required = required
-        self._other_cluster: tuple[Address, ...] = ()  # where this node has last found another cluster of the same name
         self._leaving = False
-        self._bootstrap = Bootstrap(me, None if seeds is None else self._seeds, self._contacts, now, required)
+        founders = None if seeds is None else (*self._seeds, *self._former_members)
+        found_after = now + MOVE_TIMEOUT + settings.contact_interval if moves else -math.inf
+        self._bootstrap = Bootstrap(me, founders, now, required, found_after=found_after, moves=moves)
         self._leader_actions = LeaderActions(me.uid, settings)
         self._changed_at = -math.inf
         self._next_gossip = self._next_survey = math.inf
@@ -165,29 +179,20 @@ class Gossip:
 
     @property
     def addresses(self) -> tuple[Address, ...]:
-        """The addresses of all present, former and possible members, to which this node keeps connections."""
-        known = dict.fromkeys((*self._contacts, *self._bootstrap.addresses, *self._other_members))
-        return tuple(address for address in known if address != self.me.address)
-
-    @property
-    def possible_members(self) -> tuple[Address, ...]:
-        """The addresses at which this cluster, or the one that replaces it, may continue without this node.
-
-        Members that were removed before are left out. They have ended, so founding a cluster must not wait for them.
-        """
-        return (*self._other_members, *self._other_cluster)
-
-    @property
-    def _other_members(self) -> list[Address]:
-        return [] if self.view is None else [m.address for m in self.view.members if m.uid != self.me.uid]
+        """The addresses of the seeds and of the other members. This node keeps connections to them."""
+        members = [member.address for member in self.view.members] if self.view is not None else []
+        return tuple(address for address in dict.fromkeys((*self._seeds, *members)) if address != self.me.address)
 
     @property
     def is_only_member(self) -> bool:
         return self.view is not None and len(self.view.members) == 1
 
-    def set_seeds(self, now: float, seeds: Iterable[Address]) -> None:
+    def set_seeds(self, now: float, seeds: Iterable[Address]) -> list[GossipEffect]:
+        """Take the result of a look-up. A member surveys these seeds only now: later, a stranger may have their address."""
         self._seeds = tuple(seeds)
-        self._bootstrap.set_seeds(now, self._seeds)
+        if self._seeds:  # an empty result does not mean that this node may found a cluster alone
+            self._bootstrap.set_seeds(now, (*self._seeds, *self._former_members))
+        return self._survey_absent(now, self.view) if self.view is not None and not self.ended else []
 
     def survey_progress(self, now: float) -> SurveyProgress:
         """The progress of the survey, while this node is in no cluster."""
@@ -248,7 +253,7 @@ class Gossip:
             return self._exit(self.view, "it did not wait for the other members")
         return self._update(now, self.view.with_status(self.me.uid, MemberStatus.LEAVING))
 
-    def receive(self, now: float, sender: Sender, message: Message) -> list[GossipEffect]:  # noqa: C901 - many messages
+    def receive(self, now: float, sender: Sender, message: Message) -> list[GossipEffect]:
         if self.ended or sender.uid == self.me.uid or (self.outdated and not isinstance(message, MEMBER_MESSAGES)):
             return []
         view = self.view
@@ -262,8 +267,8 @@ class Gossip:
                 return self._compare_clusters(now, sender, view, cluster, size)
             case FoundingClaim():
                 return [send_to(sender, SurveyAnswer(view.cluster, self._size()))]
-            case Join(joining):
-                return self._on_join(now, sender, view, joining)
+            case Join():
+                return self._on_join(now, sender, view, message)
             case GossipStatus(cluster) | GossipView(MembershipView(cluster)) if cluster != view.cluster:
                 return [send_to(sender, Survey(view.cluster, self._size()))]
             case GossipStatus(fingerprint=fingerprint):
@@ -271,9 +276,6 @@ class Gossip:
                 return [send_to(sender, GossipView(view))] if has_news else []
             case GossipView(theirs):
                 return self._on_view(now, sender, view, theirs)
-            case OtherClusterFound(host, port) if view.member(sender.uid) is not None:
-                self._remember((host, port))
-                return [SendToAddress((host, port), 0, Survey(view.cluster, self._size()))]
             case _:
                 return []
 
@@ -303,10 +305,11 @@ class Gossip:
 
     def _enter(self, now: float, view: MembershipView) -> list[GossipEffect]:
         self._next_gossip = now
-        self._next_survey = now + self._settings.contact_interval
+        self._plan_survey(now)
         return self._update(now, view)
 
-    def _on_join(self, now: float, sender: Sender, view: MembershipView, joining: Member) -> list[GossipEffect]:
+    def _on_join(self, now: float, sender: Sender, view: MembershipView, request: Join) -> list[GossipEffect]:
+        joining = request.member
         if (joining.uid, joining.address) != (sender.uid, sender.address):
             return [send_to(sender, JoinRefused("a node joins for itself only"))]
         effects: list[GossipEffect] = []
@@ -319,7 +322,7 @@ class Gossip:
                     view = view.with_status(member.uid, MemberStatus.DOWN)
             roles = tuple(sorted(set(joining.roles)))
             member = replace(joining, roles=roles, status=MemberStatus.JOINING, up_number=0, counter=0)
-            effects = self._update(now, view.with_member(member))
+            effects = self._update(now, replace(view.with_member(member), merges=view.merges + request.moves))
         # The answer is first, because the effects cause messages that only a member handles.
         return [send_to(sender, GossipView(self.view or view)), *effects]
 
@@ -342,14 +345,9 @@ class Gossip:
             return [send_to(sender, GossipStatus(view.cluster, membership_view.fingerprint(view)))]
         if cluster in (0, view.cluster):
             return []
-        self._remember(sender.address)  # if this node joins again, it should look there
-        self._other_cluster = (sender.address,)
-        leading = membership_view.leader(view, self.me.uid)
-        if leading is not None and leading.uid != self.me.uid:
-            return [send_to(leading, OtherClusterFound(*sender.address))]
         if rank(self._size(), view.cluster) < rank(size, cluster):
             return []
-        if self.is_only_member and not self.hosting:
+        if self.is_only_member and not self.hosting and not view.removed:  # it is a founder that has had no other member
             return self._join_instead(now, sender.address, cluster, size)
         return self._update(now, replace(view, yields_to=cluster))
 
@@ -357,22 +355,36 @@ class Gossip:
         """Join another cluster without an end of this membership, because this node is still alone."""
         self.view = None
         self._leader_actions = LeaderActions(self.me.uid, self._settings)
-        self._bootstrap = Bootstrap(self.me, (*self._seeds, contact), self._contacts, now, self._required)
+        self._bootstrap = Bootstrap(self.me, self._seeds, now, self._required, found_after=now + JOIN_TIMEOUT)
         return [ViewChanged(None), *self._bootstrap.receive(now, contact, SurveyAnswer(cluster, size))]
 
     def _survey_absent(self, now: float, view: MembershipView) -> list[GossipEffect]:
-        """Ask seeds and former members outside the view whether they are in another cluster."""
-        self._next_survey = now + self._settings.contact_interval
+        """Ask the seeds outside the view whether they are in another cluster."""
+        self._plan_survey(now)
         unreachable = membership_view.unreachable_uids(view)  # another process may have the address of such a member
         present = {member.address for member in view.members if member.uid not in unreachable}
         survey = Survey(view.cluster, self._size())
-        return [SendToAddress(address, 0, survey) for address in self.addresses if address not in present]
+        return [SendToAddress(address, 0, survey) for address in dict.fromkeys(self._seeds) if address not in present]
 
-    def _remember(self, address: Address) -> None:
-        self._contacts.pop(address, None)
-        self._contacts[address] = None
-        if len(self._contacts) > MAX_CONTACTS:
-            del self._contacts[next(iter(self._contacts))]
+    def _plan_survey(self, now: float) -> None:
+        if self._seeds_are_fixed:
+            self._next_survey = now + self._settings.contact_interval
+
+    def _meet_other_part(
+        self, now: float, sender: Sender, view: MembershipView, theirs: MembershipView
+    ) -> list[GossipEffect]:
+        """Decide between two views without a common member. A merge would remove the members of both.
+
+        If only one view has removed members of the other one, that other view is out of date. Otherwise, both sides of a
+        partition have continued, and the weaker one yields.
+        """
+        we_are_out = any(_is_removed_or_down(theirs, uid) for uid in _present(view))
+        they_are_out = any(_is_removed_or_down(view, uid) for uid in _present(theirs))
+        if we_are_out and not they_are_out:
+            return self.down(now, [self.me.uid], "the cluster continues without it")
+        if we_are_out == they_are_out and not theirs.yields_to and _strength(theirs) > _strength(view):
+            return self._update(now, replace(view, yields_to=view.cluster))
+        return [send_to(sender, GossipView(view))] if not theirs.yields_to else []
 
     # --- Gossip -------------------------------------------------------------------------------------------------------
 
@@ -395,6 +407,8 @@ class Gossip:
         return self._rng.choice(outdated or reachable) if reachable else None
 
     def _on_view(self, now: float, sender: Sender, view: MembershipView, theirs: MembershipView) -> list[GossipEffect]:
+        if _present(theirs) and _present(theirs).isdisjoint(_present(view)):
+            return self._meet_other_part(now, sender, view, theirs)
         if _is_removed_or_down(view, sender.uid):
             return self._reply_to_removed(now, sender, view, theirs)
         effects = self._update(now, membership_view.merge(view, theirs))
@@ -434,12 +448,6 @@ class Gossip:
             self.version += 1
             self._changed_at = now
         self._next_gossip = min(self._next_gossip, now + NEWS_DELAY)
-        for member in view.members:
-            if member.uid != self.me.uid and (old is None or old.member(member.uid) is None):
-                self._remember(member.address)
-        for member in () if old is None else old.members:
-            if member.status in (MemberStatus.LEAVING, MemberStatus.EXITING) and view.member(member.uid) is None:
-                self._contacts.pop(member.address, None)  # it has left, so it is in no other cluster
 
     def _refute(self, view: MembershipView) -> tuple[MembershipView, list[GossipEffect]]:
         """Refute suspicions of this node, and drop its own suspicions that others have refuted."""
@@ -473,6 +481,8 @@ class Gossip:
         me = view.member(self.me.uid)
         if view.yields_to:
             why = "there is a larger cluster with the same name"
+            if view.yields_to == view.cluster:
+                why = "both sides of a partition have continued, and the other one stays"
             return self._send_to_all(view) + self._end(left=self._leaving, why=why, moves=not self._leaving)
         if me is None:
             why = "the other members have agreed" if self._leaving else "the other members have removed it"
@@ -511,7 +521,12 @@ def _is_removed_or_down(view: MembershipView, uid: int) -> bool:
     return view.was_removed(uid) or (member is not None and member.status == MemberStatus.DOWN)
 
 
+def _present(view: MembershipView) -> set[int]:
+    """The uids of the members that are not down."""
+    return {member.uid for member in view.members if member.status < MemberStatus.DOWN}
+
+
 def _strength(view: MembershipView) -> tuple[int, int]:
     """Of two sides that have removed each other, the higher strength stays: more members, then the lowest uid."""
-    present = [member.uid for member in view.members if member.status < MemberStatus.DOWN]
+    present = _present(view)
     return len(present), -min(present, default=0)

@@ -83,7 +83,9 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
         removed: uid and running number of removed members, sorted. The latest `MAX_REMOVED` are kept.
         observations: one for each member that has reported unreachable members, sorted by uid.
         seen: sorted by uid.
-        yields_to: the id of the larger cluster of the same name that replaces this one; 0 if there is none.
+        yields_to: the id of the larger cluster of the same name that replaces this one; 0 if there is none. The id is
+            ``cluster`` if another part of the same cluster replaces this part.
+        merges: grows whenever a node joins whose last cluster has yielded.
     """
 
     cluster: Annotated[int, Meta(ge=1)]
@@ -92,6 +94,7 @@ class MembershipView(msgspec.Struct, frozen=True, array_like=True):
     observations: tuple[Observation, ...] = ()
     seen: tuple[SeenView, ...] = ()
     yields_to: int = 0
+    merges: Count = 0
 
     @property
     def removals(self) -> int:
@@ -166,6 +169,7 @@ def merge(one: MembershipView, other: MembershipView) -> MembershipView:
             _merge_rows(one.observations, other.observations, _later),
             _merge_rows(one.seen, other.seen, _later),
             min(one.yields_to, other.yields_to) or max(one.yields_to, other.yields_to),
+            max(one.merges, other.merges),
         )
     )
     return one if merged == one else merged

@@ -100,9 +100,10 @@ class FoundingClaimAnswer(msgspec.Struct, frozen=True, array_like=True, tag=14):
 
 
 class Join(msgspec.Struct, frozen=True, array_like=True, tag=15):
-    """Requests to be admitted to the cluster."""
+    """Requests to be admitted to the cluster. ``moves`` means that the last cluster of the sender has yielded."""
 
     member: Member
+    moves: bool = False
 
 
 class JoinRefused(msgspec.Struct, frozen=True, array_like=True, tag=16):
@@ -127,13 +128,6 @@ class GossipView(msgspec.Struct, frozen=True, array_like=True, tag=18):
     view: MembershipView
 
 
-class OtherClusterFound(msgspec.Struct, frozen=True, array_like=True, tag=19):
-    """Reports to the leader that a node at this address is in another cluster of the same name."""
-
-    host: Annotated[str, Meta(max_length=255)]
-    port: Annotated[int, Meta(ge=1, le=2**16 - 1)]
-
-
 # --- Sending and receiving --------------------------------------------------------------------------------------------
 
 Message: TypeAlias = (
@@ -146,7 +140,6 @@ Message: TypeAlias = (
     | JoinRefused
     | GossipStatus
     | GossipView
-    | OtherClusterFound
 )
 
 

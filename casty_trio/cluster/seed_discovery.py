@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 
 import trio
 
+from casty_trio.cluster.messages import Address
 from casty_trio.cluster.service import ClusterService
 from casty_trio.discovery.lookups import Lookup, NodeDirectory, ask_once
 from casty_trio.model.failures import describe_error
@@ -46,6 +47,8 @@ class SeedDiscovery:
         self._runtime = cluster.runtime
         self._find = find
         self._scope = trio.CancelScope()
+        self._is_due = trio.Event()
+        cluster.on_seeds_needed = lambda: self._is_due.set()
         self._withdrawal = trio.Lock()  # `leave` and the shutdown may call `withdraw` at the same time
         self._withdrawn = False  # whether it has made its only attempt
 
@@ -53,8 +56,10 @@ class SeedDiscovery:
         """Look for seed nodes until the node has left the cluster."""
         if isinstance(self._find, NodeDirectory):
             self._runtime.shutdown.add("actors", self.withdraw, None)
+        found: tuple[Address, ...] = ()
         with self._scope:
             while True:
+                self._is_due = trio.Event()
                 errors: list[str] = []
                 await self._try("this node could not enter itself in the discovery", self._announce, errors)
                 seeds = await self._try("the lookup of the seeds failed", partial(ask_once, self._find), errors)
@@ -62,11 +67,23 @@ class SeedDiscovery:
                     self._cluster.log.seeds_looked_up(f"{self._find!r} has found no node")
                 else:
                     self._cluster.log.seeds_looked_up("; ".join(errors))
-                if seeds:  # an empty result does not replace the seeds that are known
-                    self._cluster.set_seeds(seeds)
-                members = len(self._cluster.members)
-                interval = min(LOOKUP_INTERVAL * members, LONGEST_LOOKUP_INTERVAL) if members else FIRST_LOOKUP_INTERVAL
-                await trio.sleep(max(interval, LOOKUP_RETRY) if errors else interval)
+                if seeds is not None:
+                    found = seeds
+                if seeds is not None or not self._cluster.members:  # without a cluster, old seeds are better than none
+                    self._cluster.set_seeds(found)
+                await self._pause(LOOKUP_RETRY if errors else FIRST_LOOKUP_INTERVAL)
+
+    async def _pause(self, shortest: float) -> None:
+        """Wait for the next look-up. It is early if this node is no longer a member, or has reached a seed that is none.
+
+        A member asks a seed for its cluster only directly after a look-up; see `Gossip.set_seeds`.
+        """
+        members = len(self._cluster.members)
+        interval = min(LOOKUP_INTERVAL * members, LONGEST_LOOKUP_INTERVAL)
+        until = trio.current_time() + interval
+        await trio.sleep(shortest)
+        with trio.move_on_at(until):
+            await self._is_due.wait()
 
     async def withdraw(self) -> None:
         """The node has left the cluster: stop, and remove its entry."""

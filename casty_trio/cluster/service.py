@@ -38,9 +38,9 @@ from casty_trio.cluster.gossip import (
 )
 from casty_trio.cluster.member_events import MemberLog, changes, state_of
 from casty_trio.cluster.membership_view import MembershipView, unreachable_pairs, unreachable_uids
-from casty_trio.cluster.messages import Address, DetectorMessage, OtherClusterFound, SendToAddress
+from casty_trio.cluster.messages import Address, DetectorMessage, GossipView, SendToAddress
 from casty_trio.cluster.state_machines import EffectQueue, WakeupTimer
-from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError
+from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError, ProtocolError
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.events import ClusterState
 from casty_trio.model.failures import describe_error
@@ -50,6 +50,7 @@ from casty_trio.model.statistics import MembershipStatistics
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.remote.node import Node
 from casty_trio.remote.peers import Peer
+from casty_trio.transport.connection import Link
 from casty_trio.transport.event_loops import catch_failures
 from casty_trio.transport.frames import FrameKind
 from casty_trio.validation import check_flag
@@ -84,6 +85,7 @@ class ClusterService:
         required: how many nodes found a cluster together, this node included; None for a majority of the seeds.
         hosts_nothing: returns whether no shard and no singleton runs on this node.
         on_changed: called when `state` has changed.
+        on_merged: called when a node has joined whose last cluster has yielded. That cluster may have used the same store.
         on_ended: called when this node is no longer a member.
 
     Attributes:
@@ -93,6 +95,7 @@ class ClusterService:
         state: the cluster as programs see it.
         by_uid: its members.
         changed: set and replaced at each change, and when a check of the membership ends.
+        on_seeds_needed: called when the seeds should be looked up soon.
     """
 
     def __init__(
@@ -105,12 +108,15 @@ class ClusterService:
         required: int | None,
         hosts_nothing: Callable[[], bool],
         on_changed: Callable[[], None],
+        on_merged: Callable[[], None],
         on_ended: Callable[[MembershipEnded], None],
     ) -> None:
         self.node: Node = node
         self.runtime: ActorRuntime = node.runtime
         self._hosts_nothing = hosts_nothing
         self._on_changed = on_changed
+        self._on_merged = on_merged
+        self._merges = 0
         self._seeds = seeds
         self._roles = roles
         self._strategy = strategy
@@ -124,8 +130,9 @@ class ClusterService:
         self.state: ClusterState = ClusterState()
         self.by_uid: dict[int, Member] = {}
         self.changed: trio.Event = trio.Event()
-        self._former_members: tuple[Address, ...] = ()  # of the last cluster
-        self._connected_to: tuple[Address, ...] = ()
+        self.on_seeds_needed: Callable[[], None] = lambda: None
+        self._former_members: tuple[Member, ...] = ()  # of the last cluster, until this node has joined again
+        self._managed: tuple[Address, ...] = ()  # the peers that are wanted or members
         self._effects: EffectQueue[Effect] = EffectQueue(self._perform)
         self._timer = WakeupTimer(self._now, self._next_wakeup, self._tick)
         self.gossip: Gossip
@@ -139,19 +146,14 @@ class ClusterService:
 
     # --- Life cycle ---------------------------------------------------------------------------------------------------
 
-    def begin(self, contacts: Iterable[Address] = (), members: Iterable[Address] = ()) -> None:
-        """Look for a cluster.
-
-        Parameters:
-            contacts: the addresses of all nodes that an earlier membership has found.
-            members: the addresses at which the cluster of that membership may still exist.
-        """
+    def begin(self, *, moves: bool = False) -> None:
+        """Look for a cluster. ``moves`` means that the last cluster of this node has yielded to another one."""
         runtime, now = self.runtime, self._now()
-        self._former_members = tuple(members)
         self._reported_removed_by.clear()
         self._no_check_before = -math.inf
         rng, settings = runtime.env.rng, self._settings
-        self.gossip = Gossip(self.self_node, self._founders(), contacts, settings, rng, now, self._required)
+        former = [member.address for member in self._former_members]
+        self.gossip = Gossip(self.self_node, self._seeds, former, settings, rng, now, self._required, moves=moves)
         self._detector = FailureDetector(runtime.uid, self._detector_settings, rng)
         self._downing = Downing(self._strategy, settings)
         self.log.begin(now)
@@ -190,30 +192,26 @@ class ClusterService:
         return MembershipStatistics(versions, self._messages, self._bytes, self._detector.statistics)
 
     def rejoin(self) -> None:
-        """Begin again as a new member, and look for the cluster at the addresses of its former members."""
+        """Begin again as a new member."""
         former = self.gossip
         self._versions += former.version
+        self._former_members = tuple(m for m in self.members or self._former_members if m.uid != former.me.uid)
         self._publish(ClusterState())
-        self.begin(former.addresses, former.possible_members)
-
-    def _founders(self) -> tuple[Address, ...] | None:
-        """The nodes of which a majority is needed to found a cluster; None while the seeds are unknown.
-
-        They include the members of the last cluster, because a part of it may still exist where this node does not reach it.
-        """
-        if self._seeds is None and not self._former_members:
-            return None
-        return tuple(dict.fromkeys((*(self._seeds or ()), *self._former_members)))
+        self.node.peers.quarantined.clear()  # the cluster that this node joins may consist of members that it has removed
+        self.begin(moves=former.ended is not None and former.ended.moves)
+        self.on_seeds_needed()
 
     def set_seeds(self, seeds: Iterable[Address]) -> None:
-        self._seeds = tuple(seeds)
-        self.gossip.set_seeds(self._now(), self._founders() or ())
+        """Take the result of a look-up."""
+        self._perform_all(self.gossip.set_seeds(self._now(), seeds))
         self._update_connections(self.state)
-        self._timer.wake()
 
-    def connected(self, uid: int) -> None:
+    def connected(self, peer: Peer) -> None:
         """There is a new connection to a node, so its process has not ended."""
-        self._detector.refusing.discard(uid)
+        self._detector.refusing.discard(peer.uid)
+        is_dialled = peer.connection is not None and peer.connection.link.session.dial.number
+        if is_dialled and peer.wanted and self.members and peer.uid not in self.by_uid:
+            self.on_seeds_needed()
 
     def connection_refused(self, uid: int) -> None:
         """Nothing listens at the address of a member any more."""
@@ -232,6 +230,25 @@ class ClusterService:
         self._reported_removed_by.update(member.uid for member in self.members if member.address == (host, port))
         if 2 * len(self._reported_removed_by & self.by_uid.keys()) >= len(self.members):
             self.down([self.runtime.uid], "half of the members or more report that it was removed")
+
+    async def exchange_views(self, link: Link) -> None:
+        """Send the view to a process with which there can be no other connection, and handle its view.
+
+        One of the two has declared the other one gone. If both have, they are in two parts of a split cluster.
+        """
+        gossip, sender = self.gossip, Sender(link.peer.uid, (link.peer.host, link.peer.port))
+
+        def on_frame(kind: int, body: memoryview) -> None:
+            message = messages.unpack(body)
+            if kind != FrameKind.VIEW or not isinstance(message, GossipView):
+                raise ProtocolError("this connection is only for an exchange of views")
+            if gossip is self.gossip and gossip.view is not None and gossip.view.cluster == message.view.cluster:
+                self._perform_all(gossip.receive(self._now(), sender, message))
+
+        if gossip.view is not None and not (gossip.ended or self.is_unconfirmed()):
+            self._write(link.write, FrameKind.VIEW, messages.pack(GossipView(gossip.view)), "the list of members")
+        link.close("the view is sent")
+        await link.run(on_frame)
 
     def leave(self, *, wait: bool = True) -> None:
         """Leave the cluster; ``on_ended`` is called when the others have agreed, or at once without ``wait``."""
@@ -485,8 +502,6 @@ class ClusterService:
             if self.gossip.is_only_member:
                 self.gossip.hosting = not self._hosts_nothing()
             self._perform_all(self.gossip.receive(self._now(), Sender(peer.uid, (peer.host, peer.port)), message))
-            if isinstance(message, OtherClusterFound):
-                self._update_connections(self.state)  # the leader has to reach that node itself
 
     def _send(self, address: Address, uid: int, message: Any) -> None:
         """Send a message, or drop it if there is no connection: all messages are repeated or become superfluous."""
@@ -541,9 +556,9 @@ class ClusterService:
     def _end(self, ended: MembershipEnded) -> None:
         self._effects.clear()
         if ended.left:
-            for address in self._connected_to:
+            for address in self._managed:
                 self.node.peers.at(*address).keep_connected(wanted=False, member=False)
-            self._connected_to = ()
+            self._managed = ()
         self._on_ended(ended)
         self._stop_check()  # after `on_ended`, which has stopped what this node hosts
         if ended.left:
@@ -562,8 +577,20 @@ class ClusterService:
                 self._start_check(now)
             self._finish_check_if_confirmed()
         state = state_of(view, self.runtime.uid)
+        if view is not None:
+            self._forget_former_members(view)
         self._update_connections(state)  # before subscribers send messages to new members
         self._publish(state)
+        if view is not None and view.merges != self._merges:
+            self._merges = view.merges
+            self._on_merged()
+
+    def _forget_former_members(self, view: MembershipView) -> None:
+        """Drop the messages and watches for members of the last cluster that are not in the new one."""
+        former, self._former_members = self._former_members, ()
+        for member in former:
+            if view.member(member.uid) is None:
+                self.node.peers.at(*member.address).process_removed(member.uid, "it is no longer a member")
 
     def _publish(self, state: ClusterState) -> None:
         old, self.state = self.state, state
@@ -594,10 +621,13 @@ class ClusterService:
         self.changed = trio.Event()
 
     def _update_connections(self, state: ClusterState) -> None:
-        """Keep a connection to every member, and to every address at which there may be one."""
-        wanted = tuple(address for address in self.gossip.addresses if not self.node.peers.lives_at(*address))
-        members = {member.address for member in state.members}
-        for address in (*self._connected_to, *wanted):
-            # A node in no cluster cannot decide that another one is gone, so it treats all of them as members.
-            self.node.peers.at(*address).keep_connected(wanted=address in wanted, member=address in members or not members)
-        self._connected_to = wanted
+        """Keep a connection to every member and every seed."""
+        wanted = dict.fromkeys(self.gossip.addresses)
+        # A node in no cluster cannot decide that another one is gone, so it treats seeds and former members as members.
+        members = dict.fromkeys(member.address for member in state.members or self._former_members)
+        if not state.members:
+            members |= wanted
+        managed = tuple(address for address in wanted | members if not self.node.peers.lives_at(*address))
+        for address in (*self._managed, *managed):
+            self.node.peers.at(*address).keep_connected(wanted=address in wanted, member=address in members)
+        self._managed = managed

@@ -19,6 +19,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
+from msgspec.structs import replace
 
 from casty_trio.actors.mailbox import MESSAGES_WAITING
 from casty_trio.actors.refs import AskedMessage
@@ -125,6 +126,7 @@ class PersistenceService:
         self._loading: dict[ActorView, None] = {}  # actors that wait for their state
         self._changed = BatchQueue[DurableActor](lambda actor: actor.key)  # actors with changes that are not stored yet
         self._ended_claims: dict[Key, StateClaim] = {}  # of stopped actors, until they are released
+        self._unchecked: list[DurableActor] = []  # see `check_claims`
         self._wakeup = trio.Event()
         self._commits = self._stored = 0
         self._commit_time = 0.0
@@ -400,7 +402,9 @@ class PersistenceService:
                 while True:
                     if self._changed:
                         await self._store_changes(self._changed.next_batch())
-                    else:
+                    if self._unchecked:
+                        await self._check_next_claims()
+                    if not (self._changed or self._unchecked):
                         await self._wakeup.wait()
                         self._wakeup = trio.Event()
             finally:
@@ -453,6 +457,27 @@ class PersistenceService:
             elif actor.changes.is_lost:
                 self._lose(actor)
 
+    def check_claims(self) -> None:
+        """Stop all actors whose states another owner has loaded. Without this, they notice it only at their next change."""
+        self._unchecked = list(self._actors.values())
+        self._wakeup.set()
+
+    async def _check_next_claims(self) -> None:
+        actors, self._unchecked = self._unchecked[:BATCH], self._unchecked[BATCH:]
+        actors = [actor for actor in actors if self._is_idle(actor)]  # the others notice it at their commit
+        claims = [replace(actor.changes.claim, former=actor.changes.claim.number) for actor in actors]
+        try:
+            rows = await self._calls.attempt_claims(claims) if claims else []
+        except StoreUnavailableError:
+            self._unchecked += actors
+            return
+        for actor, stored in zip(actors, rows, strict=True):
+            if stored is None and self._is_idle(actor):
+                self._lose(actor)
+
+    def _is_idle(self, actor: DurableActor) -> bool:
+        return self._actors.get(actor.key) is actor and actor not in self._changed
+
     async def _stop_refused(self, actor: DurableActor, reason: str) -> None:
         """The store keeps refusing the changes of an actor. Stop it, unless the last attempt has taken effect."""
         with suppress(StoreUnavailableError):
@@ -479,7 +504,7 @@ class PersistenceService:
 
     def _drop(self, actor: DurableActor, error: AskError) -> None:
         """Stop an actor whose changes cannot be stored."""
-        del self._changed[actor]
+        self._changed.pop(actor, None)
         if self._actors.get(actor.key) is actor:
             del self._actors[actor.key]
         actor.cell.ref.remove_watcher(actor)  # a singleton continues with another `DurableActor`

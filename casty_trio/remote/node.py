@@ -67,7 +67,7 @@ from casty_trio.settings import LinkSettings
 from casty_trio.transport import messages as wire
 from casty_trio.transport.connection import RETRY, Connector, Link, describe_dial_error, dial_error_cause
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.session import PERMANENT, UNTRUSTED, Identity, Offer
+from casty_trio.transport.session import PERMANENT, UNTRUSTED, Dial, Identity, Offer
 from casty_trio.validation import check_host, check_port, refuse
 
 ACCEPT_PAUSE: Final = 0.1
@@ -195,7 +195,8 @@ class Node:
     @property
     def identity(self) -> Identity:
         """The identity that this node gives in handshakes."""
-        return Identity(self.runtime.name, "node", self.node_id, self.runtime.uid, *self.address)
+        runtime = self.runtime
+        return Identity(runtime.name, "node", self.node_id, runtime.uid, *self.address, cluster=self.cluster.cluster_id)
 
     # --- The block ----------------------------------------------------------------------------------------------------
 
@@ -283,12 +284,17 @@ class Node:
                     pending.peer.crossing_dials.accept_ended()
             if link is not None:
                 self.admission.handshake_done(pending)
-                await self.serve(self.connect(link, pending.peer))
+                if link.peer.role == "node" and link.peer.views_only:
+                    await self.cluster.exchange_views(link)
+                else:
+                    await self.serve(self.connect(link, pending.peer))
 
     def _admit(self, pending: PendingConnection, offer: Offer) -> HandshakeError | None:
         """Decide about an authenticated peer. Returns the refusal, if there is one."""
         if offer.role == "client":
             return self.cluster.refusal_of_clients() or self.admission.admit(pending, client=True)
+        if offer.views_only:
+            return self.admission.admit(pending, client=False)
         refusal = self.admission.admit(pending, client=False) or self.peers.admit(offer)
         if refusal is not None:
             return refusal
@@ -617,7 +623,7 @@ class Dialer:
                 self._deadline = math.inf
                 with trio.move_on_after(forget_after if peer.connection is None else math.inf) as scope:
                     await peer.changed.wait()
-                if scope.cancelled_caught and peer.connection is None and not peer.needs_dial:
+                if scope.cancelled_caught and peer.connection is None and not (peer.wanted or peer.has_waiting):
                     node.peers.forget(peer)
                     return
 
@@ -636,10 +642,12 @@ class Dialer:
             return
         attempt, uid = peer.next_dial(), node.runtime.uid
         link: Link | None = None
+        is_gone = False
         try:
             with trio.CancelScope(deadline=self._deadline):
                 link = await node.connector.dial(node.identity, peer.host, peer.port, peer.admit_dialled, attempt)
         except (OSError, HandshakeError) as error:
+            is_gone = isinstance(error, HandshakeError) and error.code == "gone"
             self._on_failure(error, uid)
         finally:
             peer.crossing_dials.dial_ended()
@@ -648,6 +656,17 @@ class Dialer:
             self._pause()  # a short one, because the other node may end each connection at once
             connection = node.connect(link, peer)
             node.runtime.start_service(partial(node.serve, connection), f"connection to {peer.node_id}")
+        elif is_gone and peer.wanted and uid == node.runtime.uid:
+            await self._exchange_views()
+
+    async def _exchange_views(self) -> None:
+        """Dial a seed or member again after one of the two nodes has refused the other one as gone."""
+        peer, node = self._peer, self._node
+        try:
+            link = await node.connector.dial(node.identity, peer.host, peer.port, numbers=Dial(views_only=True))
+        except (OSError, HandshakeError):
+            return  # the next refusal causes another attempt
+        await node.cluster.exchange_views(link)
 
     def _on_failure(self, error: Exception, uid: int) -> None:
         """Try again later, or give up after a final refusal. ``uid`` is that of this node when it dialled."""

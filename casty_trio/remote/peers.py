@@ -8,7 +8,8 @@
 
 A node that restarts, or joins again as a new member, counts as a new process: it has a new uid at the same address. A
 process is declared *gone* when the cluster has removed it; or, if this node was connected to it, when a new one connects or
-`Dialer` gives it up. It is then *quarantined*: this node never communicates with its uid again.
+`Dialer` gives it up. It is then *quarantined*: this node exchanges no more messages with its uid, unless this
+node itself joins again as a new member.
 
 Order is preserved as follows. There is one connection at a time, see `CrossingDials`. When a newer one replaces it, frames
 that were not read yet are ignored. Messages that were still queued on a broken connection are sent on the next one, before
@@ -77,7 +78,7 @@ from casty_trio.remote.watches import RemoteWatches, Target
 from casty_trio.serialization import refs
 from casty_trio.serialization.codec import Codec
 from casty_trio.transport import messages
-from casty_trio.transport.connection import BufferedMessage, MessageBuffer
+from casty_trio.transport.connection import BufferedMessage, Link, MessageBuffer
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.session import CrossingDials, Dial, Offer
 
@@ -213,7 +214,8 @@ class Peer:
         crossing_dials: decides which connection is kept if both nodes dial.
         problem: why the last dial failed; empty after a success.
         wanted: whether to keep a connection even if nothing waits for it.
-        member: whether the node is a member of the cluster. Then it is not given up while it cannot be reached.
+        member: whether the node is a member of the cluster. Then it is not given up while it cannot be reached, and it
+            is dialled only if it is `wanted`.
     """
 
     def __init__(self, peers: Peers, host: str, port: int) -> None:
@@ -242,7 +244,7 @@ class Peer:
 
     @property
     def needs_dial(self) -> bool:
-        return self.connection is None and (self.wanted or self.has_waiting)
+        return self.connection is None and (self.wanted or (self.has_waiting and not self.member))
 
     @property
     def has_waiting(self) -> bool:
@@ -360,6 +362,8 @@ class Peer:
             return UNREACHABLE
         if uid in self._peers.quarantined:
             return f"{self.node_id} was declared gone: {self._peers.quarantined[uid]}"
+        if uid not in (0, self.uid) and self._peers.cluster.was_removed(uid):  # maybe before this node has joined
+            return f"{self.node_id} was removed from the cluster"
         if uid in (0, self.uid) or self.connection is None or self._peers.cluster.member_address(uid) is not None:
             return None  # a new member may start before the connection to its former process has ended
         return f"another start of {self.node_id} lives there"
@@ -569,6 +573,11 @@ class Peer:
 class ClusterHooks(Protocol):
     """The cluster, as the connections of this node use it; see `ClusterRuntime`."""
 
+    @property
+    def cluster_id(self) -> int:
+        """The id of the cluster of this node; 0 if it is in none."""
+        ...
+
     def member_address(self, uid: int) -> tuple[str, int] | None:
         """The host and port of a member."""
 
@@ -601,6 +610,13 @@ class ClusterHooks(Protocol):
     def refused_as_gone(self, peer: Peer) -> None:
         """Another node refuses connections, because this node was declared gone."""
 
+    async def exchange_views(self, link: Link) -> None:
+        """Run a connection that is only for the views of the cluster; see `Offer.views_only`."""
+
+    def was_removed(self, uid: int) -> bool:
+        """Whether the cluster has removed a process."""
+        ...
+
     def take_back(self, peer: Peer, unsent: list[BufferedMessage]) -> list[BufferedMessage]:
         """Take the unsent messages for a process that is gone, if they can go elsewhere. Return the others."""
         ...
@@ -618,7 +634,7 @@ class Peers:
         start_dialer: starts the task that connects to a node while that is needed, and calls `forget` at its end.
 
     Attributes:
-        quarantined: the reason for each uid with which this node never communicates again.
+        quarantined: the reason for each uid with which this node no longer communicates.
         leaving: whether this node leaves, so that no message waits for a connection any more.
         last_dial: the number of the latest dial to any node; see `Offer.dial`.
     """

@@ -47,7 +47,15 @@ from casty_trio.actors.refs import (
     holding_threads,
 )
 from casty_trio.actors.supervision import Children
-from casty_trio.errors import ActorStoppedError, AskError, DecodeError, SystemClosedError, UnknownActorError, UsageError
+from casty_trio.errors import (
+    ActorStoppedError,
+    AskError,
+    DecodeError,
+    StaleOwnerError,
+    SystemClosedError,
+    UnknownActorError,
+    UsageError,
+)
 from casty_trio.model.address import quote_name
 from casty_trio.model.behavior import STOPPED, Behaviors, Daemons, Durable, Sharded
 from casty_trio.model.context import Mailbox
@@ -215,11 +223,22 @@ class EntityCell(HostedCell):
         """Load the state, unless the entity moves to another node for that."""
         while not await self._moves_to_store():
             try:
-                return await super()._apply_other(behavior)
+                return await self._load(behavior)
             except UsageError:
                 if not self.entities.must_move_to_store:  # else this node has just learned that
                     raise
         return STOPPED
+
+    async def _load(self, behavior: Durable[Any]) -> Any:
+        begin = super()._apply_other
+
+        async def attempt(token: tuple[int, int]) -> Any:
+            self.fencing_token = token
+            return await begin(behavior)
+
+        if self._durable is not None:  # a restart claims nothing
+            return await begin(behavior)
+        return await self.entities.router.claim(self.shard, self.fencing_token, attempt)
 
     async def _moves_to_store(self) -> bool:
         """If only other nodes can store the entity, wait until its shard moves there with its messages, and return True."""
@@ -261,6 +280,8 @@ class EntityCell(HostedCell):
 
     async def _close(self, failure: Exception | None) -> Exception | None:
         self.cancelled = sys.exception() is not None
+        if isinstance(failure, StaleOwnerError) and self._durable is None:  # the program has a store of its own
+            self.entities.router.request_higher_token(self.shard, self.fencing_token)
         return await super()._close(failure)
 
     def _leave_queued(self, item: object, failure: Exception | None = None) -> None:

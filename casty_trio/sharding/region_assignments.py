@@ -173,6 +173,7 @@ class OwnedShard(msgspec.Struct):
 
     Attributes:
         epoch: the epoch by which this node owns the shard.
+        token: the fencing token: term and number of the epoch, or of the assignment by which a later term has confirmed it.
         stage: the progress of its hand-off.
         number: the number of the assignment MOVING; 0 when the shard does not move.
         target: the uid of the new owner.
@@ -182,6 +183,7 @@ class OwnedShard(msgspec.Struct):
     """
 
     epoch: Epoch
+    token: tuple[int, int]
     stage: ShardStage = ShardStage.HOSTING
     number: int = 0
     target: int = 0
@@ -254,7 +256,7 @@ class RegionAssignments:
     def fencing_token(self, shard: int) -> tuple[int, int]:
         """Term and number by which this node owns the shard; zeros if it does not."""
         own = self._owned.get(shard)
-        return (own.epoch[0], own.epoch[2]) if own is not None else (0, 0)
+        return own.token if own is not None else (0, 0)
 
     def may_be_overtaken(self, shard: int, uid: int) -> bool:
         """Whether later messages may have reached the shard before those that wait here for a removed owner.
@@ -505,6 +507,7 @@ class RegionAssignments:
             for assignment in new:
                 if assignment.shard < self._num_shards:
                     self._apply(assignment)
+                    self._renew_token(assignment)
             self._up_to = max(self._up_to, message.up_to)
             for shard in self._pending:
                 self._drain_if_flushed(shard)
@@ -540,9 +543,15 @@ class RegionAssignments:
             case _:
                 pass
 
+    def _renew_token(self, assignment: Assignment) -> None:
+        """Take a higher fencing token if a new term confirms that this node hosts a shard."""
+        own, is_hosted = self._owned.get(assignment.shard), assignment.phase == AssignmentPhase.HOSTED
+        if own is not None and is_hosted and own.token[0] < self.term[0]:
+            own.token = self.term[0], assignment.number
+
     def _start(self, shard: int, number: int, source: MessageSource) -> None:
         epoch = self._epoch(number)
-        self._owned[shard] = OwnedShard(epoch)
+        self._owned[shard] = OwnedShard(epoch, (self.term[0], number))
         self._effects.append(StartShard(shard, epoch, source))
 
     def _give_up_shard(self, shard: int, own: OwnedShard | None) -> None:

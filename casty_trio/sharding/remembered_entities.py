@@ -165,6 +165,12 @@ class RememberedEntities:
             self._restarts.forget(entity_id)
         self._store.release(shard)
 
+    def reload(self) -> None:
+        """Claim all shards again, because another cluster may have added or deleted ids."""
+        for shard, ids in self._owned.items():
+            ids.changes, ids.is_claimed = {**dict.fromkeys(ids.stored, True), **ids.changes}, False
+            self._call_store(shard)
+
     def revive_shard(self, shard: int) -> None:
         """A shard stays here after all: start the entities that have stopped."""
         if shard in self._owned:
@@ -254,7 +260,11 @@ class RememberedEntities:
         return ids if may_call and ids is not None and (ids.changes or not ids.is_claimed) else None
 
     async def _claim(self, ids: _StoredIds) -> None:
-        found = await self._store.claim(ids.claim)
+        async def attempt(token: tuple[int, int]) -> Collection[str]:
+            ids.claim = msgspec.structs.replace(ids.claim, token=token)
+            return await self._store.claim(ids.claim)
+
+        found = await self._router.claim(ids.claim.shard, ids.claim.token, attempt)
         ids.is_claimed = True
         running = [entity_id for entity_id in found if ids.changes.get(entity_id, True)]
         for entity_id in running:

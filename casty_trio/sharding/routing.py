@@ -15,9 +15,9 @@ A message from an actor or a client of this node goes to `ShardRouter.route`, an
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Set as AbstractSet
+from collections.abc import Awaitable, Callable, Iterable, Set as AbstractSet
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import msgspec
 import trio
@@ -36,6 +36,7 @@ from casty_trio.errors import (
     OutcomeUnknownError,
     RequestRefusedError,
     ShardCountError,
+    StaleOwnerError,
     UnknownActorError,
 )
 from casty_trio.logs import PrefixedLog, ThrottledLogger
@@ -49,7 +50,7 @@ from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.settings import ShardingSettings
 from casty_trio.sharding.coordinator import can_host
 from casty_trio.sharding.held_messages import AcceptedMessage, EntityMessage, ShardMessageBuffer, unwrapped
-from casty_trio.sharding.messages import AssignmentsAck, RegionMessage, ShardTypeMessage
+from casty_trio.sharding.messages import AssignmentsAck, RegionMessage, RegionReport, ShardTypeMessage
 from casty_trio.sharding.region_assignments import RegionAssignments
 from casty_trio.transport import messages as wire
 from casty_trio.transport.frames import FrameKind
@@ -59,6 +60,22 @@ if TYPE_CHECKING:
     from casty_trio.actors.refs import ReplySlot
     from casty_trio.model.behavior import Sharded
 
+T = TypeVar("T")
+
+TERMS_PER_GENERATION: Final = 10**10
+"""Each change of the members raises the terms of later coordinators by this number: more seconds than a clock is wrong."""
+
+TERM_LEAP: Final = 20 * TERMS_PER_GENERATION
+"""By how much a refused fencing token raises the term: as much as the removal of ten members on the other side does."""
+
+LAST_TERM: Final = 2**62
+"""Refusals raise no term above this number, because stores keep terms in 64 bits."""
+
+TOKEN_RENEWALS: Final = 2
+"""How often a refused claim is repeated with a higher fencing token."""
+
+TOKEN_TIMEOUT: Final = 3.0
+"""Seconds for which a refused claim waits for a higher fencing token."""
 
 NO_HOST_TIMEOUT: Final = 5.0
 """Seconds until a warning that no member hosts the type of waiting messages. After it, they continue to wait."""
@@ -347,6 +364,44 @@ class ShardRouter:
     def owner_of(self, shard: int) -> int:
         """The uid of the node to which messages for the shard go; 0 while they wait here."""
         return 0 if shard in self.held else self.assignments.routes[shard]
+
+    # --- Fencing tokens -----------------------------------------------------------------------------------------------
+
+    async def claim(self, shard: int, token: tuple[int, int], attempt: Callable[[tuple[int, int]], Awaitable[T]]) -> T:
+        """Call ``attempt`` with a fencing token of a shard, and again with a higher one if the store refuses that.
+
+        Raises:
+            StaleOwnerError: this node has got no token that is high enough.
+        """
+        for _ in range(TOKEN_RENEWALS):
+            try:
+                return await attempt(token)
+            except StaleOwnerError:
+                self.request_higher_token(shard, token)
+                await self._wait_for_other_token(shard, token)
+                if self.assignments.fencing_token(shard) <= token:
+                    raise
+                token = self.assignments.fencing_token(shard)
+        return await attempt(token)
+
+    def request_higher_token(self, shard: int, refused: tuple[int, int]) -> None:
+        """Ask the coordinator for a higher term, if a store has refused the token by which this node owns a shard.
+
+        Both sides of a partition may have continued, and the side that has ended may have had the higher terms. A former
+        owner gains nothing by this request: a term begins only when all members have reported to it.
+        """
+        term, coordinator = refused[0] + TERM_LEAP, self.assignments.term[1]
+        if self.assignments.accepts(shard) and self.assignments.fencing_token(shard) == refused and term < LAST_TERM:
+            text = "the store has a later owner for a shard of %r that this node owns; requesting higher fencing tokens"
+            self.node.throttled_log.warning(("token", self.shard_type), text, self.shard_type)
+            self.node.send(coordinator, self.shard_type, RegionReport((term, 0)))
+            self.node.notify()
+
+    async def _wait_for_other_token(self, shard: int, token: tuple[int, int]) -> None:
+        def is_over() -> bool:
+            return not self.assignments.accepts(shard) or self.assignments.fencing_token(shard) != token
+
+        await self.node.wait_until(is_over, trio.current_time() + TOKEN_TIMEOUT)
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 

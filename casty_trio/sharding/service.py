@@ -60,13 +60,10 @@ from casty_trio.sharding.messages import (
 )
 from casty_trio.sharding.region import DaemonCell, EntityRef, Region, RegionCell, hand_off_shards
 from casty_trio.sharding.remembered_entities import DaemonIds
-from casty_trio.sharding.routing import UNKNOWN_TYPE_TIMEOUT, NodeContext, unknown_type_error
+from casty_trio.sharding.routing import TERMS_PER_GENERATION, UNKNOWN_TYPE_TIMEOUT, NodeContext, unknown_type_error
 from casty_trio.transport import messages as wire
 from casty_trio.transport.connection import BufferedMessage
 from casty_trio.transport.frames import FrameKind
-
-TERMS_PER_GENERATION: Final = 10**10
-"""Each change of the members raises the terms of later coordinators by this number: more seconds than a clock is wrong."""
 
 
 class CoordinatorService:
@@ -373,6 +370,12 @@ class ShardingService:
         self._forget_members()
         for region in self._running:
             region.node_left(f"{self._runtime.node_id} has left the cluster")
+
+    def reload_remembered(self) -> None:
+        """Read the ids of all remembered entities from their stores again."""
+        for region in self._running:
+            if region.entities.remembering is not None:
+                region.entities.remembering.reload()
 
     def _forget_members(self) -> None:
         self._node.members = {}

@@ -5,8 +5,8 @@ Times are virtual seconds since the start of the run. A fault without a duration
 A clock has only one drift at a time: a new one replaces the present one, and ends when the duration of either is over.
 
 To add a kind of fault, write a subclass of `Step` here. If random plans should have it, add a function that draws it to
-`MAKERS` in plan.py. This changes the plan of every seed. So find new seeds for the bugs in tests/sim/planted.py, with
-``nox -s planted``.
+`MAKERS` in plan.py. Another kind in the default of `Swarm.kinds` changes the plan of every seed. Then find new seeds for the
+bugs in tests/sim/planted.py, with ``nox -s planted``.
 """
 
 from __future__ import annotations
@@ -32,11 +32,13 @@ class Stage:
         nodes: the nodes.
         network: the network between them.
         heal: ends all active faults.
+        inject: starts another fault, which ends by itself.
     """
 
     nodes: Nodes
     network: Network
     heal: Callable[[], None]
+    inject: Callable[[Step], object]
 
 
 @dataclass(frozen=True)
@@ -127,6 +129,26 @@ class Pause(NodeFault):
 
     def begin(self, stage: Stage) -> Undo | None:
         return (lambda: stage.nodes.resume(self.node)) if stage.nodes.pause(self.node) else None
+
+
+@dataclass(frozen=True)
+class LongPause(Pause):
+    """Suspends the machine of a node, such as a virtual one, which gets its network back late.
+
+    So the node runs for a while before it learns what the others have decided. In random plans, the pause is longer than a
+    lease of 40 seconds.
+
+    Parameters:
+        offline: the seconds for which the node is still isolated after the pause.
+    """
+
+    offline: float = 0.0
+
+    def begin(self, stage: Stage) -> Undo | None:
+        resume = super().begin(stage)
+        if resume is not None:
+            stage.inject(Isolate(self.at, self.node, self.seconds + self.offline))
+        return resume
 
 
 @dataclass(frozen=True)

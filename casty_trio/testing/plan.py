@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, fields, replace
+from functools import partial
 from itertools import count
 from math import inf
 from typing import Any, Final
@@ -33,6 +34,9 @@ from casty_trio.validation import check_choice, check_count, check_seconds, refu
 
 FORMING: Final = 10.0
 """Earliest time of a fault, in seconds, so that the cluster has formed."""
+
+LONG_PAUSE: Final = 50.0
+"""The shortest random `LongPause` in seconds: the other nodes acquire a lease of 40 seconds, and it expires."""
 
 
 @dataclass(frozen=True)
@@ -122,15 +126,17 @@ class _Drawing:
         self.rng, self.names, self.longest = rng, names, longest
         self.away: dict[str, float] = {}  # time until which a node is away
 
-    def absence(
-        self, kind: type[faults.Crash] | type[faults.Kill] | type[faults.Leave] | type[faults.Pause], at: float
-    ) -> Step:
+    def absence(self, kind: Callable[[float, str, float], Step], at: float, longer_by: float = 0.0) -> Step:
         here = [name for name in self.names if self.away.get(name, 0.0) < at]
         if len(here) <= 2:
             return faults.Restart(at, self.node())
-        node, seconds = self.rng.choice(here), self.seconds()
+        node, seconds = self.rng.choice(here), round(longer_by + self.seconds(), 2)
         self.away[node] = at + seconds
         return kind(at, node, seconds)
+
+    def long_pause(self, at: float) -> Step:
+        offline = round(self.rng.uniform(0.0, self.longest), 2)
+        return self.absence(partial(faults.LongPause, offline=offline), at, LONG_PAUSE)
 
     def skew(self, at: float) -> Step:
         jump = self.rng.choice((0.0, round(self.rng.uniform(-3_600, 3_600), 1)))
@@ -178,8 +184,9 @@ MAKERS: Final[dict[type[Step], Callable[[_Drawing, float], Step]]] = {
     faults.CutAtByte: lambda draw, at: faults.CutAtByte(at, *draw.two(), draw.rng.choice((0, draw.rng.randrange(3_000)))),
     faults.Slow: _Drawing.slow,
     faults.SlowReader: _Drawing.slow_reader,
+    faults.LongPause: _Drawing.long_pause,
 }
-"""Functions that draw a random fault of each kind. The plan of a seed depends on their number and order."""
+"""Functions that draw a random fault of each kind."""
 
 
 @dataclass(frozen=True)
@@ -187,7 +194,8 @@ class Swarm:
     """Generates random plans.
 
     Parameters:
-        kinds: the possible kinds of faults.
+        kinds: the possible kinds of faults. The default has all except `LongPause`, which needs a ``length`` of about two
+            minutes. The plan of a seed depends on their number and order.
         chance: the probability of each kind to be in a plan.
         nodes: minimum and maximum number of nodes.
         length: minimum and maximum time in which faults occur, in seconds.
@@ -200,7 +208,7 @@ class Swarm:
         True
     """
 
-    kinds: tuple[type[Step], ...] = tuple(MAKERS)
+    kinds: tuple[type[Step], ...] = tuple(kind for kind in MAKERS if kind is not faults.LongPause)
     chance: float = 0.5
     nodes: tuple[int, int] = (3, 7)
     length: tuple[float, float] = (60.0, 120.0)
@@ -460,7 +468,7 @@ class Bench:
     def _begin(self, step: Step) -> bool:
         """Start a fault and count it. Returns whether it had an effect."""
         self.observer.note("", step)
-        undo = step.begin(Stage(self._nodes, self.sim.network, self.heal))
+        undo = step.begin(Stage(self._nodes, self.sim.network, self.heal, self.inject))
         if undo is None:
             self.observer.note("", "to no effect")
             return False

@@ -390,10 +390,10 @@ class ShardTypeState(msgspec.Struct, array_like=True, frozen=True):
 class StateFrame(msgspec.Struct, array_like=True, frozen=True):
     """The state of the cluster for clients. They get it when they subscribe, and after each change.
 
-    Only nodes with the role ``contact_role`` accept clients; "" means all nodes. The version is 0: each frame is complete.
+    Only nodes with the role ``contact_role`` accept clients; "" means all nodes. ``cluster`` is the id of the cluster.
     """
 
-    version: int
+    cluster: int
     members: tuple[MemberState, ...]
     leader: int
     shard_types: tuple[ShardTypeState, ...]

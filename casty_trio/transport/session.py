@@ -33,7 +33,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 from msgspec.msgpack import encode
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from casty_trio.errors import HandshakeError, LinkError, MessageTooLargeError, ProtocolError, SettingsError
 from casty_trio.model.address import vouches
@@ -84,6 +84,7 @@ class Identity:
         host: the host that others can dial, or empty.
         port: the port that others can dial, or 0.
         uid_secret: the secret with which a client proves its uid, see `uid_of`.
+        cluster: the id of a node's cluster; 0 if it is in none.
     """
 
     system: str
@@ -93,6 +94,7 @@ class Identity:
     host: str = ""
     port: int = 0
     uid_secret: bytes = field(default=b"", repr=False)
+    cluster: int = 0
 
 
 FIRST_PROVED_UID: Final = 2**62
@@ -122,6 +124,9 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
             already, which the node then continues to use for its messages; otherwise 0.
         seen_uid: the uid in the latest offer of the receiver that the sender has accepted.
         seen: the ``dial`` of that offer.
+        views_only: whether a node dials only to exchange the views of the cluster. Such a connection is also accepted from
+            a process that was declared gone.
+        cluster: the id of the sender's cluster, or 0. Clients use it to recognize strangers.
     """
 
     versions: _Versions
@@ -137,14 +142,17 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     dial: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
     seen_uid: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
     seen: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
+    views_only: bool = False
+    cluster: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
 
 
 class Dial(msgspec.Struct, frozen=True):
-    """The numbers that resolve crossing dials; see `Offer`."""
+    """The numbers that resolve crossing dials, and the purpose of a dial; see `Offer`."""
 
     number: int = 0
     seen_uid: int = 0
     seen: int = 0
+    views_only: bool = False
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True):
@@ -571,7 +579,8 @@ class Session:
     def _offer(self, versions: tuple[int, ...]) -> bytes:
         me, limits = self.identity, self.limits  # the secret follows in CONFIRM, when the peer has proved that it is a node
         names = (me.system, me.role, me.node_id, me.uid, me.host, me.port)
-        return encode(Offer(versions, *names, self._nonce, limits.max_frame, limits.max_message, *astuple(self.dial)))
+        offer = Offer(versions, *names, self._nonce, limits.max_frame, limits.max_message, *astuple(self.dial))
+        return encode(replace(offer, cluster=me.cluster))
 
     def _put(self, kind: int, body: bytes) -> None:
         self._outbox += b"".join(encode_frame(kind, body, MAX_HANDSHAKE_FRAME))

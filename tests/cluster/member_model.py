@@ -90,11 +90,11 @@ class MemberCluster(GossipCluster):
     def start_member(self, number: int, former: Gossip | None = None) -> None:
         """Start a node for the first time, after a crash, or as a new member after its former membership."""
         seeds = tuple(address(each) for each in range(1, min(3, self.size) + 1))
-        contacts, members = (former.addresses, former.possible_members) if former is not None else ((), ())
-        founders = tuple(dict.fromkeys((*seeds, *members)))
+        members = former.view.members if former is not None and former.view is not None else ()
+        former_members = [member.address for member in members if member.address != address(number)]
         me = Member(next(self._uids) * 1_000 + number, *address(number), f"node-{number}")
         rng = random.Random(self.rng.random())
-        gossip = Gossip(me, founders, contacts, ClusterSettings(), rng, self.now)
+        gossip = Gossip(me, seeds, former_members, ClusterSettings(), rng, self.now)
         detector = FailureDetector(me.uid, DetectorSettings(), rng)
         downing = Downing(KeepMajority(), ClusterSettings())
         node = MemberNode(gossip, me.uid, me.address, detector=detector, downing=downing, seeds=seeds)

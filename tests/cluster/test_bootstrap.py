@@ -17,7 +17,7 @@ def claimed(messages: list[SendToAddress]) -> list[Address]:
 
 def begin() -> Bootstrap:
     """The first of three seeds, which has sent its surveys."""
-    bootstrap = Bootstrap(Member(1, "n1", 1, "n1"), SEEDS, (), 0.0)
+    bootstrap = Bootstrap(Member(1, "n1", 1, "n1"), SEEDS, 0.0)
     bootstrap.tick(0.0)
     return bootstrap
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
-from casty_trio.cluster import gossip as module, membership_view
+from casty_trio.cluster import membership_view
 from casty_trio.cluster.gossip import (
     Gossip,
     GossipEffect,
@@ -26,7 +26,6 @@ from casty_trio.cluster.messages import (
     GossipView,
     Join,
     JoinRefused,
-    OtherClusterFound,
     SendToAddress,
     Survey,
     SurveyAnswer,
@@ -133,12 +132,13 @@ def test_c2_founder_that_joins_a_larger_cluster_grants_nobody_the_right_to_found
     assert node.receive(1.1, Sender(2, address(2)), FoundingClaim(1)) == [SendToAddress(address(2), 0, answer)]
 
 
-def test_contacts_without_a_cluster_do_not_count_as_seeds() -> None:
-    """C2: only seeds vote on a new cluster."""
+def test_former_members_count_for_a_majority_and_are_not_dialled() -> None:
+    """C2, C9: their cluster may still exist, and their addresses may belong to strangers."""
     cluster = GossipCluster(1)
-    nodes = [cluster.start(1, [8, 9], contacts=[2]), cluster.start(2, [8, 9], contacts=[1])]
+    nodes = [cluster.start(number, [1, 2], former_members=[8, 9]) for number in (1, 2)]
     cluster.run(60)
     assert [node.view for node in nodes] == [None, None]
+    assert nodes[0].gossip.addresses == (address(2),)
 
 
 def test_unreachable_majority_of_the_lowest_address_does_not_delay_others() -> None:
@@ -301,14 +301,13 @@ def test_two_clusters_that_meet_become_one(seed: int) -> None:
         cluster.start(number, seeds)
     assert cluster.run(20, lambda: cluster.agreed(1, 2, 3) and cluster.agreed(4, 5))
     smaller_cluster = [cluster.nodes[address(number)] for number in (4, 5)]
-    cluster.apply(1, lambda gossip, now: gossip.set_seeds(now, [address(4)]) or [])  # type: ignore[func-returns-value]
+    cluster.apply(1, lambda gossip, now: gossip.set_seeds(now, [address(4)]))
     assert cluster.run(20, lambda: all(node.ended is not None for node in smaller_cluster))
     for node in smaller_cluster:
         assert node.ended is not None
         assert not node.ended.left
         cluster.crash(node.address[1] - 1_000)
-        cluster.start(node.address[1] - 1_000, [], contacts=[1])
-        cluster.nodes[node.address].gossip.set_seeds(cluster.now, [address(1)])
+        cluster.start(node.address[1] - 1_000, [1])
     assert cluster.run(20, lambda: cluster.agreed(1, 2, 3, 4, 5))
 
 
@@ -404,7 +403,7 @@ def test_seeds_outside_the_cluster_are_contacted_at_the_interval() -> None:
     cluster = GossipCluster(63)
     cluster.start(1, settings=ClusterSettings(contact_interval=5.0))
     assert cluster.run(0.0, lambda: cluster.agreed(1))
-    cluster.apply(1, lambda gossip, now: gossip.set_seeds(now, [address(9)]) or [])  # type: ignore[func-returns-value]
+    cluster.apply(1, lambda gossip, now: gossip.set_seeds(now, [address(9)]))
     sent = record_sent(cluster, Survey)
     cluster.run(60)
     assert len(sent) == 12
@@ -497,17 +496,6 @@ def test_full_cluster_refuses_another_member(monkeypatch: pytest.MonkeyPatch) ->
     assert "takes no more" in reasons[0]
 
 
-def test_number_of_remembered_contacts_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MAX_CONTACTS", 3)
-    cluster = formed_cluster(78, 1)
-    gossip = cluster.nodes[address(1)].gossip
-    for number in range(2, 9):
-        member = Member(number, *address(number), f"node-{number}")
-        gossip.receive(cluster.now, Sender(number, member.address), Join(member))
-        gossip.receive(cluster.now, Sender(number, member.address), OtherClusterFound(*address(number + 100)))
-    assert [each for each in gossip.addresses if each[1] > 1_050] == [address(107), address(108)]
-
-
 def test_join_request_for_another_node_is_refused() -> None:
     gossip = formed_cluster(79, 1).nodes[address(1)].gossip
     [answer] = gossip.receive(50.0, STRANGER, Join(Member(5, *address(5), "node-5")))
@@ -531,7 +519,6 @@ def test_node_without_a_cluster_ignores_gossip_and_join_requests() -> None:
         GossipStatus(3, 1),
         GossipView(MembershipView(3)),
         Join(member),
-        OtherClusterFound("h", 1),
     ):
         assert gossip.receive(1.0, STRANGER, message) == []
 
@@ -574,6 +561,21 @@ def test_c6_smaller_of_two_sides_that_removed_each_other_ends(own_side_is_larger
     effects = gossip.receive(cluster.now, Sender(two.uid, two.address), GossipView(other_view))
     assert any(isinstance(effect, MembershipEnded) for effect in effects) is not own_side_is_larger
     assert any(isinstance(effect, SendToAddress) for effect in effects) is own_side_is_larger
+
+
+def test_c9_outdated_view_never_outweighs_the_members_that_have_replaced_it() -> None:
+    """All members in it were removed, so its size does not count."""
+    cluster = formed_cluster(88, 3)
+    outdated = cluster.nodes[address(1)].gossip
+    assert outdated.view is not None
+    old_view, new = outdated.view, Member(9, *address(9), "node-9", status=MemberStatus.UP, up_number=4)
+    new_view = old_view.with_member(new).without(member.uid for member in old_view.members)
+    current = cluster.start(9, uid=9).gossip
+    current.view = new_view
+    current.receive(cluster.now, Sender(outdated.me.uid, address(1)), GossipView(old_view))
+    outdated.receive(cluster.now, Sender(9, address(9)), GossipView(new_view))
+    assert current.ended is None
+    assert outdated.ended == MembershipEnded(False, "the cluster continues without it")
 
 
 def test_c6_member_that_is_declared_down_is_told_at_once() -> None:

@@ -22,7 +22,6 @@ MESSAGES = [
     messages.JoinRefused("no"),
     messages.GossipStatus(1, 2),
     messages.GossipView(VIEW),
-    messages.OtherClusterFound("10.0.0.2", 1),
     messages.Ping(1),
     messages.Pong(1),
     messages.Probe(1, 2),
@@ -94,8 +93,3 @@ def test_w2_impossible_cluster_size_is_refused() -> None:
     for message in (messages.Survey(1, MAX_MEMBERS + 1), messages.SurveyAnswer(1, MAX_MEMBERS + 1), messages.Survey(1, -1)):
         with pytest.raises(ProtocolError, match="malformed"):
             messages.unpack(messages.pack(message))
-
-
-def test_w2_invalid_port_of_another_cluster_is_refused() -> None:
-    with pytest.raises(ProtocolError, match="malformed"):
-        messages.unpack(messages.pack(messages.OtherClusterFound("10.0.0.1", 65_536)))

@@ -192,7 +192,6 @@ def membership_messages() -> Iterator[bytes]:
         messages.GossipStatus(5, 1),
         messages.GossipView(view),
         messages.GossipView(view.without([1])),
-        messages.OtherClusterFound("h", 3),
         messages.Ping(1),
         messages.Pong(1),
         messages.Probe(3, 1),

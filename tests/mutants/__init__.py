@@ -400,6 +400,24 @@ MUTANTS = [
         ("Gossip._size", "self.outdated", "False"),
     ),
     _mutant(
+        "C9",
+        "two sides that have removed each other never meet",
+        "cluster/test_splits.py::test_c9_three_equal_parts_become_one_cluster",
+        ("Dialer._wait_and_dial", "peer.wanted", "False"),
+    ),
+    _mutant(
+        "C9-tokens",
+        "the store refuses the side that has stayed",
+        "cluster/test_splits.py::test_c9_entities_answer_although_the_side_that_claimed_them_never_returns",
+        ("ShardRouter.request_higher_token", "refused[0] + TERM_LEAP", "refused[0]"),
+    ),
+    _mutant(
+        "C10",
+        "a node asks the address of an unreachable member for its cluster",
+        "cluster/test_strangers.py::test_c10_stranger_at_the_address_of_a_crashed_member_stays_in_its_own_cluster",
+        ("Gossip._survey_absent", "dict.fromkeys(self._seeds)", "self.addresses"),
+    ),
+    _mutant(
         "C8",
         "a leaving node keeps its shards until it ends",
         "sharding/test_several_nodes.py::test_planned_changes_lose_no_message",

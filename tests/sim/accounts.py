@@ -261,9 +261,10 @@ class DurableChanges(Invariant):
 
 
 class AccountTraffic:
-    """Sends deposits from all nodes."""
+    """Sends ``rate`` deposits per second from each node."""
 
-    def __init__(self, bench: Bench) -> None:
+    def __init__(self, bench: Bench, rate: float) -> None:
+        self._rate = rate
         self._bench = bench
         observer = bench.observer
         self.store: SimulatedStore = SimulatedStore(bench.sim.rng("store"), lambda: observer.healed_at < inf)
@@ -285,7 +286,7 @@ class AccountTraffic:
     ) -> None:
         owners: list[str] = []
         while True:
-            await trio.sleep(rng.expovariate(2.5))
+            await trio.sleep(rng.expovariate(self._rate))
             owners = owners or rng.sample(OWNERS, len(OWNERS))
             nursery.start_soon(self._ask, system, life, ref, owners.pop())
 
@@ -301,17 +302,23 @@ class AccountTraffic:
             self._changes.confirmed(life.node, owner, number, asked_at, reply)
 
 
-def accounts(bench: Bench) -> NodeProgram:
-    """Setup of the simulated runs: the nodes of one cluster with durable accounts."""
+def accounts(bench: Bench, *, rate: float = 2.5, **more: Any) -> NodeProgram:
+    """Setup of the simulated runs: the nodes of one cluster with durable accounts.
+
+    Parameters:
+        bench: the bench that runs them.
+        rate: the deposits per second from each node.
+        more: further arguments of each node's `ClusteredActorSystem`.
+    """
     bench.observer.add(HandOffs(bench))
-    traffic = AccountTraffic(bench)
+    traffic = AccountTraffic(bench, rate)
     bench.expected = (NodeDownedError,)
     link = bench.plan.knobs.link(keep_alive=1.0, dead_after=6.0)
-    seeds = [(name, PORT) for name in bench.names]
+    options = {"seed_nodes": [(name, PORT) for name in bench.names], **more}
 
     async def node(env: SimulatedEnv, name: str) -> None:
         system = ClusteredActorSystem(
-            "bank", name, PORT, name, seed_nodes=seeds, link=link, insecure=True, env=env, store=traffic.store
+            "bank", name, PORT, name, link=link, insecure=True, env=env, store=traffic.store, **options
         )
         async with system:
             life = bench.observer.attach(name, system)

@@ -31,6 +31,9 @@ END = "<!-- end of simulation -->"
 DEFAULT_PROGRAM = "tests.sim.clustered:clustered_with_crashes"
 """The setup that is used without ``--program``."""
 
+SWARM = Swarm()
+"""The swarm that is used without ``--swarm``."""
+
 REPLAY_EVERY = 50
 """One of this many seeds is run twice."""
 
@@ -102,10 +105,9 @@ class Totals:
             before = self.figures.get(name, 0.0)
             self.figures[name] = max(before, value) if most else before + value
 
-    @property
-    def missing_faults(self) -> list[str]:
+    def missing_faults(self, swarm: Swarm) -> list[str]:
         """Kinds of faults that never took place."""
-        return [kind.__name__ for kind in Swarm.kinds if not self.faults[kind.__name__]]
+        return [kind.__name__ for kind in swarm.kinds if not self.faults[kind.__name__]]
 
     @property
     def missing_hand_off_crashes(self) -> list[str]:
@@ -164,7 +166,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def run_slice(options: argparse.Namespace) -> int:
     """Run the seeds that are missing in the results until the time is over."""
-    setup, swarm, total = import_object(options.program), Swarm(), Totals()
+    setup, swarm, total = import_object(options.program), import_object(options.swarm), Totals()
     lines = read(options.results)
     for line in lines:
         total.add(line)
@@ -183,13 +185,13 @@ def run_slice(options: argparse.Namespace) -> int:
     print("\n".join(total.lines()))
     if options.update_docs:
         write_between(PAGE, BEGIN, END, "\n".join(total.table()))
-    return exit_status(total, options.enough)
+    return exit_status(total, swarm, options.enough)
 
 
-def exit_status(total: Totals, enough: int) -> int:
+def exit_status(total: Totals, swarm: Swarm, enough: int) -> int:
     """The exit status of the process. With few seeds, not every kind of fault is required."""
     problems = [f"seed {seed} failed" for seed in total.failed]
-    problems += [f"no {kind} took place" for kind in total.missing_faults] if total.seeds >= enough else []
+    problems += [f"no {kind} took place" for kind in total.missing_faults(swarm)] if total.seeds >= enough else []
     problems += (
         [f"no {kind} took place" for kind in total.missing_hand_off_crashes]
         if total.seeds >= HAND_OFF_FACTOR * enough
@@ -208,6 +210,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, help="the same in seconds")
     parser.add_argument("--results", type=Path, help="file to which lines are added; the next run continues from it")
     parser.add_argument("--program", default=DEFAULT_PROGRAM, metavar="MODULE:FUNCTION", help="the setup of what is tested")
+    parser.add_argument("--swarm", default="tests.sim.swarm:SWARM", metavar="MODULE:NAME", help="generates the plans")
     parser.add_argument("--failures", type=int, default=5, help="number of failures after which the run stops")
     parser.add_argument("--update-docs", action="store_true", help=f"write the table into {PAGE.name}")
     parser.add_argument("--enough", type=int, default=20, help="number of seeds from which each kind of fault is required")

@@ -1,0 +1,129 @@
+"""Setup for splits: durable accounts, with a random downing strategy, and with pauses that are longer than a lease.
+
+    python -m tests.sim.swarm --program tests.sim.splits:splits --swarm tests.sim.splits:SWARM --seeds 0..200
+
+With some strategies, both sides of a partition continue. Some time after the last fault, there has to be one cluster again,
+in which every account answers and no confirmed deposit is lost.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+from dataclasses import dataclass
+from itertools import combinations
+from typing import Any, Final
+
+import trio
+
+from casty_trio import (
+    Decision,
+    DownAll,
+    DowningStrategy,
+    KeepLease,
+    KeepMajority,
+    KeepOldest,
+    Lease,
+    MemberStatus,
+    Situation,
+    StaticQuorum,
+)
+from casty_trio.testing import Bench, Invariant, Swarm
+from casty_trio.testing.faults import Crash, Isolate, LongPause, Partition, Pause, Restart, Stall
+from casty_trio.testing.simulation import NodeProgram
+from tests.sim.accounts import PORT, accounts
+from tests.sim.memberships import system_of
+
+__all__ = ["SWARM", "ExpiringLease", "KeepBoth", "OneCluster", "splits"]
+
+SWARM: Final = Swarm(
+    kinds=(LongPause, LongPause, Partition, Isolate, Stall, Pause, Crash, Restart),
+    chance=0.7,
+    nodes=(3, 5),
+    length=(110.0, 140.0),
+    calm=70.0,
+    pace=(6.0, 20.0),
+    longest=50.0,
+)
+"""Few and long faults, so that both sides have time to remove each other. `LongPause` counts twice."""
+
+
+class ExpiringLease(Lease):
+    """A lease that all nodes reach. Another name gets it `ttl` seconds after the last request of its holder."""
+
+    ttl = 40.0
+
+    def __init__(self) -> None:
+        self._holder, self._until = "", 0.0
+
+    async def acquire(self, holder: str) -> bool:
+        if holder == self._holder or self._until <= trio.current_time():
+            self._holder, self._until = holder, trio.current_time() + self.ttl
+        return holder == self._holder
+
+    async def release(self, holder: str) -> None:
+        if holder == self._holder:
+            self._until = 0.0
+
+
+@dataclass(frozen=True)
+class KeepBoth(DowningStrategy):
+    """Lets every side of a partition continue."""
+
+    def decide(self, situation: Situation) -> Decision:
+        return Decision(tuple(uid for uid in situation.unreachable if uid != situation.self_uid), "keeping every side")
+
+
+class OneCluster(Invariant):
+    """Some time after the last fault, all nodes are up in one cluster.
+
+    Attributes:
+        was_split: whether there were two clusters with the same id and no common member.
+    """
+
+    name = "C9 one cluster again"
+
+    def __init__(self) -> None:
+        self.was_split: bool = False
+
+    def poll(self) -> None:
+        states = [system_of(life).cluster_state for life in self.observer.living()]
+        parts = [(state.cluster, {member.uid for member in state.members}) for state in states if state.members]
+        self.was_split |= any(one[0] == other[0] and one[1].isdisjoint(other[1]) for one, other in combinations(parts, 2))
+
+    def at_rest(self) -> None:
+        systems = {life.node: system_of(life) for life in self.observer.living()}
+        expected = {(system.self_node.uid, MemberStatus.UP) for system in systems.values()}
+        for name in self.observer.nodes.names:
+            members = systems[name].members if name in systems else ()
+            if {(member.uid, member.status) for member in members} != expected:
+                self.fail(f"its members are {[f'{member.node_id} {member.status}' for member in members]}", name)
+
+    def report(self) -> Mapping[str, float]:
+        return {"runs with a split cluster": self.was_split}
+
+
+def draw_options(rng: random.Random, names: tuple[str, ...]) -> dict[str, Any]:
+    """The strategy, the seeds and ``on_downed`` of all nodes."""
+    lease = KeepLease(ExpiringLease())
+    strategies = (lease, lease, lease, KeepBoth(), KeepBoth(), KeepMajority(), KeepOldest(), DownAll())
+    seeds = [(name, PORT) for name in rng.choice((names, names, names[:1], names[-2:]))]
+
+    async def discover() -> list[tuple[str, int]]:
+        return seeds
+
+    return {
+        "downing": rng.choice((*strategies, StaticQuorum(len(names) // 2 + 1))),
+        "seed_nodes": rng.choice((seeds, seeds, discover)),
+        "on_downed": rng.choice(("raise", "rejoin")),
+    }
+
+
+def splits(bench: Bench) -> NodeProgram:
+    """As `accounts`, with options that the seed selects.
+
+    Examples:
+        >>> run_plan(splits, SWARM.plan(seed=7))
+    """
+    bench.observer.add(OneCluster())
+    return accounts(bench, rate=0.8, **draw_options(bench.sim.rng("options"), bench.names))

@@ -1,0 +1,38 @@
+"""Simulated splits: random plans with long pauses end in one cluster."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+from casty_trio import KeepLease
+from casty_trio.remote.node import Dialer
+from casty_trio.testing import Bench, InvariantError, Plan, run_plan
+from casty_trio.testing.faults import LongPause
+from casty_trio.testing.simulation import NodeProgram
+from tests.sim.accounts import accounts
+from tests.sim.splits import SWARM, ExpiringLease, OneCluster, splits
+
+PLAN = Plan(seed=1, nodes=3, steps=(LongPause(at=10, node="node-3", seconds=55, offline=25),), length=91, calm=40)
+
+
+def with_lease(bench: Bench) -> NodeProgram:
+    bench.observer.add(OneCluster())
+    return accounts(bench, rate=0.8, downing=KeepLease(ExpiringLease()))
+
+
+def test_pause_that_is_longer_than_the_lease_splits_the_cluster_for_a_while() -> None:
+    """C9."""
+    assert run_plan(with_lease, PLAN).figures["runs with a split cluster"] == 1
+
+
+@pytest.mark.long
+def test_split_that_never_heals_is_found() -> None:
+    with patch.object(Dialer, "_exchange_views"), pytest.raises(InvariantError, match="one cluster again"):
+        run_plan(with_lease, PLAN)
+
+
+@pytest.mark.long
+def test_random_plan_ends_in_one_cluster() -> None:
+    assert run_plan(splits, SWARM.plan(0)).figures["confirmed"] > 100
