@@ -44,8 +44,9 @@ def pyenv_folders() -> Iterator[str]:
             yield str(max(releases, key=lambda release: int(release.name.split(".")[-1])) / "bin")
 
 
-# First on PATH, because pyenv has shims for versions that are not active, and these fail.
-os.environ["PATH"] = os.pathsep.join([*pyenv_folders(), os.environ["PATH"]])
+# First on PATH, because pyenv has shims for versions that are not active, and these fail. The last folder has the
+# programs for the session `servers`.
+os.environ["PATH"] = os.pathsep.join([*pyenv_folders(), os.environ["PATH"], str(ROOT / ".nox" / "kubernetes" / "bin")])
 
 
 def group(*names: str) -> list[str]:
@@ -90,7 +91,6 @@ def matrix(session: nox.Session) -> None:
 def servers(session: nox.Session) -> None:
     """Run the tests that need etcd, Kubernetes or Azurite. docs/contributing.md shows how to install these."""
     session.install("-e", ".", *group("test"))
-    session.env["PATH"] = os.pathsep.join([os.environ["PATH"], str(ROOT / ".nox" / "kubernetes" / "bin")])
     paths = ["tests/cli", "tests/discovery", "tests/test_leases.py", "tests/test_kubernetes_leases.py"]
     one_api_server = ["--dist", "loadgroup"]  # one process runs all tests that need Kubernetes
     pytest(session, "-m", "servers", *one_api_server, *paths, *session.posargs)
