@@ -375,14 +375,15 @@ class Gossip:
     ) -> list[GossipEffect]:
         """Decide between two views without a common member. A merge would remove the members of both.
 
-        If only one view has removed members of the other one, that other view is out of date. Otherwise, both sides of a
-        partition have continued, and the weaker one yields.
+        If only one view has removed members of the other one, that other view loses. Otherwise, the weaker one loses. A node
+        that may have been out of touch is down then. Other nodes have continued after a partition, and yield.
         """
         we_are_out = any(_is_removed_or_down(theirs, uid) for uid in _present(view))
         they_are_out = any(_is_removed_or_down(view, uid) for uid in _present(theirs))
-        if we_are_out and not they_are_out:
+        is_behind = we_are_out and not they_are_out
+        if is_behind and (self.outdated or membership_view.unreachable_uids(view)):
             return self.down(now, [self.me.uid], "the cluster continues without it")
-        if we_are_out == they_are_out and not theirs.yields_to and _strength(theirs) > _strength(view):
+        if is_behind or (we_are_out == they_are_out and not theirs.yields_to and _strength(theirs) > _strength(view)):
             return self._update(now, replace(view, yields_to=view.cluster))
         return [send_to(sender, GossipView(view))] if not theirs.yields_to else []
 

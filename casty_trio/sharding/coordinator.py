@@ -316,7 +316,7 @@ class ShardCoordinator:
         self._unassigned: dict[int, None] = {}
         self._pending: dict[int, None] = {}  # shards that are starting or moving
         self._moves: dict[int, tuple[int, float]] = {}  # target and start time of each move, by shard
-        self._retry_at = 0.0
+        self._retry_at = math.inf
         self._rebalance_at = math.inf
         self._throttle = RebalanceThrottle(self._settings.rebalance_interval, self._settings.longest_stay)
         self._must_rebalance = False  # whether to ask the strategy for moves as soon as no shard is pending
@@ -781,9 +781,9 @@ class ShardCoordinator:
     def _schedule(self, now: float) -> None:
         unconfirmed = any(region.acked < self._number for region in self._regions.values())
         waits = not self._answered.issuperset(self._members) or bool(self._pending) or unconfirmed
-        if waits and self._retry_at <= now:
-            self._retry_at = now + self._settings.retry
-        self.next_wakeup = min(self._retry_at if waits else math.inf, self._rebalance_at if self.active else math.inf)
+        # A retry that is due stays due. Otherwise, a region that repeats its report at the same rate would prevent it.
+        self._retry_at = min(self._retry_at, now + self._settings.retry) if waits else math.inf
+        self.next_wakeup = min(self._retry_at, self._rebalance_at if self.active else math.inf)
 
 
 def _statuses(members: dict[int, Member]) -> dict[int, MemberStatus]:

@@ -563,11 +563,13 @@ def test_c6_smaller_of_two_sides_that_removed_each_other_ends(own_side_is_larger
     assert any(isinstance(effect, SendToAddress) for effect in effects) is own_side_is_larger
 
 
-def test_c9_outdated_view_never_outweighs_the_members_that_have_replaced_it() -> None:
+@pytest.mark.parametrize("was_late", [True, False])
+def test_c9_outdated_view_never_outweighs_the_members_that_have_replaced_it(was_late: bool) -> None:
     """All members in it were removed, so its size does not count."""
     cluster = formed_cluster(88, 3)
     outdated = cluster.nodes[address(1)].gossip
     assert outdated.view is not None
+    outdated.outdated = was_late
     old_view, new = outdated.view, Member(9, *address(9), "node-9", status=MemberStatus.UP, up_number=4)
     new_view = old_view.with_member(new).without(member.uid for member in old_view.members)
     current = cluster.start(9, uid=9).gossip
@@ -575,7 +577,8 @@ def test_c9_outdated_view_never_outweighs_the_members_that_have_replaced_it() ->
     current.receive(cluster.now, Sender(outdated.me.uid, address(1)), GossipView(old_view))
     outdated.receive(cluster.now, Sender(9, address(9)), GossipView(new_view))
     assert current.ended is None
-    assert outdated.ended == MembershipEnded(False, "the cluster continues without it")
+    assert outdated.ended is not None
+    assert outdated.ended.moves is not was_late
 
 
 def test_c6_member_that_is_declared_down_is_told_at_once() -> None:

@@ -35,4 +35,5 @@ def test_split_that_never_heals_is_found() -> None:
 
 @pytest.mark.long
 def test_random_plan_ends_in_one_cluster() -> None:
-    assert run_plan(splits, SWARM.plan(0)).figures["confirmed"] > 100
+    """In this plan, the request of the new term for a report is lost once."""
+    assert run_plan(splits, SWARM.plan(36)).figures["confirmed"] > 100
