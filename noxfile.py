@@ -80,7 +80,7 @@ def tests(session: nox.Session) -> None:
     pytest(session, *(session.posargs or USUAL_TESTS))
 
 
-@nox.session(python=PYTHONS)
+@nox.session(python=[*PYTHONS, "3.14"])
 def matrix(session: nox.Session) -> None:
     """Run the tests with each installed Python version, or with one: `nox -s matrix-3.12`."""
     session.install("-e", ".", *group("test"))

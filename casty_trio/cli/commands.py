@@ -19,7 +19,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Any, NoReturn, get_origin, get_type_hints
+from typing import Any, NoReturn
 
 import msgspec
 import trio
@@ -41,6 +41,9 @@ from casty_trio.model.entity import shard_of
 from casty_trio.model.events import TopologySnapshot
 from casty_trio.model.member import Member
 from casty_trio.model.ref import ActorRef
+from casty_trio.serialization.pydantic_models import input_name, is_model, parse_model
+from casty_trio.serialization.type_inspection import class_of, fields_of, is_data, runtime_class
+from casty_trio.serialization.wrapped_types import wrapper_of
 from casty_trio.settings import Settings
 from casty_trio.system import ClusteredActorSystem, shutdown_on_signals
 from casty_trio.tls import Config
@@ -394,7 +397,15 @@ def _split_entity(text: str) -> tuple[str, str]:
 def _format_reply(reply: Any, *, as_json: bool) -> str:
     if not as_json:
         return reply if isinstance(reply, str) else repr(reply)
-    return msgspec.json.encode(reply, enc_hook=repr).decode()
+    return msgspec.json.encode(reply, enc_hook=_as_json).decode()
+
+
+def _as_json(value: Any) -> object:
+    """Convert a value that JSON does not have. A secret of pydantic becomes asterisks."""
+    cls = class_of(value)
+    if is_model(cls):
+        return value.root if cls.__pydantic_root_model__ else dict(value)
+    return repr(value) if ActorRef in cls.__mro__ or wrapper_of(cls) is None else str(value)
 
 
 async def _publish(options: argparse.Namespace, env: Env) -> None:
@@ -417,22 +428,33 @@ def _read_message(options: argparse.Namespace) -> tuple[type, dict[str, Any], st
     cls = import_object(options.message)
     if not isinstance(cls, type):
         raise SettingsError(f"{cls!r} is not a message class")
-    hints = get_type_hints(cls)
+    hints = {field.alias: field.annotation for field in fields_of(cls)} if is_data(cls) else {}
     try:
-        values = msgspec.json.decode(options.fields, type=dict[str, Any])
-        fields = {name: msgspec.convert(value, hints[name]) for name, value in values.items()}
+        fields = msgspec.json.decode(options.fields, type=dict[str, Any])
+        if not is_model(cls):  # a model parses its input itself, with its aliases and validators
+            fields = {name: msgspec.convert(value, hints[name], dec_hook=_from_json) for name, value in fields.items()}
     except KeyError as error:
         raise SettingsError(f"{cls.__name__} has no field {error}") from error
     except (ValueError, TypeError, msgspec.MsgspecError) as error:  # in older releases, MsgspecError is not a ValueError
         raise SettingsError(f"{cls.__name__} cannot hold {options.fields!r:.100}: {error}") from error
-    refs = [name for name, hint in hints.items() if name not in fields and (get_origin(hint) or hint) is ActorRef]
-    return cls, fields, refs[0] if refs else None
+    refs = [name for name, hint in hints.items() if name not in fields and runtime_class(hint) is ActorRef]
+    return cls, fields, input_name(cls, refs[0]) if refs else None
+
+
+def _from_json(annotation: Any, value: Any) -> Any:
+    """Convert a part of the JSON to a type that msgspec does not support."""
+    if is_model(annotation):
+        return parse_model(annotation, value)
+    wrapper = None if runtime_class(annotation) is ActorRef else wrapper_of(annotation)
+    if wrapper is None:
+        return value  # msgspec refuses it, and names both types
+    return wrapper.wrap(msgspec.convert(value, wrapper.part, dec_hook=_from_json))
 
 
 def _create(cls: type, fields: dict[str, Any]) -> Any:
     try:
-        return cls(**fields)
-    except TypeError as error:
+        return parse_model(cls, fields) if is_model(cls) else cls(**fields)
+    except (TypeError, ValueError) as error:
         raise SettingsError(f"cannot create {cls!r}: {error}") from error
 
 

@@ -3,7 +3,8 @@
 `Behaviors` calls these functions while the caller's frame still exists. So text annotations (``from __future__ import
 annotations``) can use names that are local to a function: they are looked up in the function's closure, its globals, and
 then in the frames of the callers, nearest first. If an annotation cannot be resolved, the result is empty, and a caller that
-needs a type raises an error. Only source text of the program is evaluated, never text from another node.
+needs a type raises an error. From Python 3.14 on, annotations are evaluated when they are read. Then one that cannot be
+resolved does not affect the others. Only source text of the program is evaluated, never text from another node.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import builtins
 import functools
 import inspect
+import sys
 import types
 import typing
 from collections import ChainMap
@@ -25,12 +27,50 @@ FRAMES = 20
 UNRESOLVABLE = (NameError, AttributeError, TypeError, SyntaxError, ValueError, LookupError)
 """Exceptions that the evaluation of a program's annotation may raise."""
 
-_WRAPPERS = {
-    getattr(typing, name)
-    for name in ("Annotated", "Required", "NotRequired", "ReadOnly", "Final", "ClassVar")
-    if hasattr(typing, name)  # ReadOnly came with 3.13
+_QUALIFIERS = {
+    f"{module}.{name}"
+    for module in ("typing", "typing_extensions")
+    for name in ("Required", "NotRequired", "ReadOnly", "Final", "ClassVar")
 }
 _AWAITABLES = (Awaitable, Coroutine)
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    # Without this format, one name that is imported only for type checkers makes all annotations of its owner unreadable.
+    own_annotations = functools.partial(inspect.get_annotations, format=Format.FORWARDREF)
+    signature_of = functools.partial(inspect.signature, annotation_format=Format.FORWARDREF)
+else:
+    own_annotations = inspect.get_annotations
+    signature_of = inspect.signature
+
+
+def class_annotation(cls: type, name: str) -> Any:
+    """Evaluate the annotation of one attribute of a class or of its bases. The other annotations may be unresolvable.
+
+    Raises:
+        KeyError: the attribute has no annotation.
+        NameError: its annotation cannot be resolved. It may also raise the other exceptions in `UNRESOLVABLE`.
+    """
+    for owner in cls.__mro__:
+        annotations = own_annotations(owner)
+        if name in annotations:
+            namespace = {"__annotations__": {name: annotations[name]}, "__module__": owner.__module__}
+            parameters = {each.__name__: each for each in getattr(owner, "__type_params__", ())}
+            module = getattr(sys.modules.get(owner.__module__), "__dict__", {})
+            scopes = ChainMap(parameters, module, dict(vars(owner)))  # in ``date: date = None``, the type is the global
+            return typing.get_type_hints(type("Holder", (), namespace), module, scopes, include_extras=True)[name]
+    raise KeyError(name)
+
+
+def is_typed_dict(cls: Any) -> bool:
+    """Whether a class is a ``TypedDict``, also one of typing_extensions, which pydantic requires on Python 3.11."""
+    return isinstance(cls, type) and dict in cls.__mro__ and hasattr(cls, "__required_keys__")
+
+
+def is_qualifier(origin: object) -> bool:
+    """Whether the origin of an annotation is ``Required``, ``ReadOnly``, ``Final`` or the like."""
+    return origin is not None and str(origin) in _QUALIFIERS  # by name, because typing_extensions has its own
 
 
 def strip_annotation(annotation: Any) -> Any:
@@ -47,7 +87,7 @@ def strip_annotation(annotation: Any) -> Any:
             annotation = origin.__value__[get_args(annotation)]
         elif isinstance(annotation, typing.NewType):
             annotation = annotation.__supertype__
-        elif origin in _WRAPPERS:
+        elif origin is typing.Annotated or is_qualifier(origin):
             annotation = get_args(annotation)[0]
         else:
             return type(None) if annotation is None else annotation
@@ -103,7 +143,7 @@ def handler_message_types(handler: Any) -> tuple[Any, ...]:
 def parameter_types(target: Any, position: int) -> tuple[Any, ...]:
     """Read the types in the annotation of one parameter of a function, as `handler_message_types` does."""
     try:
-        names = tuple(inspect.signature(target).parameters)
+        names = tuple(signature_of(target).parameters)
     except UNRESOLVABLE:
         return ()
     return _read(_registrable, target, names[position]) if len(names) > position else ()
@@ -129,11 +169,16 @@ def is_union(annotation: Any) -> bool:
     return get_origin(annotation) in (Union, types.UnionType)
 
 
+def union_of(members: Iterable[Any]) -> Any:
+    """Create a union of types that are only known at run time."""
+    union: Any = Union  # the special form, for checkers take no variables in it
+    return union[tuple(members)]
+
+
 def _read(read: Callable[[Any], Iterable[Any]], target: Any, name: str) -> tuple[Any, ...]:
     """Evaluate one annotation, and return what ``read`` finds in it; () if it is missing or cannot be resolved."""
     function = _function(target)
-    annotations = getattr(function, "__annotations__", {})
-    if name not in annotations:
+    if function is None or name not in (annotations := own_annotations(function)):
         return ()
     scopes: list[Any] = [_closure(function), function.__globals__, vars(builtins)]
     # `get_type_hints` also resolves text inside generics, but needs an object with annotations.

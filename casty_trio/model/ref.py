@@ -89,6 +89,11 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
         address = self.address
         return hash((address.path, address.incarnation))
 
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source: object, handler: object) -> dict[str, Any]:
+        """Let pydantic models have refs in their fields."""
+        return {"type": "is-instance", "cls": cls}
+
     def __copy__(self) -> Self:
         return self  # as of any frozen value; a second ref would have counts of its own
 

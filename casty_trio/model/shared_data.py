@@ -11,11 +11,12 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Set as AbstractSet
 from contextlib import aclosing, asynccontextmanager
 from types import NoneType
-from typing import Annotated, Any, ClassVar, Final, Generic, Literal, NamedTuple, Protocol, TypeAlias, TypeVar, is_typeddict
+from typing import Annotated, Any, ClassVar, Final, Generic, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import msgspec
 from msgspec import Meta
 
+from casty_trio.model.message_types import is_typed_dict
 from casty_trio.validation import check_count, check_flag, check_seconds, check_text, refuse
 
 T = TypeVar("T")
@@ -285,7 +286,7 @@ def classes_of(item_type: Any) -> tuple[type, ...]:
     """The classes of the items that a program expects. Only classes can be checked, and no types such as ``list[int]``."""
     if item_type is float:
         return float, int  # an int may stand for a float
-    if isinstance(item_type, type) and item_type is not Any and not is_typeddict(item_type):
+    if isinstance(item_type, type) and item_type is not Any and not is_typed_dict(item_type):
         cls: type[Any] = item_type
         return (cls,)
     return (object,)

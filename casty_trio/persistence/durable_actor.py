@@ -72,6 +72,7 @@ from casty_trio.persistence.store import (
     check_key,
 )
 from casty_trio.serialization.encoding_errors import name_of
+from casty_trio.serialization.pydantic_models import generic_origin
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import is_data, runtime_class
 from casty_trio.transport.event_loops import as_failure
@@ -651,7 +652,8 @@ class DurableState:
         """Whether the annotation of the handler allows the class of a state. Only data classes are checked."""
         cls = type(cast("object", state))
         if cls is not type(self._behavior.initial_state) and cls not in self._accepted:
-            allowed = [runtime_class(each) for each in self._behavior.state_types() if each is not type(None)]
+            types = self._behavior.state_types()
+            allowed = [generic_origin(runtime_class(each)) for each in types if each is not type(None)]
             if allowed and all(map(is_data, allowed)) and not isinstance(state, tuple(allowed)):
                 return False
             self._accepted.add(cls)  # reading the annotation again for each change would take long

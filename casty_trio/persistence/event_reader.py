@@ -15,10 +15,11 @@ import trio
 
 from casty_trio.errors import DecodeError, StateVersionError, SystemClosedError
 from casty_trio.logs import ThrottledLogger
+from casty_trio.model.message_types import is_typed_dict
 from casty_trio.persistence.store import StoredEvent
 from casty_trio.persistence.store_calls import EVENT_BATCH, StoreCalls, checked_list
 from casty_trio.serialization.state_codec import StateCodec, decode_row
-from casty_trio.serialization.type_inspection import is_data, subclasses
+from casty_trio.serialization.type_inspection import fields_of, fits_typed_dict, is_data, runtime_class, subclasses
 from casty_trio.serialization.type_names import wire_name
 
 T = TypeVar("T")
@@ -85,7 +86,8 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
         }
         self._calls = calls
         self._codec = codec
-        self._types = types
+        self._types = tuple(map(runtime_class, types))
+        self._typed_dicts = [] if dict in types else [fields_of(each) for each in types if is_typed_dict(each)]
         self._tag = tag
         self._after = after  # the position of the last event that was returned or skipped
         self._follow = follow
@@ -123,6 +125,8 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
                 actor = f"{stored.kind}/{stored.entity_id}"
                 raise DecodeError(f"the event of {actor} at position {stored.position} cannot be read: {error}") from error
             self._take_first()
+            if cls is dict and self._typed_dicts and not any(fits_typed_dict(event, each) for each in self._typed_dicts):
+                continue
             return PersistedEvent(event, stored.position, stored.kind, stored.entity_id, stored.revision, stored.at)
 
     async def _read_more(self) -> None:

@@ -61,7 +61,7 @@ from casty_trio.remote.connection import (
 )
 from casty_trio.remote.peers import ClusterHooks, Peer, Peers, RemoteRef, on_reply
 from casty_trio.serialization import refs
-from casty_trio.serialization.codec import Codec, check_copy
+from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.refs import REPLY, EncodedMessage, pack_reply, unpack_reply
 from casty_trio.settings import LinkSettings
 from casty_trio.transport import messages as wire
@@ -815,5 +815,5 @@ class SerializationCheck:
         if len(body) > self._max_message:
             raise MessageTooLargeError(f"{name} of {len(body)} bytes exceeds the limit of {self._max_message} bytes")
         copy = self._codec.decode(name, body, read)
-        check_copy(message, copy)
+        self._codec.check_copy(message, name, copy)
         return copy

@@ -1,7 +1,7 @@
 """Encodes and decodes types that msgspec does not restore exactly.
 
-These are unions of data classes, base classes without fields, `Any`, some enums, types with hooks of the user's cattrs
-converter, and all types that contain one of them.
+These are unions of data classes, base classes without fields, `Any`, some enums, typed dicts, pydantic models, types with
+hooks of the user's cattrs converter, and all types that contain one of them.
 
 For each such type there are a *writer*, which turns values into plain ones for msgspec, a *reader* for the way back, and a
 *wire type*, the msgspec type of the encoded form. Bytes are always decoded as wire types and never as untyped values. So
@@ -19,7 +19,7 @@ import enum
 from collections import Counter
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Any, Final, Optional, Protocol, TypedDict
+from typing import Any, Final, Optional, Protocol, TypedDict, get_origin
 
 import cattrs
 import msgspec
@@ -28,20 +28,23 @@ from msgspec.msgpack import Decoder, Ext
 
 from casty_trio.errors import DecodeError, EncodeError
 from casty_trio.model.failures import escaped
+from casty_trio.model.message_types import strip_annotation, union_of
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.encoding_errors import name_of
+from casty_trio.serialization.pydantic_models import generic_origin, is_model, model_check, model_record, restore_model
 from casty_trio.serialization.type_inspection import (
     TypeInfo,
     TypeInspector,
     TypeKind,
     check_arguments,
     class_of,
+    fits_typed_dict,
     is_data,
     is_named_tuple,
     runtime_class,
-    union_of,
 )
 from casty_trio.serialization.type_names import wire_name
+from casty_trio.serialization.value_checks import check_size
 
 Write = Callable[[Any], Any]
 Read = Callable[[Any], Any]
@@ -91,6 +94,10 @@ class CattrsHooks:
         converter: converter of this codec. The user's hooks in it have priority.
         inspector: inspects types.
         directory: encodes and decodes tagged values.
+
+    Attributes:
+        checks_models: whether readers run the validators of pydantic models.
+        has_checked: whether a reader has done that. The validators may have changed the value.
     """
 
     def __init__(self, converter: cattrs.Converter, inspector: TypeInspector, directory: TypeDirectory) -> None:
@@ -100,6 +107,9 @@ class CattrsHooks:
         self._wires: dict[tuple[Any, bool], Any] = {}
         self._cached: dict[Any, tuple[Write, Read]] = {}
         self._bytes_left: int | None = None  # that may be scanned, while a message is decoded
+        self._is_in_hook = False
+        self.checks_models: bool = False
+        self.has_checked: bool = False
         # Used for the parts that a user's hook passes to its converter.
         converter.register_unstructure_hook_factory(self._serves, self.writer)
         converter.register_structure_hook_factory(self._serves, self._plain_reader)
@@ -151,20 +161,44 @@ class CattrsHooks:
         if self._inspector.native(info.annotation):
             return identity, identity
         if info.kind is TypeKind.CUSTOM:
-            structure, target = self._converter.get_structure_hook(info.annotation), info.annotation
-            return self._converter.get_unstructure_hook(target), lambda value: structure(value, target)
+            return self._custom_functions(info.annotation)
         if info.annotation not in self._cached:
             made: list[Callable[[Any], Any]] = []
-
-            def make() -> list[Callable[[Any], Any]]:  # for the first value, because a type may contain itself
-                made.extend(self._make_functions(info))
-                return made
-
-            self._cached[info.annotation] = (
-                lambda value: (made or make())[0](value),
-                lambda value: (made or make())[1](value),
-            )
+            # A type may contain itself. Then its parts get these functions, which call the final ones.
+            self._cached[info.annotation] = (lambda value: made[0](value), lambda value: made[1](value))
+            try:
+                self._cached[info.annotation] = functions = self._make_functions(info)
+            except BaseException:
+                self._cached.clear()  # the parts would keep functions that cannot work
+                raise
+            made.extend(functions)
         return self._cached[info.annotation]
+
+    def _custom_functions(self, annotation: Any) -> tuple[Write, Read]:
+        """Return functions that call the user's hooks. No type limits the plain values, so their size is checked."""
+        unstructure = self._converter.get_unstructure_hook(annotation)
+        structure = self._converter.get_structure_hook(annotation)
+
+        def write(value: Any) -> Any:
+            is_inner, self._is_in_hook = self._is_in_hook, True
+            try:
+                plain = unstructure(value)
+            finally:
+                self._is_in_hook = is_inner
+            if not is_inner:  # the outermost value contains the others
+                check_size(plain, EncodeError)
+            return plain
+
+        def read(plain: Any) -> Any:
+            if not self._is_in_hook:
+                check_size(plain, DecodeError)
+            is_inner, self._is_in_hook = self._is_in_hook, True
+            try:
+                return structure(plain, annotation)
+            finally:
+                self._is_in_hook = is_inner
+
+        return write, read
 
     def wire(self, annotation: Any, *, bare_refs: bool = False) -> Any:
         """Return the msgspec type of the encoded form.
@@ -214,7 +248,7 @@ class CattrsHooks:
                 return list[tuple[inner[0], inner[1]]]  # type: ignore[valid-type]  # built at run time
             case TypeKind.OPTIONAL:
                 return Optional[inner[0]]  # noqa: UP045 - a value, not an annotation
-            case TypeKind.PLAIN_UNION:
+            case TypeKind.PLAIN_UNION | TypeKind.WRAPPED:
                 return union_of(inner)
             case _:
                 return Any
@@ -223,12 +257,12 @@ class CattrsHooks:
         native = self._inspector.native(info.annotation)
         if native and _is_array(info.cls):
             return self._wire_array(info)
-        if not native and info.cls is not dict:
+        if not native and info.cls is not dict and not is_model(info.cls):
             check_arguments(info.cls, info.fields)
 
         # The record is registered before its fields are inspected, because a class may contain itself.
         class Record(TypedDict, total=False):
-            """The fields of one class on the wire. Only the fields of a typed dict can be required."""
+            """The fields of one class on the wire. Only the fields of typed dicts and models can be required."""
 
         record: Any = Record
         self._wires[info.annotation, bare_refs] = record
@@ -266,8 +300,14 @@ class CattrsHooks:
                 return attrgetter("name"), _member_reader(info.cls, info.cls.__getitem__)
             case TypeKind.UNION | TypeKind.PLAIN_UNION:
                 return self._union_functions(info)
+            case TypeKind.DATA if is_model(info.cls):
+                return self._model_functions(info)
             case TypeKind.DATA:
                 return self._record_writer(info), self._record_reader(info)
+            case TypeKind.WRAPPED:
+                assert info.wrapper is not None
+                (_, unwrap, wrap), (write, read) = info.wrapper, self._functions(info.parts[0])
+                return lambda value: write(unwrap(value)), lambda plain: wrap(read(plain))
             case _:
                 return self._container_functions(info)
 
@@ -275,12 +315,11 @@ class CattrsHooks:
         by_class, open_bases = _union_classes(info, self._inspector)
         writers = {cls: (wire_name(cls), self.writer(member)) for cls, member in by_class.items()}
         readers = {wire_name(cls): self.body_reader(member) for cls, member in by_class.items()}
+        members = [self._inspector.info(member) for member in info.parts]
 
         def write(value: Any) -> Any:
             cls = class_of(value)
-            if ActorRef in cls.__mro__:
-                cls = ActorRef
-            found = writers.get(cls)
+            found = writers.get(ActorRef if ActorRef in cls.__mro__ else cls) or writers.get(_similar_member(value, members))
             if found is not None:
                 return found[0], found[1](value)
             if any(_is_instance(value, base) for base in open_bases):
@@ -302,16 +341,49 @@ class CattrsHooks:
     def _record_writer(self, info: TypeInfo) -> Write:
         cls, steps = info.cls, [(field.key, field.name, self.writer(field.annotation)) for field in info.fields]
 
+        keys, required = {field.name for field in info.fields}, {field.name for field in info.fields if field.required}
+
         def write_dict(value: Any) -> Any:
-            _expect(value, info, EncodeError)
-            return {key: write(value[name]) for key, name, write in steps if name in value}
+            if not isinstance(value, dict):
+                raise EncodeError(f"expected {name_of(info.annotation)}, not {name_of(type(value))}")
+            given: dict[str, Any] = value  # pyright: ignore[reportUnknownVariableType] # the keys are checked next
+            if not required <= given.keys():
+                raise EncodeError(f"{name_of(info.annotation, min(required - given.keys()))} is required, but missing")
+            if not given.keys() <= keys:
+                unknown = escaped(min(map(str, given.keys() - keys)))
+                raise EncodeError(f"{name_of(info.annotation)} has no key '{unknown}': add it to the class, or remove it")
+            record: dict[str, Any] = {}
+            for key, name, write in steps:  # a comprehension would need another frame for each level
+                if name in given:
+                    record[key] = write(given[name])
+            return record
 
         def write_object(value: Any) -> Any:
             if type(value) is not cls:
-                raise EncodeError(f"expected {name_of(cls)}, not {name_of(type(value))}: name it in the annotation")
+                raise _other_class(cls, value)
             return {key: write(getattr(value, name)) for key, name, write in steps}
 
-        return write_dict if cls is dict else write_object
+        return write_dict if cls is dict or is_model(cls) else write_object
+
+    def _model_functions(self, info: TypeInfo) -> tuple[Write, Read]:
+        cls, write_record, check = info.cls, self._record_writer(info), model_check(info.cls)
+        readers = {field.name: self.reader(field.annotation) for field in info.fields}
+
+        def write(model: Any) -> Any:
+            if generic_origin(class_of(model)) is not generic_origin(cls):
+                raise _other_class(cls, model)
+            return write_record(model_record(model))
+
+        def read(record: dict[str, Any]) -> Any:
+            for name, item in record.items():
+                record[name] = readers[name](item)
+            model = restore_model(cls, record)
+            if self.checks_models:
+                self.has_checked = True
+                check(model)
+            return model
+
+        return write, read
 
     def _record_reader(self, info: TypeInfo) -> Read:
         steps = [(field, self.reader(field.annotation)) for field in info.fields]
@@ -415,6 +487,10 @@ def _expect(value: Any, info: TypeInfo, error: type[Exception]) -> Any:
     return value
 
 
+def _other_class(cls: type, value: object) -> EncodeError:
+    return EncodeError(f"expected {name_of(cls)}, not {name_of(type(value))}: name it in the annotation")
+
+
 def _is_instance(value: Any, cls: type) -> bool:
     try:
         return isinstance(value, cls)
@@ -435,11 +511,42 @@ def _union_classes(info: TypeInfo, inspector: TypeInspector) -> tuple[dict[type,
             case TypeKind.LITERAL:
                 # Its class may also be a member, or belong to another literal. Then every value of the class is accepted.
                 by_class |= {cls: cls if cls in by_class else member for cls in inner.cls}
+            case TypeKind.DATA if inner.cls is dict:
+                by_class[_typed_dict_class(inner)] = member
             case _:
                 by_class[runtime_class(member)] = member
     if float in by_class:
         by_class.setdefault(int, int)  # type checkers accept an int where a float is expected
     return by_class, tuple(open_bases)
+
+
+def _similar_member(value: Any, members: list[TypeInfo]) -> Any:
+    """Return the class of the member of a union that takes a value of another class; None if there is none."""
+    cls = class_of(value)
+    typed_dicts = [member for member in members if member.kind is TypeKind.DATA and member.cls is dict]
+    if typed_dicts and issubclass(cls, dict):
+        return _typed_dict_class(_choose_typed_dict(value, typed_dicts))
+    for member in members:
+        is_wrapped = member.kind is TypeKind.WRAPPED and issubclass(cls, member.cls)
+        if is_wrapped or (is_model(cls) and generic_origin(member.cls) is generic_origin(cls)):
+            return member.cls
+    return None
+
+
+def _choose_typed_dict(value: dict[str, Any], members: list[TypeInfo]) -> TypeInfo:
+    """Choose a typed dict by its keys and literals. Trying to encode each one could take exponential time."""
+    fitting = [member for member in members if fits_typed_dict(value, member.fields)] if len(members) > 1 else members
+    types = [{f.name: strip_annotation(f.annotation) for f in member.fields if f.name in value} for member in fitting]
+    if not fitting or any(each != types[0] for each in types):
+        raise EncodeError(
+            f"a dict fits {'several' if fitting else 'none'} of {', '.join(name_of(each.annotation) for each in members)}: "
+            "its keys, or the value of a Literal in it, must select one"
+        )
+    return fitting[0]
+
+
+def _typed_dict_class(info: TypeInfo) -> Any:
+    return get_origin(info.annotation) or info.annotation
 
 
 def _is_array(cls: type) -> bool:

@@ -7,13 +7,12 @@ imported because a message names it. Decoding raises `DecodeError` and nothing e
 
 from __future__ import annotations
 
-import dataclasses
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from pathlib import Path, PurePath
 from typing import Any, Final, Protocol, TypeVar, get_args, runtime_checkable
 
-import attrs
 import cattrs
 import msgspec
 from msgspec.msgpack import Decoder, Encoder, Ext
@@ -30,6 +29,7 @@ from casty_trio.model.failures import describe_error, ends_program, escaped
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.cattrs_hooks import CattrsHooks, custom_type_test
 from casty_trio.serialization.encoding_errors import MESSAGE_TYPE, name_of, unsupported_type
+from casty_trio.serialization.pydantic_models import generic_origin, is_from_pydantic
 from casty_trio.serialization.refs import EncodedMessage, RefReader, RefWriter
 from casty_trio.serialization.type_inspection import (
     TypeInfo,
@@ -42,7 +42,8 @@ from casty_trio.serialization.type_inspection import (
     parts_with_places,
     subclasses,
 )
-from casty_trio.serialization.type_names import BUILTINS, SCALARS, named_class, wire_name
+from casty_trio.serialization.type_names import BUILTINS, named_class, wire_name
+from casty_trio.serialization.value_checks import MAX_DEPTH, TOO_DEEP, check_classes, check_copy, check_size, named_parts
 from casty_trio.validation import check_given
 
 HANDLER_EXAMPLE: Final = (
@@ -67,6 +68,8 @@ class RegisteredType(msgspec.Struct, frozen=True, eq=False):
         encode: encodes values.
         decode: decodes values.
         untagged: data classes that the values contain without a tag.
+        is_bounded: whether the class limits the depth of its values.
+        may_use_hooks: whether values may contain parts that the user's hooks encode.
     """
 
     cls: type
@@ -75,6 +78,8 @@ class RegisteredType(msgspec.Struct, frozen=True, eq=False):
     encode: Callable[[Any], bytes]
     decode: Callable[[Any], Any]
     untagged: frozenset[type]
+    is_bounded: bool
+    may_use_hooks: bool
 
 
 class Codec:
@@ -101,6 +106,9 @@ class Codec:
         self._inspector = TypeInspector(custom_type_test(converter))  # not the copy, which gets the hooks of `CattrsHooks`
         own = cattrs.Converter(detailed_validation=False) if converter is None else converter.copy()
         self._hooks = CattrsHooks(own, self._inspector, self)
+        self._has_converter = converter is not None
+        self._admits: Callable[[type], bool] = self._is_registered  # in the fields of any type, during `encode`
+        self._may_lose_class = False  # whether the running `encode` has met an untagged class that has subclasses
         self._by_class: dict[type, RegisteredType] = {}
         self._by_name: dict[str, RegisteredType] = {}
         self._learned: set[type] = set()  # classes that were registered because a value was encoded
@@ -197,15 +205,16 @@ class Codec:
         """Whether a class is in a registered type, so that a restarted program knows it. Encoding a value is not enough."""
         return ActorRef in cls.__mro__ or (cls in self._by_class and cls not in self._learned)
 
-    def encode(self, message: object, write_ref: RefWriter) -> tuple[str, bytes]:
+    def encode(self, message: object, write_ref: RefWriter, *, stored: bool = False) -> tuple[str, bytes]:
         """Return the wire name and the body of a message. An unknown class is registered first.
 
         Parameters:
             message: the message. If it is an `EncodedMessage`, only its refs are encoded again.
             write_ref: encodes the refs in it.
+            stored: whether a restarted program must know all classes in it.
 
         Raises:
-            EncodeError: a value in it cannot be encoded. The text contains the field of the message.
+            EncodeError: a value in it cannot be encoded, and the text contains its field; or it is too deep.
             UnsupportedTypeError: values of its class cannot be sent.
         """
         entry = self._by_class.get(type(message))
@@ -214,10 +223,13 @@ class Codec:
                 return message.name, message.encode(write_ref)
             entry = self._learn(type(message))
             self._learned.add(type(message))
+        if not entry.is_bounded:
+            check_size(message, lambda reason: EncodeError(f"{name_of(type(message))} cannot be encoded: {reason}"))
         before, self._write_ref = self._write_ref, write_ref
         try:
-            body = self._encoder.encode(self._write(message, entry)) if entry.untagged else entry.encode(message)
-            return entry.name, body
+            if entry.is_bounded and not entry.untagged:
+                return entry.name, entry.encode(message)
+            return entry.name, self._encode_checked(message, entry, stored)
         except UnsupportedTypeError:
             raise
         except Exception as problem:  # methods and hooks of the program may raise anything
@@ -226,23 +238,33 @@ class Codec:
         finally:
             self._write_ref = before
 
-    def decode(self, name: str, body: bytes | memoryview, read_ref: RefReader) -> Any:
+    def decode(self, name: str, body: bytes | memoryview, read_ref: RefReader, *, stored: bool = False) -> Any:
         """Decode a message.
 
         Parameters:
             name: wire name of its type.
             body: encoded message.
             read_ref: decodes the refs in it.
+            stored: whether it comes from a store. Then no validators run: their rules may have changed since it was stored.
 
         Raises:
             UnknownTypeNameError: no type with this name is registered.
-            DecodeError: the body does not match the type. There are no other exceptions.
+            DecodeError: the body does not match the type, or is too deep. There are no other exceptions.
         """
         before, self._read_ref = self._read_ref, read_ref
+        hooks = self._hooks
+        hooks.checks_models = not stored
         try:
-            return (self._by_name.get(name) or self._entry_named(name)).decode(body)
+            entry = self._by_name.get(name) or self._entry_named(name)
+            message = entry.decode(body)
+            if not entry.is_bounded and len(body) > MAX_DEPTH:
+                check_size(message, lambda reason: DecodeError(f"{name}: {reason}"))
+            hooks.checks_models = False
+            return entry.decode(body) if hooks.has_checked else message  # validators may have changed the first copy
         except DecodeError:
             raise
+        except RecursionError:
+            raise DecodeError(f"{name}: {TOO_DEEP}") from None
         except BaseException as problem:  # hooks and __post_init__ of the program may raise anything, also a panic
             if ends_program(problem):
                 raise
@@ -252,6 +274,15 @@ class Codec:
             raise DecodeError(f"{name}: {reason}") from cause
         finally:
             self._read_ref = before
+            hooks.checks_models = hooks.has_checked = False
+
+    def check_copy(self, value: object, name: str, copy: object) -> None:
+        """Check that a value with a wire name has survived encoding and decoding.
+
+        Raises:
+            EncodeError: the copy differs from the value.
+        """
+        check_copy(value, copy, trust_equality=not self._by_name[name].may_use_hooks)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -270,15 +301,17 @@ class Codec:
             EncodeError: the class is not registered, and has no name from `message`.
         """
         cls = class_of(value)
+        if not self._admits(cls) and ActorRef not in cls.__mro__ and named_class(wire_name(cls)) is not cls:
+            raise EncodeError(
+                f"{name_of(cls)} is in a field of any type, and is not registered: name it with @message, "
+                "or in messages=[...] of a node or client"
+            )
         entry = self._by_class.get(cls)
         if entry is None:
-            if ActorRef not in cls.__mro__ and named_class(wire_name(cls)) is not cls:
-                raise EncodeError(
-                    f"{name_of(cls)} is in a field of any type, and is not registered: name it with @message, "
-                    "or in messages=[...] of a node or client"
-                )
             entry = self._learn(cls)
-        return entry.name, self._write(value, entry)
+            self._learned.add(cls)
+        self._note_untagged(entry)
+        return entry.name, entry.write(value)
 
     def read_tagged(self, name: str, body: msgspec.Raw) -> Any:
         """Decode a tagged value.
@@ -307,19 +340,41 @@ class Codec:
         finally:
             self._write_ref, self._read_ref = before
 
-    def _write(self, value: object, entry: RegisteredType) -> Any:
-        """Convert a value into plain ones, and check that no object of a subclass would arrive as one of its base class."""
-        plain = entry.write(value)  # once, because it calls this method for each tagged value inside
-        if any(map(type.__subclasses__, entry.untagged)):
-            check_copy(value, self.recode(plain, entry.decode), trust_equality=False)
-        return plain
+    def _encode_checked(self, message: object, entry: RegisteredType, stored: bool) -> bytes:
+        """Encode a message, and check that no object of a subclass would arrive as one of its base class."""
+        before = self._admits, self._may_lose_class
+        # A typed dict is a plain dict at run time. So only its values can show which classes it contains.
+        self._admits = self.is_declared if stored else self._is_sendable if entry.cls is dict else self._is_registered
+        self._may_lose_class = False
+        try:
+            self._note_untagged(entry)
+            plain = entry.write(message)
+            if self._may_lose_class:
+                check_classes(message, self.recode(plain, entry.decode))
+            return self._encoder.encode(plain)
+        finally:
+            self._admits, self._may_lose_class = before
 
-    def _place_of_fault(self, message: object) -> str:
+    def _note_untagged(self, entry: RegisteredType) -> None:
+        if entry.untagged and any(map(type.__subclasses__, entry.untagged)):
+            self._may_lose_class = True
+
+    def _is_registered(self, cls: type) -> bool:
+        return cls in self._by_class
+
+    def _is_sendable(self, cls: type) -> bool:
+        with suppress(UnsupportedTypeError):
+            return cls in self._by_class or self._inspector.info(cls).kind is not TypeKind.OPEN
+        return False
+
+    def _place_of_fault(self, message: Any) -> str:
         """Return the name of a message's class, with its first field that cannot be encoded."""
-        cls = type(message)
+        cls = class_of(message)
+        values = message._asdict() if is_named_tuple(cls) else named_parts(message)
         for field in self._inspector.info(cls).fields:
             try:
-                self._encoder.encode(self._hooks.writer(field.annotation)(getattr(message, field.name)))
+                if field.name in values:
+                    self._encoder.encode(self._hooks.writer(field.annotation)(values[field.name]))
             except Exception:  # noqa: BLE001 - methods and hooks of the program may raise anything
                 return name_of(cls, field.name)
         return name_of(cls)
@@ -359,9 +414,13 @@ class Codec:
         """
         if info.kind is TypeKind.REF:
             yield from (handled for handled in get_args(info.annotation) if not isinstance(handled, TypeVar))
-        elif info.kind is TypeKind.OPEN and info.cls is not object:
+        elif info.kind is TypeKind.DATA and not is_from_pydantic(generic_origin(info.cls)):
+            yield from {generic_origin(info.cls)} - {info.cls}  # ``Page(items=[1])`` is no object of ``Page[int]``
+        elif info.kind is TypeKind.OPEN and info.cls is not object and not is_from_pydantic(info.cls):
             # The newest class of each name: the first one stays alive if a decorator replaces it or its module is reloaded.
             yield from {(wire_name(each), name_of(each)): each for each in subclasses(info.cls) if is_data(each)}.values()
+        elif info.kind is TypeKind.WRAPPED and info.cls in (Path, PurePath):
+            yield type(info.cls())  # such as `PosixPath`, for the values of a typed dict
         elif info.kind is TypeKind.CUSTOM:
             for part in get_args(info.annotation):
                 with suppress(UnsupportedTypeError):  # the hook may be for the container alone
@@ -385,7 +444,10 @@ class Codec:
             encode if self._inspector.native(annotation) else lambda value: encode(write(value))
         )
         untagged = frozenset(self._inspector.untagged_classes(annotation))
-        return RegisteredType(cls, wire_name(cls), write, encode_value, self._hooks.body_reader(annotation), untagged)
+        kinds = {info.kind for info in self._inspector.reach(annotation)}
+        may_use_hooks = TypeKind.CUSTOM in kinds or (TypeKind.OPEN in kinds and self._has_converter)
+        decode, is_bounded = self._hooks.body_reader(annotation), self._inspector.is_bounded(annotation)
+        return RegisteredType(cls, wire_name(cls), write, encode_value, decode, untagged, is_bounded, may_use_hooks)
 
     def _learn(self, cls: type) -> RegisteredType:
         if ActorRef in cls.__mro__:
@@ -408,59 +470,6 @@ class Codec:
             "import its module, and name it with @message, in the annotation of its handler or sharded factory, or in "
             "messages=[...] of a node or client; or update this node, if others run a newer version"
         )
-
-
-def check_copy(message: object, copy: object, *, trust_equality: bool = True) -> None:
-    """Check that the decoded copy of a message has the same data classes as the message.
-
-    Where a field has only one type, the name of the class is not encoded. An object of another class with the same fields
-    would therefore arrive as an object of the annotated class. Objects inside the items of a set are not checked.
-
-    Parameters:
-        message: the message.
-        copy: its decoded copy.
-        trust_equality: whether to skip parts that are equal to their copies. This is much faster, but classes of the program
-            may compare only ids.
-
-    Raises:
-        EncodeError: a part of the message has another class than its annotation.
-    """
-    todo: list[tuple[Any, Any]] = [(message, copy)]
-    while todo:
-        part, copied = todo.pop()
-        with suppress(Exception):  # an `__eq__` of the program may raise anything
-            if trust_equality and part == copied:
-                continue
-        cls, arrived = class_of(part), class_of(copied)
-        if cls is not arrived and any(map(is_data, cls.__mro__)) and not is_named_tuple(cls):
-            raise EncodeError(
-                f"{name_of(type(message))} contains a {name_of(cls)}, which would arrive as a {name_of(arrived)}: correct "
-                "the annotation of its field"
-            )
-        if issubclass(cls, dict) and issubclass(arrived, dict) and part.keys() == copied.keys():
-            copied = {key: copied[key] for key in part}  # a typed dict arrives in the order of its annotations
-        elif issubclass(cls, set | frozenset) and issubclass(arrived, set | frozenset):
-            known = set(map(class_of, copied))  # the items may have another order, so only their classes are compared
-            part = {item for item in part if class_of(item) not in known}
-        todo += [pair for pair in zip(parts_of(part), parts_of(copied), strict=False) if class_of(pair[0]) not in SCALARS]
-
-
-def parts_of(value: Any) -> Iterable[Any]:
-    """The items of a container, or the fields of a msgspec struct, dataclass or attrs class."""
-    cls = class_of(value)
-    if issubclass(cls, dict):
-        return [*value, *value.values()]
-    if issubclass(cls, list | tuple | set | frozenset):
-        items: Iterable[Any] = value
-        return items
-    names: Iterable[str] = ()
-    if issubclass(cls, msgspec.Struct):
-        names = cls.__struct_fields__
-    elif dataclasses.is_dataclass(cls):
-        names = [field.name for field in dataclasses.fields(cls)]
-    elif attrs.has(cls):
-        names = [field.name for field in attrs.fields(cls)]
-    return [getattr(value, name, None) for name in names]
 
 
 def _refuse_refs(*_: Any) -> Any:

@@ -38,13 +38,8 @@ def reason_against(cls: Any) -> str:
         )
     if not isinstance(cls, type):
         return "it is not a type"
-    if hasattr(cls, "model_dump") and hasattr(cls, "model_validate"):
-        return (
-            "it is a pydantic model; give nodes and clients a converter= with cattrs hooks for pydantic.BaseModel, as "
-            'docs/guides.md shows ("Send pydantic models"), or make it a frozen dataclass'
-        )
     return (
-        "it has no fields and no data class derives from it; make it a frozen dataclass, an attrs class or a "
-        "msgspec.Struct, or pass converter= to the system, with both cattrs hooks for it; if only the actor itself gets it, "
-        "annotate the field with Any and send it through ctx.adapter(...)"
+        "it has no fields and no data class derives from it; make it a frozen dataclass, a pydantic 2 model, an attrs class "
+        "or a msgspec.Struct, or pass converter= to the system, with both cattrs hooks for it; if only the actor itself "
+        "gets it, annotate the field with Any and send it through ctx.adapter(...)"
     )

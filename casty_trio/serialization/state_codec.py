@@ -17,7 +17,7 @@ import msgspec
 from casty_trio.errors import CastyError, DecodeError, EncodeError, StateVersionError
 from casty_trio.model.failures import describe_error
 from casty_trio.model.ref import ActorRef
-from casty_trio.serialization.codec import Codec, check_copy
+from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.refs import RefReader
 from casty_trio.serialization.type_names import Upcaster, named_class, upcasters_of, wire_name
@@ -100,18 +100,18 @@ class StateCodec:
             )
 
     def encode(self, value: object, *, check: bool = True) -> bytes:
-        """Encode a state, an event or a message. With ``check``, it is also checked that it can be read again.
+        """Encode a state, an event or a message. With ``check``, it is also checked that it is the same when read again.
 
         Raises:
-            EncodeError: a part of it cannot be stored, or does not match its type.
+            EncodeError: a part of it cannot be stored, does not match its type, or would come back changed.
         """
         cls = type(value)
         if not self._foreign:
             self.check_declared(value)
-        name, body = self.codec.encode(value, self._write)
+        name, body = self.codec.encode(value, self._write, stored=not self._foreign)
         try:
             if check:
-                check_copy(value, self.codec.decode(name, body, self.read_ref))
+                self.codec.check_copy(value, name, self.codec.decode(name, body, self.read_ref, stored=True))
         except DecodeError as error:
             raise EncodeError(f"{name_of(cls)} cannot be stored, because it could not be read again: {error}") from error
         return encode((name, 1 + len(self._upcasters(name)), msgspec.Raw(body)))
@@ -125,7 +125,7 @@ class StateCodec:
         """
         try:
             name, version, body = decode_row(stored)
-        except msgspec.MsgspecError as error:
+        except (msgspec.MsgspecError, RecursionError) as error:
             raise DecodeError(f"a stored state is damaged: {error}") from error
         upcasters = self._upcasters(name)
         if version > 1 + len(upcasters) and self.codec.class_named(name) is not None:
@@ -146,8 +146,8 @@ class StateCodec:
                     raise DecodeError(
                         f"{name}: the upcaster from version {number} to {number + 1} returned None: return the fields"
                     )
-            return self.codec.decode(name, encode(fields), self.read_ref)
-        return self.codec.decode(name, bytes(body), self.read_ref)
+            return self.codec.decode(name, encode(fields), self.read_ref, stored=True)
+        return self.codec.decode(name, bytes(body), self.read_ref, stored=True)
 
     def _upcasters(self, name: str) -> tuple[Upcaster, ...]:
         """The upcasters of the class that this system knows under a name. A reload may have defined a newer one."""

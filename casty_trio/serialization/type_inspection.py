@@ -13,24 +13,36 @@ import inspect
 import sys
 import typing
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Literal, Optional, TypeVar, Union, get_args, get_origin
+from typing import Any, Literal, Optional, TypeVar, get_args, get_origin
 
 import attrs
 import msgspec
 
 from casty_trio.errors import UnsupportedTypeError
 from casty_trio.model.context import ActorContext, Behavior, System
-from casty_trio.model.message_types import is_union, strip_annotation, union_members
+from casty_trio.model.message_types import (
+    class_annotation,
+    is_qualifier,
+    is_typed_dict,
+    is_union,
+    own_annotations,
+    signature_of,
+    strip_annotation,
+    union_members,
+    union_of,
+)
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.encoding_errors import MESSAGE_TYPE, name_of, reason_against, unsupported_type
+from casty_trio.serialization.pydantic_models import is_model, model_parts
 from casty_trio.serialization.type_names import SCALARS
+from casty_trio.serialization.wrapped_types import Wrapper, wrapper_of
 
 class_of: abc.Callable[[object], Any] = type
 """The real class of a value, whatever its ``__class__`` attribute says."""
 
 
 class Field(msgspec.Struct, frozen=True):
-    """One field of a dataclass, attrs class, msgspec struct, named tuple or typed dict.
+    """One field of a data class: see `is_data`.
 
     Type variables are replaced by their arguments.
 
@@ -39,7 +51,7 @@ class Field(msgspec.Struct, frozen=True):
         key: name of the field on the wire. A msgspec struct can rename its fields there.
         alias: name of the parameter of ``__init__``.
         annotation: type of the field.
-        required: whether a typed dict must have it. The ``__init__`` of classes checks this itself.
+        required: whether a typed dict or a model must have it. The ``__init__`` of other classes checks this itself.
         derived: whether it is not a parameter (``init=False``). Then it is set after the object was created.
     """
 
@@ -58,18 +70,18 @@ def is_named_tuple(cls: Any) -> bool:
 
 
 def is_data(cls: Any) -> bool:
-    """Whether a class is a dataclass, attrs class, msgspec struct, named tuple or typed dict."""
+    """Whether a class is a dataclass, pydantic model, attrs class, msgspec struct, named tuple or typed dict."""
     if not inspect.isclass(cls):
         return False
     if issubclass(cls, msgspec.Struct):
         return cls is not msgspec.Struct
     if not (dataclasses.is_dataclass(cls) or attrs.has(cls)):
-        return is_named_tuple(cls) or typing.is_typeddict(cls)
+        return is_named_tuple(cls) or is_typed_dict(cls) or is_model(cls)
     own = cls.__dict__
     if "__dataclass_fields__" in own or "__attrs_attrs__" in own:
         return True
     # An undecorated subclass counts only if it adds no attributes, as ``class Created(Event): pass``: they would be lost.
-    return not inspect.get_annotations(cls) and "__init__" not in own
+    return not own_annotations(cls) and "__init__" not in own
 
 
 def subclasses(cls: type) -> tuple[type, ...]:
@@ -96,10 +108,12 @@ def fields_of(annotation: Any) -> tuple[Field, ...]:
         UnsupportedTypeError: a type cannot be resolved, or the class has data that is not in a field.
     """
     cls = get_origin(annotation) or annotation
+    if is_model(cls):
+        bound = _bound(cls, annotation)[cls]
+        return tuple(Field(name, name, name, _substitute(hint, bound), needed) for name, hint, needed in model_parts(cls))
     hints = _hints(cls, annotation)
-    if typing.is_typeddict(cls):
-        required = cls.__required_keys__
-        return tuple(Field(name, name, name, hint, name in required) for name, hint in hints.items())
+    if is_typed_dict(cls):
+        return tuple(_key_of_typed_dict(cls, name, hint) for name, hint in hints.items())
     if issubclass(cls, msgspec.Struct):
         listed = msgspec.structs.fields(cls)
         return tuple(Field(f.name, f.encode_name, f.name, hints.get(f.name, f.type)) for f in listed)
@@ -109,6 +123,29 @@ def fields_of(annotation: Any) -> tuple[Field, ...]:
         raise UnsupportedTypeError(f"{name_of(cls)} has an InitVar, whose value is not kept in the object; make it a field")
     own: Iterable[Any] = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else attrs.fields(cls)
     return tuple(_initialised_field(cls, each, hints.get(each.name, each.type)) for each in own)
+
+
+def _key_of_typed_dict(cls: Any, name: str, hint: Any) -> Field:
+    """Describe a key of a typed dict. Python does not see ``NotRequired`` in an annotation that is text."""
+    required, metadata = name in cls.__required_keys__, list[object]()
+    while (origin := get_origin(hint)) is typing.Annotated or is_qualifier(origin):
+        required = origin is typing.Required or (required and origin is not typing.NotRequired)
+        hint, *more = get_args(hint)
+        metadata += more
+    annotated: Any = typing.Annotated
+    return Field(name, name, name, annotated[hint, *metadata] if metadata else hint, required)
+
+
+def fits_typed_dict(value: dict[Any, Any], fields: tuple[Field, ...]) -> bool:
+    """Whether a dict has the keys of a typed dict, and the values of its literals. Other values are not checked."""
+    for field in fields:
+        annotation = strip_annotation(field.annotation)
+        if field.name not in value:
+            if field.required:
+                return False
+        elif get_origin(annotation) is Literal and value[field.name] not in get_args(annotation):
+            return False
+    return value.keys() <= {field.name for field in fields}
 
 
 def _initialised_field(cls: Any, listed: Any, hint: Any) -> Field:
@@ -127,7 +164,7 @@ def check_arguments(cls: Any, fields: tuple[Field, ...]) -> None:
     """
     given = {field.alias: None for field in fields if not field.derived}
     try:
-        inspect.signature(cls).bind(**given)
+        signature_of(cls).bind(**given)
     except (TypeError, ValueError) as problem:
         raise UnsupportedTypeError(
             f"{name_of(cls)} cannot be made from its fields ({problem}): leave its __init__ to dataclass or attrs, and make "
@@ -136,16 +173,22 @@ def check_arguments(cls: Any, fields: tuple[Field, ...]) -> None:
 
 
 def _hints(cls: Any, annotation: Any) -> dict[str, Any]:
+    """Return the types of the fields of a class. Other annotations, such as a `ClassVar`, need not be resolvable."""
+    annotations = {name: (owner, hint) for owner in reversed(cls.__mro__) for name, hint in own_annotations(owner).items()}
+    owners = {name: owner for name, (owner, hint) in annotations.items() if _may_be_field(cls, name, hint)}
     try:
-        hints = typing.get_type_hints(cls, include_extras=True)
+        hints = {name: class_annotation(cls, name) for name in owners}
         bound = _bound(cls, annotation)
     except (NameError, AttributeError, TypeError, SyntaxError) as problem:
         raise UnsupportedTypeError(
             f"a type in {name_of(cls)} cannot be resolved ({problem}): define it at the top of a module, and import it for "
             "real, not under TYPE_CHECKING"
         ) from problem
-    owners = {name: owner for owner in reversed(cls.__mro__) for name in inspect.get_annotations(owner)}
-    return {name: _substitute(hint, bound.get(owners.get(name, cls), {})) for name, hint in hints.items()}
+    return {name: _substitute(hint, bound.get(owners[name], {})) for name, hint in hints.items()}
+
+
+def _may_be_field(cls: Any, name: str, hint: object) -> bool:
+    return name in getattr(cls, "__dataclass_fields__", (name,)) and "ClassVar[" not in str(hint)
 
 
 def _bound(cls: Any, annotation: Any) -> dict[Any, dict[Any, Any]]:
@@ -177,7 +220,7 @@ def runtime_class(annotation: Any) -> Any:
     """Return the class of the values of a type; for a typed dict, ``dict``."""
     annotation = strip_annotation(annotation)
     cls = get_origin(annotation) or annotation
-    return dict if typing.is_typeddict(cls) else cls
+    return dict if is_typed_dict(cls) else cls
 
 
 class TypeKind(enum.Enum):
@@ -186,7 +229,7 @@ class TypeKind(enum.Enum):
     ``ITEMS`` is a list, set, frozenset or tuple of any length, and ``ROW`` is a tuple of fixed length. Values of a ``UNION``
     are tagged with their class. ``PLAIN_UNION`` is a union that msgspec can decode: its values are tagged only if a
     member is not native. ``OPEN`` accepts all registered classes, or the subclasses of a base class. ``CUSTOM`` types have
-    hooks of the user's converter.
+    hooks of the user's converter. A ``WRAPPED`` value is encoded as one value of another type.
     """
 
     SCALAR = enum.auto()
@@ -202,6 +245,7 @@ class TypeKind(enum.Enum):
     UNION = enum.auto()
     OPEN = enum.auto()
     CUSTOM = enum.auto()
+    WRAPPED = enum.auto()
 
 
 TAGGED = {TypeKind.UNION, TypeKind.OPEN}
@@ -228,6 +272,7 @@ class TypeInfo(msgspec.Struct, frozen=True, eq=False):
         cls: class of the values; for `OPEN`, their base class.
         parts: types that the values contain.
         fields: fields, for `DATA`.
+        wrapper: the conversion, for `WRAPPED`.
     """
 
     kind: TypeKind
@@ -235,6 +280,7 @@ class TypeInfo(msgspec.Struct, frozen=True, eq=False):
     cls: Any = object
     parts: tuple[Any, ...] = ()
     fields: tuple[Field, ...] = ()
+    wrapper: Wrapper | None = None
 
 
 class TypeInspector:
@@ -299,13 +345,20 @@ class TypeInspector:
         """Whether values of a type can contain refs that msgspec decodes."""
         return any(info.kind is TypeKind.REF for info in self.reach(annotation))
 
+    def is_bounded(self, annotation: Any) -> bool:
+        """Whether a type limits the depth of its values: no part of it contains itself, or values of any type."""
+        return not any(
+            info.kind in (TypeKind.OPEN, TypeKind.CUSTOM) or any(info in self.reach(part) for part in info.parts)
+            for info in self.reach(annotation)
+        )
+
     def untagged_classes(self, annotation: Any) -> Iterator[type]:
-        """Yield the data classes that values of a type contain without a tag, at any depth."""
+        """Yield the data classes in a type that msgspec encodes without a tag. It does not check their class."""
         for info in self.reach(annotation):
             is_plain = info.kind is TypeKind.PLAIN_UNION and self.native(info.annotation)
             if is_plain or info.kind in (TypeKind.DATA, *HOLDERS):
                 parts = map(self.info, info.parts)
-                yield from (part.cls for part in parts if part.kind is TypeKind.DATA and part.cls is not dict)
+                yield from (part.cls for part in parts if part.kind is TypeKind.DATA and self.native(part.annotation))
 
     def mark_refused(self, annotation: Any) -> None:
         """Treat a type as not native from now on, because msgspec has refused it."""
@@ -313,7 +366,7 @@ class TypeInspector:
 
     def _is_native_alone(self, info: TypeInfo) -> bool:
         kind = info.kind
-        if kind in TAGGED or kind is TypeKind.CUSTOM or info.annotation in self._refused:
+        if kind in TAGGED or kind in (TypeKind.CUSTOM, TypeKind.WRAPPED) or info.annotation in self._refused:
             return False
         if kind is TypeKind.ENUM:
             return not issubclass(info.cls, enum.Flag) and msgspec_accepts(info.annotation)
@@ -390,18 +443,14 @@ def msgspec_accepts(annotation: Any) -> bool:
 
 def has_plain_fields(info: TypeInfo) -> bool:
     """Whether msgspec restores every field of a data class."""
-    if issubclass(info.cls, msgspec.Struct | dict) or is_named_tuple(info.cls):
+    if info.cls is dict or is_model(info.cls):  # msgspec would drop the unknown keys of a typed dict
+        return False
+    if issubclass(info.cls, msgspec.Struct) or is_named_tuple(info.cls):
         return True
     if info.cls.__new__ is not object.__new__:  # msgspec does not call it, and an exception without it crashes the process
         return False
     # msgspec omits private fields of attrs classes, and runs __post_init__ after it has set fields with init=False.
     return not any(field.derived or field.name.startswith("_") for field in info.fields)
-
-
-def union_of(members: Iterable[Any]) -> Any:
-    """Create a union of types that are only known at run time."""
-    union: Any = Union  # the special form, for checkers take no variables in it
-    return union[tuple(members)]
 
 
 def _filled(cls: Any, arguments: tuple[Any, ...]) -> Any:
@@ -432,13 +481,22 @@ def _of_class(annotation: Any, cls: Any, context: str) -> TypeInfo:
         return TypeInfo(TypeKind.DATA, annotation, runtime_class(annotation), tuple(f.annotation for f in fields), fields)
     if is_open_base(cls) and cls.__module__.partition(".")[0] not in sys.stdlib_module_names:
         return TypeInfo(TypeKind.OPEN, annotation, cls)
+    if (wrapper := wrapper_of(annotation)) is not None:
+        return TypeInfo(TypeKind.WRAPPED, annotation, cls, (wrapper.part,), wrapper=wrapper)
     raise unsupported_type(context, annotation, reason_against(cls))
 
 
 def _check_distinct(members: tuple[Any, ...], context: str) -> None:
-    """Refuse a union if two members have the same class, because the class of a value determines its member."""
+    """Refuse a union if two members have the same class, because the class of a value determines its member.
+
+    Only typed dicts may share their class: their keys determine the member.
+    """
+    typed_dicts = [member for member in members if is_typed_dict(get_origin(member) or member)]
+    names = {get_origin(member) or member for member in typed_dicts}
     seen: dict[Any, Any] = {}
     for member in members:
+        if member in typed_dicts[1:] and len(names) == len(typed_dicts):
+            continue
         cls = runtime_class(member)
         if cls is not Literal and not (isinstance(cls, type) and issubclass(cls, ActorRef)) and cls in seen:
             raise unsupported_type(

@@ -17,6 +17,7 @@ from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
 from casty_trio.errors import UnsupportedTypeError
 from casty_trio.model.ref import ActorRef
+from casty_trio.serialization.pydantic_models import generic_origin
 
 C = TypeVar("C", bound=type)
 
@@ -117,7 +118,7 @@ def message(name: str, *, upcasters: Sequence[Upcaster] = ()) -> Callable[[C], C
 
 def upcasters_of(cls: type) -> tuple[Upcaster, ...]:
     """The upcasters that `message` has given to a class."""
-    upcasters: tuple[Upcaster, ...] = cls.__dict__.get(_UPCASTERS, ())
+    upcasters: tuple[Upcaster, ...] = generic_origin(cls).__dict__.get(_UPCASTERS, ())
     return upcasters
 
 
@@ -145,15 +146,18 @@ def wire_name(cls: type) -> str:
     builtin = BUILTINS.get(cls)
     if builtin is not None:
         return builtin
+    origin = generic_origin(cls)
+    if origin is not cls:
+        return wire_name(origin) + cls.__name__.removeprefix(origin.__name__)
     given: str | None = cls.__dict__.get(_ATTRIBUTE)
     name = f"{real_module(cls.__module__)}:{cls.__qualname__}" if given is None else given
     return FORMER_NAMES.get(name, name)
 
 
 def real_module(module: str) -> str:
-    """Return the name under which other processes import a module. Only that of the main module differs."""
+    """Return the name under which other processes import a module."""
     if module not in ("__main__", "__mp_main__"):  # the latter in processes that multiprocessing has spawned
-        return module
+        return "pathlib" if module == "pathlib._local" else module  # only Python 3.13 has it
     main = sys.modules.get(module)
     spec = getattr(main, "__spec__", None)
     if spec is not None:

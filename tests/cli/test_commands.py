@@ -137,6 +137,19 @@ def test_node_with_a_store_continues_after_a_kill(start: Start, capsys: pytest.C
         node.end(signal.SIGKILL)
 
 
+@pytest.mark.slow
+def test_json_becomes_pydantic_models_and_back(start: Start, capsys: pytest.CaptureFixture[str]) -> None:
+    node = start("tests.cli.pydantic_program:spawn_site")
+    client = ("--system", "shop", "--contact", node.address, "--timeout", "20")
+    site = {"homePage": "https://example.org/", "token": "old"}
+    assert run("ask", "site/x", "tests.cli.pydantic_program:Visit", json.dumps({"site": site}), "--json", *client) == 0
+    assert json.loads(capsys.readouterr().out) == {"url": "https://example.org/", "token": "**********"}
+    assert run("ask", "site/x", "tests.cli.pydantic_program:Rekey", json.dumps({"site": site, "token": "new"}), *client) == 0
+    assert capsys.readouterr().out == "old new\n"
+    assert run("ask", "site/x", "tests.cli.pydantic_program:Visit", "{}", *client) == 1
+    assert "Visit.site is not valid: Field required" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [

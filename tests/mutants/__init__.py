@@ -259,6 +259,18 @@ MUTANTS = [
         ("Feeds._open", "self._call_after_timeout(...)", "None"),
     ),
     _mutant(
+        "W9",
+        "a sender encodes values of any depth",
+        "serialization/test_depth.py::test_deeper_value_is_refused_at_the_sender",
+        ("Codec.encode", "not entry.is_bounded", "False"),
+    ),
+    _mutant(
+        "W10",
+        "a state is stored although a hook loses data that its class does not compare",
+        "serialization/test_exact_copies.py::test_hook_that_loses_data_leads_to_a_refusal",
+        ("Codec.check_copy", "not self._by_name[name].may_use_hooks", "True"),
+    ),
+    _mutant(
         "S1",
         "a region follows outdated coordinators",
         "sharding/test_region_assignments.py::test_region_obeys_only_the_coordinator_of_the_highest_term",

@@ -34,13 +34,6 @@ class NoFields:
         self.hidden = 1
 
 
-class PydanticLike:
-    """Has the methods by which the codec recognises a pydantic model."""
-
-    def model_dump(self) -> None: ...
-    def model_validate(self) -> None: ...
-
-
 class Duck(Protocol):
     def quack(self) -> None: ...
 
@@ -221,7 +214,6 @@ def test_unsupported_type_is_refused_at_registration(annotation: Any) -> None:
         (Outer, ["Inner.deep", "complex", "frozen dataclass"]),
         (StructBad, ["StructBad.callback", "functions cannot be encoded"]),
         (AttrsBad, ["AttrsBad.handle", "BytesIO"]),
-        (PydanticLike, ["PydanticLike", "pydantic", "converter="]),
         (OnlyForCheckers, ["OnlyForCheckers", "Fraction", "TYPE_CHECKING"]),
         (Needs, ["Needs", "InitVar"]),
         (TwoLists, ["TwoLists.items", "same class at run time"]),
