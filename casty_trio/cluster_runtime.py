@@ -311,14 +311,16 @@ class ClusterRuntime:
                 return
             if self.cluster.members:
                 self.node.cluster_log.info("leaving the cluster: shards, singletons and clients move to other nodes first")
-            await self._singletons.hand_over()
             until = trio.current_time() + self.runtime.all_settings.sharding.leave_timeout
-            await self.sharding.hand_over()  # after the singletons: stopped entities must not start again
+            self.sharding.stop_hosting(until)
+            await self._singletons.hand_over()
+            await self.sharding.hand_over(until)  # after the singletons: stopped entities must not start again
             await self.data.hand_over(max(until - trio.current_time(), 1.0))
             with trio.move_on_at(max(until, trio.current_time() + self.node.link_settings.close_timeout)):
                 await self.drain_clients()
             # Asks that moved with their shards are answered through this node, and other shards may be moving, too.
-            await _wait_until(lambda: not (self.sharding.holds_messages or self.node.peers.has_relayed_asks), RELAY_TIMEOUT)
+            left = max(until - trio.current_time(), RELAY_TIMEOUT)
+            await _wait_until(lambda: not (self.sharding.holds_messages or self.node.peers.has_relayed_asks), left)
             released = set(self._barriers.releases)  # parties that may never continue if this node ends before they do
             await _wait_until(lambda: released.isdisjoint(self._barriers.releases), RELAY_TIMEOUT)
             self._handed_over = True

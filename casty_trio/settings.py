@@ -296,30 +296,29 @@ class ShardingSettings(SettingsSection):
 
     Attributes:
         retry: time after which unanswered messages between coordinator and regions are repeated.
-        hand_off_timeout: time after which the move of a shard is called off, unless its owner stops hosting the type.
-        drain_timeout: time in which the entities of a moving shard may handle the messages that they have accepted, less
-            than ``hand_off_timeout``. Messages that are left go to the new owner, and unanswered asks fail.
-        leave_timeout: time that a leaving node waits for its shards to move. Then it stops their entities.
+        hand_off_timeout: longest time for which all messages of a moving shard are held. Then the move is called off, unless
+            the owner stops hosting the type.
+        drain_timeout: time that a rebalance waits for the open work in a shard. Then the shard stays, and its move is tried
+            again later.
+        leave_timeout: time that a leaving node has to move its shards. Open work is cancelled five seconds before its end,
+            or after four fifths of it if that is later. The default fits into the 30 s that Kubernetes gives a pod.
         rebalance_interval: time between two calls of the allocation strategy, and the delay after a change of the members.
         longest_stay: longest pause between moves of the same shard while the members stay the same. The pause starts at
-            ``rebalance_interval`` and doubles with each move. With 0, it does not grow. If entities of a shard have open
-            asks, these can delay its move for about as long as the longest pause.
+            ``rebalance_interval`` and doubles with each move. With 0, it does not grow.
         buffer: maximum number of messages of one type that a node keeps while the owner of their shard is unknown, or while
             the ids of remembered entities are being stored. Further ones become dead letters.
     """
 
     retry: Interval = 0.5
     hand_off_timeout: Interval = 15.0
-    drain_timeout: FiniteSeconds = 5.0
-    leave_timeout: FiniteSeconds = 15.0
+    drain_timeout: FiniteSeconds = 10.0
+    leave_timeout: FiniteSeconds = 25.0
     rebalance_interval: Interval = 1.0
     longest_stay: FiniteSeconds = 60.0
     buffer: PositiveInt = 10_000
 
     def __post_init__(self) -> None:
         check_fields(self)
-        if self.drain_timeout >= self.hand_off_timeout:
-            refuse("ShardingSettings.drain_timeout", self.drain_timeout, "seconds, less than hand_off_timeout")
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)

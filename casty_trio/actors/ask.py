@@ -166,6 +166,11 @@ class AskSlot(ReplySlot):
         return self.deadline if self.callee is None else min(self.deadline, trio.current_effective_deadline())
 
     @property
+    def is_nested(self) -> bool:
+        asker = self._task or current_task()  # the asker sends its message before it waits
+        return any(task.name.startswith("/") for task in outer_tasks(asker))  # the names of actors' tasks begin so
+
+    @property
     def asker(self) -> Task | None:
         """The task that waits for the reply."""
         return self._task

@@ -237,7 +237,7 @@ class ActorStash(context.Stash[M]):
             self._items.append(message)
             self._cell.message_kept(message)
         else:
-            self._asked = id(slot)
+            self._asked, slot.returnable = id(slot), False
             slot.held_by = self._cell.ref  # as in the mailbox: only this actor can reply
             if slot.watched:
                 self._cell.ask_ended(slot)  # the next actor of an entity may handle the message

@@ -17,12 +17,14 @@ eighth of the time that it has waited, and at least once a second.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 import trio
 
 from casty_trio.actors.cell import SLOW_PATH_TYPES, ActorCell, NextAction, NextStep
-from casty_trio.actors.mailbox import UNCOUNTED, StopAfterQueue
+from casty_trio.actors.deferred_messages import DeferredMessages
+from casty_trio.actors.mailbox import UNCOUNTED, PipedResult, StopAfterQueue
 from casty_trio.actors.refs import AdaptedMessage, AskedMessage, ReplySlot, running_task
 from casty_trio.errors import ActorStoppedError
 from casty_trio.model.behavior import STOPPED
@@ -66,9 +68,10 @@ class HostedCell(ActorCell[Any]):
         told_to_stop: whether its system has decided that it stops. Then the asks that are still open fail at its end. An
             actor that stops by itself may have passed their reply refs on.
         planned_stop: the item in its mailbox that begins a planned stop, if there is one.
+        deferred: the messages that it does not handle while its shard is about to move; None at other times.
     """
 
-    __slots__ = ("host", "open_asks", "planned_stop", "told_to_stop")
+    __slots__ = ("deferred", "host", "open_asks", "planned_stop", "told_to_stop")
     handled: int
     slot: ReplySlot | None
     host: MembershipStatusView
@@ -81,6 +84,35 @@ class HostedCell(ActorCell[Any]):
         self.open_asks: DeadlineHeap[ReplySlot] | None = None
         self.told_to_stop: bool = False
         self.planned_stop: StopAfterQueue | None = None
+        self.deferred: DeferredMessages | None = None
+
+    @property
+    def has_started(self) -> bool:
+        """Whether it has its first behaviour, and does not restart."""
+        return self._handler is not None
+
+    @property
+    def is_working(self) -> bool:
+        """Whether a handler is running, or there is open work. Queued and stashed messages do not count."""
+        return self.handles_message or HostedCell.has_open_work(self)
+
+    @property
+    def handler_began(self) -> float:
+        """Since when it has been busy with handlers, in scheduler time; infinity if no handler is running."""
+        return self.busy_since if self.busy_since is not None and self.has_started else math.inf
+
+    @property
+    def work_began(self) -> float:
+        """The start of its oldest open work, in scheduler time; infinity if there is none.
+
+        Asks do not count while it stores a change, because their replies may only wait for the commit.
+        """
+        asks = self.open_asks if self.has_open_asks and not self.is_storing else None
+        began = [] if asks is None else [asks.earliest]
+        if self.children is not None:
+            began += [task.began for task in self.children.open_work()]
+            began += [cell.busy_since for cell in self.children.descendants() if cell.busy_since and cell.handles_message]
+        return min(began, default=math.inf)
 
     @property
     def got_stop_message(self) -> bool:
@@ -106,7 +138,7 @@ class HostedCell(ActorCell[Any]):
     @property
     def has_open_asks(self) -> bool:
         """Whether there are asks that it has not answered yet."""
-        return self.open_asks is not None and self.open_asks.open > 0
+        return self.open_asks is not None and any(True for _ in self.open_asks)
 
     def has_open_work(self, waited: float = 0.0) -> bool:
         """Whether a planned stop that has waited for so many seconds still has to wait."""
@@ -130,22 +162,29 @@ class HostedCell(ActorCell[Any]):
         return self.has_open_asks and not (self.children is not None and self.children.open_work())
 
     @property
-    def working_tasks(self) -> frozenset[Task | None]:
+    def blocks_sender(self) -> bool:
+        """Whether a sender waits for room in its mailbox, and the move of a shard waits for this sender."""
+        return False
+
+    @property
+    def working_tasks(self) -> list[Task | None]:
         """The tasks that do open work: background tasks, and the actors below this one."""
         if self.children is None:
-            return frozenset()
+            return []
         background = [task.task for task in self.children.open_work()]
-        return frozenset([*background, *(cell.task for cell in self.children.descendants())])
+        return [*background, *(cell.task for cell in self.children.descendants())]
 
     @property
     def runs_current_task(self) -> bool:
         """Whether the caller does open work: what it sends to the actor is a result."""
         return self.children is not None and trio.lowlevel.in_trio_task() and self.children.does_open_work(running_task())
 
-    def fail_asks(self, before: float = math.inf) -> None:
-        """End the asks that it has not answered, and received until a point in time, with an error."""
-        for slot in () if self.open_asks is None else self.open_asks.due(before):
-            slot.fail(ActorStoppedError(f"{self.path} had to stop before it replied"))
+    def take_result(self, message: object) -> None:
+        """Queue a message that its open work has sent. It is not deferred."""
+        if self.deferred is None:
+            self.ref.tell(message)
+        else:
+            self.ref.put(PipedResult(message))
 
     def stop_after_queue(self, message: object, timeout: float) -> None:
         """Begin a planned stop.
@@ -196,6 +235,16 @@ class HostedCell(ActorCell[Any]):
         for item in own:
             self.ref.put(item)
 
+    def put_front(self, items: Iterable[object]) -> None:
+        if self.deferred is not None:
+            self.deferred.put_back()  # the new items come before these, too
+        super().put_front(items)
+
+    def _take_all_messages(self) -> Iterable[Any]:
+        if self.deferred is not None:
+            self.deferred.put_back(force=True)
+        return super()._take_all_messages()
+
     def stop_by(self, stop_at: float) -> Children | None:
         self.told_to_stop = True
         return super().stop_by(stop_at)
@@ -229,6 +278,8 @@ class HostedCell(ActorCell[Any]):
         if self.host.is_unconfirmed() and not self._stop_requested:
             self.queue.appendleft(item)
             return self._continue_when_confirmed()
+        if self.deferred is not None and self.deferred.defers(item):
+            return None
         if type(item) in SLOW_PATH_TYPES or self.ref.is_bounded:
             return super()._handle(item)
         self.handled += 1  # the rest is the same as in `ActorCell._handle`, without a call
@@ -297,7 +348,7 @@ class HostedCell(ActorCell[Any]):
             if self.open_asks is None:
                 self.open_asks = DeadlineHeap()
             self.open_asks.due(-math.inf)  # forget the oldest asks if they have been answered
-            self.open_asks.add(self.runtime.env.now(), slot)
+            self.open_asks.add(self.runtime.clock(), slot)
             if slot.carrier is None:
                 slot.carrier = self
 
@@ -308,10 +359,34 @@ class HostedCell(ActorCell[Any]):
             self.open_asks.due(-math.inf)  # an idle actor must not keep the connection of the last asker
         slot.carrier = None  # the heap of deadlines may keep the ask for a while: it must not keep the actor
 
+    # --- The end ------------------------------------------------------------------------------------------------------
+
+    async def _stop_children(self, failure: Exception | None) -> None:
+        if self.told_to_stop and failure is None:
+            self._report_cancelled_work()
+        await super()._stop_children(failure)
+
+    def _report_cancelled_work(self) -> None:
+        """Log and count the work that ends unfinished, because the actor has to stop."""
+        tasks = [] if self.children is None else self.children.open_work()
+        counts = {
+            "handlers": int(self._current is not None and self.has_started),
+            "background tasks": len(tasks),
+            "unanswered asks": 0 if self.open_asks is None else self.open_asks.open,
+        }
+        if any(counts.values()):
+            work = ", ".join(f"{name}: {count}" for name, count in counts.items() if count)
+            self.runtime.report_cancelled_work(self.path, work, self._advice)
+
+    @property
+    def _advice(self) -> str:
+        """The setting that would have given its work more time."""
+        return "SingletonSettings.stop_timeout"
+
     def _end(self, failure: Exception | None) -> None:
         super()._end(failure)
-        if self.told_to_stop:
-            self.fail_asks()
-        self.open_asks = None
+        for slot in self.open_asks.due(math.inf) if self.told_to_stop and self.open_asks is not None else ():
+            slot.fail(ActorStoppedError(f"{self.path} had to stop before it replied"))
+        self.open_asks = self.deferred = None
         if self.planned_stop is not None and self.planned_stop.end_limit is not None:
             self.planned_stop.end_limit.close()

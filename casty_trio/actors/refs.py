@@ -74,7 +74,9 @@ class ReplySlot(ActorRef[Any]):
         "held_by",
         "may_call",
         "repeated",
+        "returnable",
         "sent",
+        "urgent",
         "watched",
         "wire_number",
     )
@@ -108,6 +110,20 @@ class ReplySlot(ActorRef[Any]):
     """The value of `ask_id`, if this node has set one; else None."""
     sent: SentAsk | None
     """The message that was sent to an entity on another node; unset before that, and None when the ask is over."""
+    returnable: bool
+    """Whether the node that has sent the message can send it again, because no actor has seen it; unset for local asks."""
+    urgent: bool
+    """Whether a shard cannot move before the ask is answered; unset if that is not known. See `sharding.preparation`."""
+
+    @property
+    def is_urgent(self) -> bool:
+        """The value of `urgent`, which is False by default."""
+        return getattr(self, "urgent", False)
+
+    @property
+    @abstractmethod
+    def is_nested(self) -> bool:
+        """Whether an actor of a node has made the ask, in a handler or in a background task."""
 
     @property
     def ask_id(self) -> AskId | None:

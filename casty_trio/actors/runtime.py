@@ -32,7 +32,7 @@ from casty_trio.actors.system_shutdown import Shutdown
 from casty_trio.actors.watchdog import Watchdog, log_busy_actors
 from casty_trio.env import Env, default_env, entered, running_thread
 from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
-from casty_trio.logs import PrefixedLog, RepeatLog, enable_loggers, library_logger
+from casty_trio.logs import PrefixedLog, RepeatLog, ThrottledLogger, enable_loggers, library_logger
 from casty_trio.model.address import ActorAddress, check_name
 from casty_trio.model.context import Behavior, Mailbox, System
 from casty_trio.model.deadlines import Expiring, ScheduledCall
@@ -115,7 +115,8 @@ class ActorRuntime:
         self.persistence: PersistenceView | None = None
         self.takes_signals: bool = False
         self._incarnation = 0
-        self._retired_sent = self._retired_handled = 0
+        self._retired_sent = self._retired_handled = self._cancelled_work = 0
+        self._throttled_log = ThrottledLogger(self.log, self.env.now)
         self.dead_letters: ActorRef[Any] = DeadLetterRef(self)
 
     @property
@@ -412,6 +413,12 @@ class ActorRuntime:
         """Report a message that no actor will handle; see `DeadLetters.add`."""
         self._dead_letters.add(message, recipient, reason, sent=sent, late=late)
 
+    def report_cancelled_work(self, path: str, work: str, setting: str) -> None:
+        """Log and count that an entity or a singleton stops before its work has ended. ``setting`` is its time limit."""
+        self._cancelled_work += 1
+        text = "%s had to stop, and its work was cancelled (%s); %s is the time that it gets in a planned stop"
+        self._throttled_log.warning(path, text, path, work, setting)
+
     def statistics(self) -> SystemStatistics:
         """Count actors and messages; see `ActorSystem.statistics`."""
         cells = list(self._root.descendants())
@@ -423,6 +430,7 @@ class ActorRuntime:
             queued=sum(cell.queued for cell in cells),
             asks=len(self.asks),
             dead_letters=self._dead_letters.count,
+            cancelled_work=self._cancelled_work,
         )
 
     def tree(self) -> str:

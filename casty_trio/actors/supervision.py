@@ -142,11 +142,13 @@ class BackgroundTask(msgspec.Struct, eq=False):
 
     Attributes:
         patience: for how many seconds a planned stop of the actor waits for this task; 0 if it does not.
+        began: when the task was started, in scheduler time.
         scope: the cancel scope of the task.
         task: the Trio task, once it runs.
     """
 
     patience: float
+    began: float = msgspec.field(default_factory=trio.current_time)
     scope: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
     task: Task | None = None
 

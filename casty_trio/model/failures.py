@@ -34,6 +34,10 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
 
 
+class ShardMovedError(AskError):
+    """The owner of a shard returns an ask that no actor has seen. The node that has sent it routes it again."""
+
+
 class UnstorableIdError(UsageError):
     """The store cannot keep the id of an entity. The id may come from a user, so the log needs no traceback."""
 

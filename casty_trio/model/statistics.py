@@ -133,6 +133,7 @@ class SystemStatistics(msgspec.Struct, frozen=True):
         queued: number of messages that wait in mailboxes.
         asks: number of asks of this system that wait for a reply.
         dead_letters: number of all dead letters, including late replies and messages to unknown actors.
+        cancelled_work: number of entities and singletons that had to stop before their work had ended.
     """
 
     actors: int
@@ -142,6 +143,7 @@ class SystemStatistics(msgspec.Struct, frozen=True):
     queued: int
     asks: int
     dead_letters: int
+    cancelled_work: int
 
 
 class AccessStatistics(msgspec.Struct, frozen=True):

@@ -80,7 +80,7 @@ NIL: Final = b"\xc0"
 class RemoteReplyRef(ReplySlot):
     """The reply ref of an ask that has come in over a connection."""
 
-    __slots__ = ("__weakref__", "_asked", "_secret", "connection", "number")
+    __slots__ = ("__weakref__", "_asked", "_secret", "connection", "nested", "number")
     held_by: LocalRef[Any] | ActorView | None
 
     def __init__(self, connection: PeerConnection, number: int, deadline: float, asked: tuple[str, ...] = ()) -> None:
@@ -94,6 +94,7 @@ class RemoteReplyRef(ReplySlot):
         self.repeated: int = 0
         self.given_id: AskId | None = None
         self.durable: bool = False
+        self.nested: bool = False
         self.callee: ActorView | None = None
         self._asked = asked
         self._secret = 0
@@ -110,6 +111,10 @@ class RemoteReplyRef(ReplySlot):
     @property
     def asked(self) -> str:
         return "/".join(self._asked)
+
+    @property
+    def is_nested(self) -> bool:
+        return self.nested
 
     @property
     def ask_id(self) -> AskId:

@@ -173,7 +173,7 @@ class Node:
         runtime.host, runtime.port = addresses.host, addresses.port
         self._accepting = trio.CancelScope()
         self._connection_ended = trio.Event()
-        self._circular_asks = CircularAskDetector(runtime)
+        self.circular_asks: CircularAskDetector = CircularAskDetector(runtime)
         self.clients: ClientGateway = ClientGateway(runtime)
         self.peers: Peers = Peers(runtime, codec, self.throttled_log, cluster, self.clients, self._start_dialer)
         self.handlers: dict[int, FrameHandler] = {
@@ -219,7 +219,7 @@ class Node:
                 await listener.aclose()
             raise
         runtime.start_service(partial(self._serve, listener), "connections")
-        runtime.start_service(self._circular_asks.run, "circular asks")
+        runtime.start_service(self.circular_asks.run, "circular asks")
         if self.connector.certificate_expires_at is not None:
             runtime.start_service(self.connector.watch_certificate, "certificate")
         self.cluster_log.info("listening; other nodes and clients reach this node at %s:%d", *self.address)
@@ -371,7 +371,7 @@ class Node:
     def _on_nack(self, connection: PeerConnection, body: memoryview) -> None:
         peer, nack = connection.peer, wire.unpack(wire.NackFrame, body)
         if not nack.ask:  # a `WaitQuery` is sent as a NACK of ask 0
-            self._circular_asks.on_query(connection, body)
+            self.circular_asks.on_query(connection, body)
             return
         slot = peer.asks.pop(nack.ask, None)
         if slot is not None:
@@ -716,6 +716,7 @@ class CircularAskDetector:
         self._runtime = runtime
         # The actors that each recent search has visited, by the uid of its node and the number of its ask.
         self._visited: dict[tuple[int, int], set[object]] = {}
+        self._hurried = 0  # the number of the last search of `hurry`
 
     async def run(self) -> None:
         """Follow each ask that stays open."""
@@ -733,6 +734,11 @@ class CircularAskDetector:
                     actors = (self._name(cell.path),)
                     self._follow(slot, wire.WaitQuery(uid=self._runtime.uid, number=slot.number, actors=actors))
                 await checkpoint()
+
+    def hurry(self, slot: ReplySlot) -> None:
+        """Mark an ask as urgent, and all asks for which it waits, directly or not, also on other nodes."""
+        self._hurried += 2  # the numbers of asks are odd
+        self._follow(slot, wire.WaitQuery(uid=self._runtime.uid, number=self._hurried, urgent=True))
 
     def on_query(self, connection: PeerConnection, body: memoryview) -> None:
         """Continue the search of another node with an ask that it has sent to this one.
@@ -752,6 +758,8 @@ class CircularAskDetector:
         todo: deque[tuple[ReplySlot, tuple[str, ...]]] = deque([(slot, query.actors)])
         while todo:
             slot, actors = todo.popleft()
+            if query.urgent:
+                slot.urgent = True
             if isinstance(slot.carrier, Peer):
                 if slot.carrier.connection is not None:
                     body = wire.pack(msgspec.structs.replace(query, follows=slot.wire_number, actors=actors))

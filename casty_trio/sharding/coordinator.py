@@ -19,9 +19,12 @@ member has handed it off, and no other one hosts it yet. All others are UNASSIGN
 | | a member reports that it has handed it off | RETURNING |
 | STARTING | the target hosts it | HOSTED |
 | | the target refuses it or was removed | UNASSIGNED |
-| HOSTED | the rebalance chooses another node, or the owner leaves | MOVING |
+| HOSTED | the rebalance chooses another node, or the owner leaves | PREPARING; MOVING if the shard is unused |
 | | the owner was removed, or does not host it any more | UNASSIGNED |
 | | the owner reports that it has handed it off | RETURNING |
+| PREPARING | the entities are at rest | MOVING |
+| | the owner refuses, or there is no other host | HOSTED |
+| | the owner was removed, or does not host it any more | UNASSIGNED |
 | MOVING | the hand-off is complete: the target hosts it | HOSTED |
 | | the owner refuses or was removed, or the move takes too long | CANCELLING |
 | | the target was removed | RETURNING |
@@ -41,7 +44,7 @@ members, gets only unused shards. For a new type, the coordinator waits a moment
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Set as AbstractSet
+from collections.abc import Iterable, Set as AbstractSet
 from itertools import chain, repeat, takewhile
 from typing import Final, TypeAlias, cast
 
@@ -113,11 +116,8 @@ CoordinatorEffect: TypeAlias = SendToNode | MoveStarted | MoveEnded | StrategyFa
 FORGET_FACTOR: Final = 2.0
 """Attempts to move a shard are forgotten after this many times the longest stay."""
 
-BLOCKED_TIMEOUT: Final = 5.0
-"""Seconds for which blocked shards of a leaving node are tried one at a time."""
-
-BLOCKED_PAUSE: Final = 1.0
-"""The longest pause between two attempts to move a blocked shard of a leaving node, in seconds."""
+LEAVING_PAUSE: Final = 1.0
+"""The longest pause between two attempts to move a shard of a leaving node, in seconds."""
 
 
 class RebalanceThrottle:
@@ -125,11 +125,7 @@ class RebalanceThrottle:
 
     A strategy that follows changing loads, or has a bug, could move shards without end. So a shard that moves repeatedly,
     among the same hosts, has to stay twice as long each time. The same holds for a shard whose move has failed because its
-    entities were busy, because each attempt delays its messages.
-
-    Shards of leaving nodes must move in any case. If their entities wait for entities of other shards that are about to
-    move, too, none would finish. Such *blocked* shards are tried one at a time. Their entities get messages in the
-    pauses between two attempts, which are at most `BLOCKED_PAUSE` seconds long.
+    entities were busy, because each attempt delays some of its messages.
 
     Parameters:
         least: the seconds for which a shard has to stay after the first attempt to move it.
@@ -140,39 +136,18 @@ class RebalanceThrottle:
         self._least = least
         self._most = max(least, most)
         self._attempts: RecentCounter[int] = RecentCounter(FORGET_FACTOR * self._most)
-        self._blocked: dict[int, float] = {}  # since when
 
     def clear(self) -> None:
         """The hosts or the allocation strategy have changed: all shards may move at once."""
         self._attempts.clear()
-        self._blocked.clear()
 
-    def move_ended(self, now: float, shard: int, *, moved: bool) -> None:
+    def move_ended(self, now: float, shard: int) -> None:
         """An attempt to move a shard has ended."""
         self._attempts.happened(now, shard)
-        if moved:
-            self._blocked.pop(shard, None)
-
-    def mark_blocked(self, now: float, shard: int) -> None:
-        """The entities of a shard that was to move wait for others, which may be in shards that move, too."""
-        self._blocked[shard] = self._blocked.pop(shard, now)  # at the end, so that blocked shards take turns
-
-    def next_to_leave(self, now: float, shards: Collection[int], *, moving: bool) -> list[int]:
-        """Choose among shards that must leave their node. A blocked shard is chosen only after a pause, and if no other one
-        is moving.
-
-        If a shard is blocked for too long, all are chosen together, because their node does not wait for ever.
-        """
-        others = [shard for shard in shards if shard not in self._blocked]
-        blocked = [shard for shard in self._blocked if shard in shards]
-        ready = [shard for shard in blocked if now >= self.may_leave_at(shard)]
-        if any(now - self._blocked[shard] > BLOCKED_TIMEOUT for shard in blocked):
-            return list(shards) if ready == blocked else others
-        return others or ([] if moving else ready[:1])
 
     def may_leave_at(self, shard: int) -> float:
-        """The time from which a blocked shard may move if it must leave its node."""
-        return min(self.movable_at(shard), self._attempts.of(shard)[1] + BLOCKED_PAUSE)
+        """The time from which a shard may move if it must leave its node."""
+        return min(self.movable_at(shard), self._attempts.of(shard)[1] + LEAVING_PAUSE)
 
     def movable_at(self, shard: int) -> float:
         """The time from which a shard may move; minus infinity if it has not tried to."""
@@ -191,7 +166,7 @@ class AllocationStability:
     | a member has spawned the type, or the strategy was replaced | False | unchanged |
     | no shard is moving, and the strategy wants no more moves | True | `changed_at` |
     | no shard is moving, and a strategy of the program wants moves that have to wait | True | unchanged |
-    | the same with a strategy of `casty_trio` | only after `hand_off_timeout` | unchanged |
+    | the same with a strategy of `casty_trio`, or shards wait for work | only after `hand_off_timeout` | unchanged |
 
     Parameters:
         settings: time limits.
@@ -316,6 +291,7 @@ class ShardCoordinator:
         self._unassigned: dict[int, None] = {}
         self._pending: dict[int, None] = {}  # shards that are starting or moving
         self._moves: dict[int, tuple[int, float]] = {}  # target and start time of each move, by shard
+        self._held_since: dict[int, float] = {}  # of the moves that have reached MOVING
         self._retry_at = math.inf
         self._rebalance_at = math.inf
         self._throttle = RebalanceThrottle(self._settings.rebalance_interval, self._settings.longest_stay)
@@ -395,11 +371,11 @@ class ShardCoordinator:
         if now >= self._retry_at:
             self._retry_at = now + self._settings.retry
             self._prepare_retry()
-        for shard, (_, since) in list(self._moves.items()):
+        for shard, since in list(self._held_since.items()):
             old = self.assignments[shard]
             may_stay = old.owner not in self._regions or self._regions[old.owner].report.hosts
-            if may_stay and old.phase == AssignmentPhase.MOVING and now >= since + self._settings.hand_off_timeout:
-                self._assign(now, shard, AssignmentPhase.CANCELLING, old.owner, old.target)
+            if may_stay and now >= since + self._settings.hand_off_timeout:
+                self._call_off(now, old)
         if now >= self._rebalance_at:
             self._rebalance_at = now + self._settings.rebalance_interval
             self._is_new_type = False
@@ -536,16 +512,36 @@ class ShardCoordinator:
         else:
             self._pending[shard] = None
             if phase == AssignmentPhase.MOVING:
+                self._held_since[shard] = now
+            if phase in (AssignmentPhase.PREPARING, AssignmentPhase.MOVING) and shard not in self._moves:
                 self._moves[shard] = target, now
                 self._effects.append(MoveStarted(shard, owner, target))
 
     def _end_move(self, now: float, shard: int, owner: int) -> None:
         target, since = self._moves.pop(shard)
-        moved = owner == target
-        if moved:
+        self._held_since.pop(shard, None)
+        if owner == target:
             self._used.pop(shard, None)
-        self._throttle.move_ended(now, shard, moved=moved)
+        self._throttle.move_ended(now, shard)
         self._effects.append(MoveEnded(shard, owner, target, now - since))
+
+    def _call_off(self, now: float, old: Assignment) -> None:
+        """End a move, unless that has begun already."""
+        if old.phase == AssignmentPhase.PREPARING:
+            self._assign(now, old.shard, AssignmentPhase.HOSTED, old.owner)
+        elif old.phase == AssignmentPhase.MOVING:
+            self._assign(now, old.shard, AssignmentPhase.CANCELLING, old.owner, old.target)
+
+    def _hand_off(self, now: float, old: Assignment) -> None:
+        """The entities of a shard are at rest. Its target may have left since it was chosen."""
+        target, hosts = old.target, self._possible_hosts
+        if target not in hosts and hosts:
+            target = self._choose(old.shard, self._hosts(now))
+        if target not in hosts or target == old.owner:
+            self._call_off(now, old)
+        else:
+            self._moves[old.shard] = target, self._moves[old.shard][1]
+            self._assign(now, old.shard, AssignmentPhase.MOVING, old.owner, target)
 
     def _return_shard(self, now: float, shard: int, owner: int, target: int = 0) -> None:
         """The target does not take the shard: return it to its owner. `target` is given if it may have hosted the shard."""
@@ -566,10 +562,10 @@ class ShardCoordinator:
                 continue
             if sender == old.expected_host:
                 self._reconcile(now, sender, old, hosted=shard in hosting, handed_off=False)
-            elif sender == old.owner and old.phase == AssignmentPhase.MOVING and shard in message.busy:
-                if not old.only_unused:
-                    self._throttle.mark_blocked(now, shard)
-                self._assign(now, shard, AssignmentPhase.CANCELLING, sender, old.target)
+            elif sender == old.owner and shard in message.busy:
+                self._call_off(now, old)
+            elif sender == old.owner and shard in message.ready and old.phase == AssignmentPhase.PREPARING:
+                self._hand_off(now, old)
         self._mark_used(now, sender, message.used)
 
     def _reconcile(  # noqa: C901 - a case for each phase
@@ -582,7 +578,7 @@ class ShardCoordinator:
                 self._assign(now, shard, AssignmentPhase.HOSTED, sender)
             case AssignmentPhase.UNASSIGNED if handed_off:
                 self._assign(now, shard, AssignmentPhase.RETURNING, sender)
-            case AssignmentPhase.HOSTED if owner == sender and not hosted:
+            case AssignmentPhase.HOSTED | AssignmentPhase.PREPARING if owner == sender and not hosted:
                 self._return_shard(now, shard, sender if handed_off else 0)
             case AssignmentPhase.STARTING | AssignmentPhase.MOVING | AssignmentPhase.CANCELLING if target == sender:
                 if hosted:
@@ -666,6 +662,9 @@ class ShardCoordinator:
     def _rebalance(self, now: float) -> None:
         """Move shards: unused ones to new hosts, all from nodes that stop hosting, and those that the strategy picks."""
         hosts = self._hosts(now)
+        if not hosts:  # the last hosts leave, and their entities handle their messages themselves
+            for old in [each for each in self.assignments.values() if each.phase == AssignmentPhase.PREPARING]:
+                self._call_off(now, old)
         if not self.active or self._unreachable or not hosts:
             return
         hosting = frozenset(host.uid for host in hosts)
@@ -676,8 +675,8 @@ class ShardCoordinator:
             self._throttle.clear()
         owners = {each.shard: each.owner for each in self.assignments.values() if each.phase == AssignmentPhase.HOSTED}
         leaving = [shard for shard, owner in sorted(owners.items()) if owner not in hosting and owner in self._regions]
-        for shard in self._throttle.next_to_leave(now, leaving, moving=bool(self._pending)):
-            self._assign(now, shard, AssignmentPhase.MOVING, owners[shard], self._choose(shard, hosts))
+        for shard in [shard for shard in leaving if now >= self._throttle.may_leave_at(shard)]:
+            self._assign(now, shard, AssignmentPhase.PREPARING, owners[shard], self._choose(shard, hosts))
             leaving.remove(shard)
         next_attempts = [at for at in map(self._throttle.may_leave_at, leaving) if at > now]
         self._rebalance_at = min([self._rebalance_at, *next_attempts])
@@ -696,7 +695,8 @@ class ShardCoordinator:
             if not {owner, target} <= self._last_hosts or owner == target or not self._is_worth_moving(shard, target):
                 continue
             if (not used or self._stability.has_waited(now)) and now >= self._throttle.movable_at(shard):
-                self._assign(now, shard, AssignmentPhase.MOVING, owner, target, only_unused=not used)
+                phase = AssignmentPhase.PREPARING if used else AssignmentPhase.MOVING
+                self._assign(now, shard, phase, owner, target, only_unused=not used)
             else:
                 wants_more = True
         return wants_more
@@ -712,7 +712,10 @@ class ShardCoordinator:
     def _end_rebalance(self, now: float, *, wants_more: bool) -> None:
         """Update the stability of the allocation, unless shards are moving, and set the time of the next rebalance."""
         self._must_rebalance = bool(self._pending)
-        if self._pending or self._unassigned:
+        if self._unassigned or any(self.assignments[shard].phase != AssignmentPhase.PREPARING for shard in self._pending):
+            return
+        if self._pending:  # some shards may always wait for their entities, so these moves count as wanted ones
+            self._stability.is_final = now >= self._stability.changed_at + self._settings.hand_off_timeout
             return
         if self._stability.has_waited(now) or (self._is_complete and not wants_more):
             self._stability.rebalanced(now, self._strategy, wants_more=wants_more)

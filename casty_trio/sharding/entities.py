@@ -32,6 +32,7 @@ from msgspec.structs import replace
 from casty_trio.actors.ask import is_any_within
 from casty_trio.actors.cell import ActorCell, NextAction, Pending
 from casty_trio.actors.context import Context
+from casty_trio.actors.deferred_messages import Mode
 from casty_trio.actors.hosted_cell import DOWNED_GRACE, HostedCell, MembershipStatusView
 from casty_trio.actors.interfaces import ActorView
 from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, StopAfterQueue
@@ -71,6 +72,7 @@ from casty_trio.sharding.held_messages import (
     mailbox_item,
     unwrapped,
 )
+from casty_trio.sharding.preparation import ShardPreparation
 from casty_trio.sharding.remembered_entities import RememberedEntities
 from casty_trio.sharding.routing import NodeContext, ShardRouter
 from casty_trio.transport.messages import RoomQuery
@@ -159,6 +161,10 @@ class EntityCell(HostedCell):
         return self.entities.behavior.handler_timeout
 
     @property
+    def blocks_sender(self) -> bool:
+        return self.ref.has_urgent_query
+
+    @property
     def has_failed(self) -> bool:
         """Whether it has ended with a failure, or because its changes could not be stored."""
         return self._lost_changes or self.last_failure is not None
@@ -180,7 +186,7 @@ class EntityCell(HostedCell):
         stash = None if self._extras is None else self._extras.stash
         if stash:
             stash.discard_ended_asks()
-        return bool(self.queue or stash) or self.has_busy_children
+        return bool(self.queue or stash or self.deferred) or self.has_busy_children
 
     def has_open_work(self, waited: float = 0.0) -> bool:
         """As in `HostedCell`. If the entity need not stop, unfinished messages count, too.
@@ -272,6 +278,11 @@ class EntityCell(HostedCell):
             self.entities.use_again(self.paused)
         return waits or self.paused is None  # `use_again` sets it to None if the actor continues with these messages
 
+    @property
+    def _advice(self) -> str:
+        is_passivated = self.paused is not None and self.paused.can_continue
+        return "EntitySettings.stop_timeout" if is_passivated else "ShardingSettings.leave_timeout"
+
     def _on_ignored_stop(self) -> None:
         name = self.entities.router.shard_type
         text = "entities of %r do not stop soon after their stop message: have them return stopped() when they get it"
@@ -334,7 +345,7 @@ class PausedEntity:
             self.cell.refuse_circular_ask()
             slot.held_by = self.cell.ref
         elif self.cell.runs_current_task:
-            self.cell.ref.tell(message)
+            self.cell.take_result(message)
             return
         self.cell.ref.admit(message, slot, self._keep)
 
@@ -389,6 +400,7 @@ class EntityChildren(Children):
         find: returns the target of an entity if messages may go to it without the router; otherwise None.
         remembering: stores the ids, if the entities are remembered.
         has_durable: whether a durable entity has started here.
+        preparations: the shards that are to move, until their entities have stopped.
     """
 
     def __init__(
@@ -417,6 +429,7 @@ class EntityChildren(Children):
         self._direct: dict[str, EntityTarget] = {}  # the targets in shards that this node owns, and that do not move
         self._unstored: dict[str, list[EntityMessage]] = {}  # for entities that may start when their ids are stored
         self._shards: dict[int, dict[str, EntityCell]] = {}
+        self.preparations: dict[int, ShardPreparation] = {}
         self._draining: dict[int, list[PausedEntity]] = {}  # shards that leave, with the entities that stop only for that
         self._expected: dict[str, ExpectedInstance] = {}  # watched entities whose messages are held
         self._unread: set[str] = set()  # entities that read their messages from the store first when they start
@@ -453,6 +466,8 @@ class EntityChildren(Children):
             return
         if self._limit < math.inf:
             self._touch(entity_id)
+        if slot is not None and self.preparations:
+            slot.may_call = False  # the ask passes the mailbox, because the actor may have to defer it
         target.deliver(message, slot)
 
     def deliver_accepted(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
@@ -525,7 +540,9 @@ class EntityChildren(Children):
         cell = EntityCell(self, entity_id, quote_name(entity_id), shard)
         self.add(cell)
         self.targets[entity_id] = cell.ref
-        if self.router.assignments.is_here(shard):
+        if shard in self.preparations:
+            self.preparations[shard].add(cell)
+        elif self.router.assignments.is_here(shard):
             self._direct[entity_id] = cell.ref
         self._shards.setdefault(shard, {})[entity_id] = cell
         if entity_id in self._unread:
@@ -622,6 +639,8 @@ class EntityChildren(Children):
         self._forget_recent(cell)
         running = self._shards[shard]
         del running[entity_id]
+        if shard in self.preparations:
+            self.preparations[shard].remove(cell)
         if paused is not None:
             for message in paused.take():
                 if paused.refusal is not None:
@@ -634,7 +653,8 @@ class EntityChildren(Children):
         if self.remembering is not None and entity_id not in self.targets and entity_id not in self._unstored:
             self._update_remembered(cell, self.remembering)
         if not running:
-            self._end_drain(shard)
+            if self.is_draining(shard):
+                self._end_drain(shard)
             del self._shards[shard]
             self._on_shard_stopped(shard)
 
@@ -732,7 +752,7 @@ class EntityChildren(Children):
 
     def allow_direct_delivery(self, shard: int) -> None:
         """Let messages reach the entities of a shard without the router. The shard runs here."""
-        for entity_id in self._shards.get(shard, ()):
+        for entity_id in () if shard in self.preparations else self._shards.get(shard, ()):
             self._direct[entity_id] = self.targets[entity_id]
 
     def stop_direct_delivery(self, shard: int) -> None:
@@ -750,16 +770,24 @@ class EntityChildren(Children):
         if self.remembering is not None:
             self.remembering.release(shard)
 
-    def drain_shard(self, shard: int, *, leave_queued: bool) -> None:
-        """Let the entities of a shard stop. `on_shard_stopped` follows, at once if none runs."""
+    def prepare_shard(self, shard: int) -> None:
+        """Let the entities of a shard come to rest; see `ShardPreparation`."""
+        self.stop_direct_delivery(shard)  # `Region` has to find the results of their tasks among the messages
+        cells = self._shards.get(shard, {}).values()
+        self.preparations[shard] = ShardPreparation(cells, self.node.remote.circular_asks.hurry)
+
+    def drain_shard(self, shard: int) -> None:
+        """Let the entities of a shard stop, and leave their queued messages. `on_shard_stopped` follows, perhaps at once."""
         if self.is_draining(shard):
             return
+        if shard in self.preparations:
+            self.preparations[shard].rules.mode = Mode.STOPPING
         stopping = self._draining[shard] = list[PausedEntity]()
         for message in self._take_unstored(self._unstored_ids(shard)):
             self.outgoing.add(shard, message)
         for cell in self._shards.get(shard, {}).values():
             if cell.paused is None:
-                self.passivate(cell, leave_queued=leave_queued)
+                self.passivate(cell, leave_queued=True)
                 stopping.append(cell.paused or self._pause(cell))  # None if it is stopping by itself
             else:
                 cell.review_stop()
@@ -770,6 +798,8 @@ class EntityChildren(Children):
     def _end_drain(self, shard: int) -> list[PausedEntity]:
         """The entities of a shard have stopped, or need not stop. Returns those that stop only because it was to leave."""
         stopping = self._draining.pop(shard, [])
+        if shard in self.preparations:
+            self.preparations.pop(shard).end()
         self.find_expected()
         return stopping
 
@@ -777,6 +807,8 @@ class EntityChildren(Children):
         """Continue with the entities of a shard whose move was cancelled, and with their remaining messages."""
         for paused in self._end_drain(shard):
             self._resume(paused)
+        if self.router.assignments.is_here(shard):
+            self.allow_direct_delivery(shard)
         for cell in self._shards.get(shard, {}).values():
             cell.review_stop()  # of those that were stopping before
         if self._finishing:
@@ -786,46 +818,39 @@ class EntityChildren(Children):
         if self.remembering is not None:
             self.remembering.revive_shard(shard)
 
-    def is_busy(self, shard: int, *, include_open_asks: bool) -> bool:
-        """Whether an entity of a shard waits for a reply, so that stopping it would break its work.
-
-        With ``include_open_asks``, this includes entities that may need a message to answer their open asks.
-        """
+    def is_busy(self, shard: int) -> bool:
+        """Whether a stopping entity of a shard has open work, or waits for a reply or for room to send."""
         cells = self._shards.get(shard, {}).values()
         tasks = frozenset([cell.task for cell in cells]).union(*(cell.working_tasks for cell in cells))
         waiting = [*(slot.asker for slot in self.node.runtime.asks), *self.node.senders]
-        return (include_open_asks and any(cell.needs_messages for cell in cells)) or is_any_within(waiting, tasks)
+        return any(cell.waits_for_work for cell in cells) or is_any_within(waiting, tasks)
 
-    def fail_asks(self, shard: int, before: float) -> None:
-        """Fail the open asks that the entities of a shard have begun before a point in time."""
+    def end_work(self, shard: int) -> None:
+        """Let the stopping entities of a shard give up their open work. They still get their stop message."""
         for cell in self._shards.get(shard, {}).values():
-            cell.fail_asks(before)
+            cell.hurry_stop()
 
-    def stop_shard(self, shard: int, *, over: bool = True) -> None:
-        """Stop the entities of a shard after the current message.
-
-        Entities with open work continue until the time is `over`. Then they get the stop message, if the type has one, and
-        the next call stops them.
-        """
+    def stop_shard(self, shard: int, grace: float) -> None:
+        """Stop the entities of a shard after the current message, whose handler is cancelled after ``grace`` seconds."""
         if not self.is_draining(shard):
             self.refuse_unstored(MOVED, shard)
         for cell in list(self._shards.get(shard, {}).values()):
-            if cell.waits_for_work and not over:
-                continue
-            if cell.waits_for_work and self.behavior.stop_message is not None:
-                cell.end_work()
-                continue
             if cell.paused is not None and not self.is_draining(shard):
                 cell.paused.refusal = MOVED
-            cell.stop(self.node.runtime.settings.grace)
+            cell.stop(grace)
 
     def abort_shard(self, shard: int) -> None:
         """Stop the entities of a shard that another node has."""
         self._end_drain(shard)
-        self.stop_shard(shard)
+        self.stop_shard(shard, self.node.runtime.settings.grace)
         self.release_remembered_ids(shard)
 
     # --- The end of the type ------------------------------------------------------------------------------------------
+
+    def has_tasks(self, before: float) -> bool:
+        """Whether a task of `pipe_to_self` or `start_soon` runs that is open work, and has begun before a point in time."""
+        tasks = (task for cell in self._cells if cell.children is not None for task in cell.children.open_work())
+        return any(task.began <= before for task in tasks)
 
     def finish(self) -> None:
         """Let all entities handle their queued messages and stop. Later messages become dead letters.
@@ -849,6 +874,7 @@ class EntityChildren(Children):
         """Stop all entities after the current message. Messages that wait for them become dead letters with the reason."""
         grace = self.node.runtime.settings.grace
         self._direct.clear()
+        self.preparations.clear()
         self.refuse_unstored(reason)
         for target in list(self.targets.values()):
             if isinstance(target, PausedEntity):

@@ -109,7 +109,10 @@ class EntityMailbox(BoundedRef[Any]):
 
     def _take_oldest(self) -> list[object]:
         cell: Any = self.cell
-        oldest = super()._take_oldest()
+        oldest: list[object] = [] if cell.deferred is None else cell.deferred.take_oldest(self._may_drop)
+        for item in oldest:
+            self.load.remove(item)
+        oldest = oldest or super()._take_oldest()
         if not oldest and cell.paused is not None:
             oldest = cell.paused.take_oldest()
             self.sent += len(oldest)  # they were not counted yet
@@ -121,6 +124,11 @@ class EntityMailbox(BoundedRef[Any]):
     def has_room(self) -> bool:
         """Whether a message of `send` may come now, without overtaking a sender that waits."""
         return not self._queries and self._make_room()
+
+    @property
+    def has_urgent_query(self) -> bool:
+        """Whether the move of a shard waits for a sender that waits here."""
+        return any(slot.is_urgent for slot in self._queries.values())
 
     def _add_query(self, slot: ReplySlot | None) -> None:
         if slot is None or slot.closed:

@@ -23,6 +23,7 @@ from casty_trio.actors.message_size import MessageLoad
 from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import AskError, EncodeError, LinkClosedError, LinkFullError
+from casty_trio.model.failures import ShardMovedError
 from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.sharding.messages import Epoch, ForwardedMessage, HandOffComplete
 from casty_trio.transport.frames import FrameKind
@@ -239,8 +240,15 @@ class OutgoingHandOff:
         self._sent: dict[int, tuple[PeerConnection, Epoch, int]] = {}  # by shard: connection, epoch, number of messages
 
     def add(self, shard: int, message: EntityMessage) -> None:
-        """Add a message of a shard that leaves."""
-        self.messages.setdefault(shard, []).append(message)
+        """Add a message of a shard that leaves.
+
+        An ask of another node goes back there instead. Its reply would have to pass this node, which may be about to end.
+        """
+        slot = message[2]
+        if slot is not None and not slot.closed and getattr(slot, "returnable", False):
+            slot.fail(ShardMovedError("its shard moves to another node"))
+        else:
+            self.messages.setdefault(shard, []).append(message)
 
     def take_back(self, shard: int) -> list[EntityMessage]:
         """Remove and return the messages of a shard: its hand-off is complete or cancelled."""
@@ -300,4 +308,4 @@ class OutgoingHandOff:
         frame = ForwardedMessage(*position, number, budget, entity_id, name, msgspec.Raw(body))
         if slot is None:
             return replace(frame, encoded=isinstance(unwrapped(content), EncodedMessage))
-        return replace(frame, watch=slot.watched, ask_id=slot.ask_id, repeated=bool(slot.repeated))
+        return replace(frame, watch=slot.watched, nested=slot.is_nested, ask_id=slot.ask_id, repeated=bool(slot.repeated))

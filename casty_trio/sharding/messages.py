@@ -46,6 +46,7 @@ class AssignmentPhase(IntEnum):
         UNASSIGNED: no region hosts the shard.
         STARTING: the target is to start the shard. It had no owner.
         HOSTED: the owner hosts the shard.
+        PREPARING: the owner hosts the shard, and brings its entities to rest, because it is to move to the target.
         MOVING: the owner is to hand the shard off to the target. All regions hold messages for it.
         CANCELLING: the move is cancelled. The target says whether it has taken the shard already.
         RETURNING: the target does not have the shard, or has returned it, so the owner is to host it again.
@@ -57,6 +58,7 @@ class AssignmentPhase(IntEnum):
     MOVING = 3
     CANCELLING = 4
     RETURNING = 5
+    PREPARING = 6
 
 
 class Assignment(msgspec.Struct, array_like=True, frozen=True):
@@ -184,9 +186,10 @@ class AssignmentsAck(msgspec.Struct, array_like=True, frozen=True, tag="a"):
         term: the term of the coordinator.
         up_to: the region has applied all assignments up to this number.
         hosting: the shards that are to start here, or to return here, and run here now.
-        busy: the shards that cannot leave now, because their entities wait for others, or because the move was for an unused
-            shard that is now in use.
+        busy: the shards that cannot leave now, because their entities work, or because the move was for an unused shard that
+            is now in use.
         used: the shards whose first entity has started since the last answer.
+        ready: the shards that are PREPARING, and whose entities are at rest.
     """
 
     term: Term
@@ -194,6 +197,7 @@ class AssignmentsAck(msgspec.Struct, array_like=True, frozen=True, tag="a"):
     hosting: tuple[Natural, ...] = ()
     busy: tuple[Natural, ...] = ()
     used: tuple[Natural, ...] = ()
+    ready: tuple[Natural, ...] = ()
 
 
 RegionMessage: TypeAlias = RegisterRegion | RequestReport | RegionReport | RejectRegion | ShardAssignments | AssignmentsAck
@@ -250,6 +254,7 @@ class ForwardedMessage(msgspec.Struct, array_like=True, frozen=True):
         name: the wire name of the message type.
         body: the encoded message.
         watch: whether the ask also ends when the entity does.
+        nested: see `EntityFrame`.
         ask_id: see `EntityFrame`.
         repeated: see `EntityFrame`.
         encoded: whether the message has waited encoded, because its mailbox was full. It stays so until its turn.
@@ -265,6 +270,7 @@ class ForwardedMessage(msgspec.Struct, array_like=True, frozen=True):
     name: str
     body: msgspec.Raw
     watch: bool = False
+    nested: bool = False
     ask_id: tuple[int, int, int] | None = None
     repeated: bool = False
     encoded: bool = False

@@ -7,7 +7,7 @@
 | `EntityChildren` | the entities on this node |
 | `ShardRouter` | sends messages to the owners of shards, or holds them |
 | `RegionAssignments` | the owner of each shard |
-| `DrainSchedule` | how long the entities of a leaving shard may take |
+| `MoveSchedule` | how long a moving shard waits for its entities |
 
 Messages do not pass through the mailbox of the `RegionCell`. Its ref (`RegionRef`) and the refs of entities (`EntityRef`)
 deliver them synchronously, in the task of the sender. If the entity runs here, its mailbox gets the message at once.
@@ -15,8 +15,8 @@ Otherwise, the `ShardRouter` gets it.
 
 No move of a shard loses a message while the nodes stay connected and their buffers have room. New messages wait on the nodes
 of their senders (`ShardRouter.held`). Messages that the entities have not handled go from the former owner to the new one
-(`OutgoingHandOff`, `IncomingHandOff`). But the message of a handler that is still running after `drain_timeout` and the
-grace period is lost. `region_assignments` describes the steps of a move.
+(`OutgoingHandOff`, `IncomingHandOff`). Only a node that leaves cancels work, when its time is over. `region_assignments`
+describes the steps of a move.
 
 When the type is stopped on this node, the region hands its shards off to other members, and only then ends (`RegionCell`).
 """
@@ -24,15 +24,15 @@ When the type is stopped on this node, the region hands its shards off to other 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final, TypeVar, cast
 
-import msgspec
 import trio
 from trio.lowlevel import checkpoint
 
 from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.deferred_messages import Mode
 from casty_trio.actors.message_size import estimate_size
 from casty_trio.actors.refs import (
     AskableRef,
@@ -52,9 +52,7 @@ from casty_trio.model.entity import EntityStore, ShardEnvelope, check_entity_mes
 from casty_trio.model.events import HandOffAdvanced, ShardHomeChanged
 from casty_trio.model.failures import describe_error
 from casty_trio.model.ref import ActorRef, DaemonsRef
-from casty_trio.model.restart_strategies import RecentCounter
 from casty_trio.model.statistics import RegionState, ShardingStatistics
-from casty_trio.settings import ShardingSettings
 from casty_trio.sharding.coordinator import describe_config
 from casty_trio.sharding.entities import EntityCell, EntityChildren
 from casty_trio.sharding.held_messages import AcceptedMessage, IncomingHandOff
@@ -65,10 +63,12 @@ from casty_trio.sharding.messages import (
     RegionMessage,
     SendToNode,
 )
+from casty_trio.sharding.move_schedule import MoveSchedule
 from casty_trio.sharding.region_assignments import (
     DrainShard,
     ForgetShard,
     MessageSource,
+    PrepareShard,
     RegionAssignments,
     RegionEffect,
     RegionRejected,
@@ -220,98 +220,6 @@ class DaemonCell(RegionCell):
     ref_type: ClassVar[type[LocalRef[Any]]] = DaemonRef
 
 
-# --- Time limits of a drain -------------------------------------------------------------------------------------------
-
-FIRST_CHECK: Final = 0.25
-"""Seconds until the first check of what an entity waits for. Each further attempt to move the shard waits twice as long, but
-at most eight times as long as the first."""
-
-STOP_MESSAGE_TIMEOUT: Final = 1.0
-"""Seconds for the stop message of an entity that had open work until its time was over."""
-
-FORGET_AFTER: Final = 60.0
-"""Seconds that an attempt to move a shard is remembered, in addition to the longest pause between two attempts."""
-
-
-class _Drain(msgspec.Struct):
-    """A shard that drains: the end of its time, the interval between checks, and the next check."""
-
-    until: float
-    pause: float
-    check_at: float
-
-
-class DrainSchedule:
-    """Decides how long to wait for the entities of leaving shards.
-
-    An entity may wait for a reply of another entity, whose messages are held until the first one has finished. If so,
-    the move is postponed, so that messages flow again, and a later attempt has more time. A node that leaves the cluster
-    stops the entities after a time limit.
-
-    Parameters:
-        settings: say how long the entities of a shard may take to finish, and how long a shard stays between two attempts.
-    """
-
-    def __init__(self, settings: ShardingSettings) -> None:
-        self._timeout = settings.drain_timeout
-        self._drains: dict[int, _Drain] = {}
-        self._patience = max(settings.rebalance_interval, settings.longest_stay)
-        self._attempts: RecentCounter[int] = RecentCounter(self._patience + FORGET_AFTER)
-        self._first_attempt: dict[int, float] = {}
-        self._may_stay_until = math.inf
-
-    @property
-    def next_wakeup(self) -> float:
-        """The time of the next check."""
-        return min((drain.check_at for drain in self._drains.values()), default=math.inf)
-
-    def hurry(self, until: float) -> None:
-        """This node leaves: busy shards may stay until a point in time, and then their entities are stopped."""
-        self._may_stay_until = min(self._may_stay_until, until)
-
-    def begin(self, now: float, shard: int) -> bool:
-        """A shard begins to drain. Returns whether there was another attempt to move it recently.
-
-        If so, the entities do not handle the messages in their mailboxes. The new owner gets these messages, so this attempt
-        takes less time.
-        """
-        attempt = self._attempts.happened(now, shard)
-        if attempt == 1:
-            self._first_attempt[shard] = now
-        pause = min(FIRST_CHECK * 2.0 ** min(attempt - 1, 3), self._timeout)  # shorter than the default timeout of asks
-        self._drains[shard] = _Drain(now + self._timeout, pause, now + pause if now < self._may_stay_until else now)
-        return attempt > 1
-
-    def expired_asks(self, now: float, shard: int) -> float | None:
-        """The time before which open asks have used up the whole timeout, over all attempts; None if none has."""
-        first_attempt = self._first_attempt.get(shard, math.inf)
-        return first_attempt if now >= first_attempt + self._timeout else None
-
-    def may_wait_for_asks(self, now: float, shard: int) -> bool:
-        """Whether a shard may still postpone its move because of open asks.
-
-        This ends after a time, because some entities always have open asks.
-        """
-        return now < self._first_attempt.get(shard, math.inf) + self._patience
-
-    def end(self, shard: int) -> None:
-        """A shard does not drain any more."""
-        self._drains.pop(shard, None)
-
-    def stopped(self, shard: int) -> None:
-        """All entities of a shard have stopped. If it was to leave, its next move is a first attempt again."""
-        if self._drains.pop(shard, None) is not None:
-            self._attempts.forget(shard)
-
-    def due(self, now: float) -> Iterator[tuple[int, bool, bool]]:
-        """The shards to check now. For each, whether it may stay if it is busy, and whether its time is over."""
-        for shard, drain in list(self._drains.items()):
-            if now >= drain.check_at:
-                over = now >= drain.until
-                drain.check_at = now + STOP_MESSAGE_TIMEOUT if over else min(now + drain.pause, drain.until)
-                yield shard, now < self._may_stay_until, over
-
-
 # --- The region -------------------------------------------------------------------------------------------------------
 
 
@@ -365,7 +273,7 @@ class Region:
         self._can_host = has_role and not behavior.proxy
         self._leaving = False
         self.incoming: IncomingHandOff = IncomingHandOff()
-        self._drains = DrainSchedule(node.settings)
+        self._moves = MoveSchedule(node.settings)
         self._retry_at = math.inf  # when to register again after a rejection
         self._effects = EffectQueue(self._perform_one)
         self._published_owners: list[int] = [0] * behavior.num_shards
@@ -423,7 +331,7 @@ class Region:
         if slot is not None and cell is not None:  # the message may be held until the actor has ended
             cell.refuse_circular_ask()
         if slot is None and isinstance(cell, EntityCell) and cell.runs_current_task:
-            cell.ref.tell(message)  # a result, for which the actor waits before its shard moves
+            cell.take_result(message)  # a result, for which the actor waits before its shard moves
         else:
             self.node.runtime.check_thread()
             self.router.route((entity_id, message, slot))
@@ -446,11 +354,14 @@ class Region:
         key, windows = (self.shard_type, entity_id), self.node.send_windows
         target = self.entities.targets.get(entity_id)
         if target is not None:
+            cell = cast("EntityCell", target.cell)
+            if cell.deferred is not None and cell.runs_current_task:
+                return  # deferred messages may fill the mailbox until this task has ended
             has_room = self.entities.has_room(entity_id)
             if has_room and self._find_direct(entity_id) is not None and not windows.has_waiting(key):
                 return
             try:
-                target.cell.refuse_circular_ask()
+                cell.refuse_circular_ask()
             except CircularAskError:  # a query would not be answered
                 if has_room:
                     return
@@ -544,28 +455,43 @@ class Region:
     def next_wakeup(self) -> float:
         """The time at which `tick` is due."""
         router = self.router
-        return min(router.assignments.next_wakeup, router.check_hosts_at, self._drains.next_wakeup, self._retry_at)
+        return min(router.assignments.next_wakeup, router.check_hosts_at, self._moves.next_wakeup, self._retry_at)
 
     def tick(self, now: float) -> None:
-        """Repeat unanswered messages, and check draining shards and held messages."""
-        for shard, may_stay, over in self._drains.due(now):
-            self._check_drain(now, shard, may_stay=may_stay, over=over)
+        """Repeat unanswered messages, and check moving shards and held messages."""
+        for shard in self._moves.due(now):
+            if self.entities.is_draining(shard):
+                self._check_drain(now, shard)
+            elif shard in self.entities.preparations:
+                self._check_preparation(now, shard)
+            else:  # all entities have been told to stop
+                self._moves.end(shard)
         if now >= self.router.check_hosts_at:
             self.router.check_hosts(now)
         if now >= self._retry_at:
             self.members_changed()
         self._perform(self.router.assignments.tick(now))
 
-    def _check_drain(self, now: float, shard: int, *, may_stay: bool, over: bool) -> None:
-        """The entities of a shard have not finished yet."""
-        expired = self._drains.expired_asks(now, shard)
-        if expired is not None:
-            self.entities.fail_asks(shard, expired)
-        busy = self.entities.is_busy(shard, include_open_asks=self._drains.may_wait_for_asks(now, shard))
-        if busy and may_stay:
+    def _check_preparation(self, now: float, shard: int) -> None:
+        """Let a shard move if its entities are at rest, or if this node cannot wait for them. Otherwise, it may stay."""
+        preparation, moves = self.entities.preparations[shard], self._moves
+        preparation.rules.is_short_of_time = moves.is_short_of_time(now)
+        preparation.check(must_move=self._leaving)
+        if moves.is_work_over(now):
+            preparation.rules.mode = Mode.READY
+        if preparation.rules.mode is Mode.READY:
+            self._perform(self.router.assignments.on_prepared(now, shard))
+        elif preparation.rules.mode is Mode.SERVING and moves.has_waited(now, shard) and not self._leaving:
             self._perform(self.router.assignments.postpone_move(now, shard))
-        elif busy or over:
-            self.entities.stop_shard(shard, over=over)
+
+    def _check_drain(self, now: float, shard: int) -> None:
+        """The entities of a shard have not stopped yet. Their stop messages may wait for messages that the move holds."""
+        if self._moves.must_cancel(now):
+            self.entities.stop_shard(shard, grace=0.0)
+        elif self._moves.is_work_over(now):
+            self.entities.end_work(shard)
+        elif self._moves.has_drained_long(now, shard) and self.entities.is_busy(shard):
+            self._perform(self.router.assignments.postpone_move(now, shard))
 
     # --- Effects ------------------------------------------------------------------------------------------------------
 
@@ -590,18 +516,22 @@ class Region:
                 self._start_shard(shard, source)
                 if source == MessageSource.RECEIVED:
                     self._publish_step(shard, "started", epoch)
+            case PrepareShard(shard):
+                self._moves.begin_preparation(self.node.now(), shard)
+                entities.prepare_shard(shard)
+                self._check_preparation(self.node.now(), shard)
             case DrainShard(shard):
                 self.node.runtime.publish(HandOffAdvanced, shard_type, shard, "flushed")
-                tried_before = self._drains.begin(self.node.now(), shard)
-                entities.drain_shard(shard, leave_queued=tried_before)
+                self._moves.begin_drain(self.node.now(), shard)
+                entities.drain_shard(shard)
             case ResumeShard(shard):
-                self._drains.end(shard)
+                self._moves.end(shard)
                 entities.resume_shard(shard)
             case SendRemaining(shard, uid, epoch):
                 self._publish_step(shard, "stopped", epoch)
                 entities.outgoing.send(uid, shard, epoch)
             case ForgetShard(shard, is_handed_off):
-                self._drains.end(shard)
+                self._moves.end(shard)
                 entities.abort_shard(shard)
                 for left in entities.outgoing.take_back(shard):
                     if not is_handed_off:
@@ -641,7 +571,8 @@ class Region:
 
     def _on_shard_stopped(self, shard: int) -> None:
         """The last entity of a shard has stopped."""
-        self._drains.stopped(shard)
+        if shard not in self.entities.preparations:  # else the shard is not draining yet
+            self._moves.stopped(shard)
         self._perform(self.router.assignments.on_drained(self.node.now(), shard))
         self.review_hosting()  # the entities of the former membership may have ended: see `members_changed`
 
@@ -722,17 +653,17 @@ class Region:
     async def hand_off(self, until: float) -> None:
         """Hand the shards off to other members, as far as there are any, and then `finish`.
 
-        After 40 % of the time, entities that are stopping leave their queued messages.
+        Their entities have half of the time for their open work.
         """
-        await hand_off_shards(self.node, [self], _part_way(0.4, until))
-        self.entities.hurry_stops()
-        await hand_off_shards(self.node, [self], _part_way(0.6, until))
+        left = until - trio.current_time()
+        self.stop_hosting(work_for=left / 2, cancel_after=left)
+        await wait_shards_moved(self.node, [self], _part_way(0.75, until))
         await self.finish(until)
 
-    def stop_hosting(self, within: float) -> None:
-        """Have all shards move to other nodes. Busy ones may stay for half of the seconds `within`."""
+    def stop_hosting(self, *, work_for: float, cancel_after: float) -> None:
+        """Have all shards move to other nodes. For the two numbers of seconds, see `MoveSchedule.leave`."""
         now, self._leaving = self.node.now(), True
-        self._drains.hurry(now + within / 2)
+        self._moves.leave(now, work_for, cancel_after)
         self._perform(self.router.assignments.set_hosts(now, hosts=False))
 
     @property
@@ -761,7 +692,7 @@ class Region:
 
         So messages that they send after the type was stopped do not come here any more.
         """
-        await hand_off_shards(self.node, [self], trio.current_time() + TYPE_END_TIMEOUT)
+        await wait_shards_moved(self.node, [self], trio.current_time() + TYPE_END_TIMEOUT)
         self.close()
         await self.node.wait_until(lambda: self.router.assignments.is_reported, trio.current_time() + TYPE_END_TIMEOUT)
 
@@ -810,15 +741,13 @@ class Region:
         for shard in range(self.router.num_shards):
             self.entities.release_remembered_ids(shard)
         self.router.assignments = RegionAssignments(0, self.router.num_shards, hosts=False)
-        self._drains = DrainSchedule(self.node.settings)
+        self._moves = MoveSchedule(self.node.settings)
         self.incoming = IncomingHandOff()
         self._retry_at = math.inf
 
 
-async def hand_off_shards(node: NodeContext, regions: Sequence[Region], until: float) -> None:
-    """Have the shards of types move to other members, as far as there are any, until a point in scheduler time at most."""
-    for region in regions:
-        region.stop_hosting(until - trio.current_time())
+async def wait_shards_moved(node: NodeContext, regions: Sequence[Region], until: float) -> None:
+    """Wait until the shards of types have moved to other members, if there are any, or until a point in scheduler time."""
     await node.wait_until(lambda: not any(region.must_hand_off for region in regions), until)
 
 

@@ -5,30 +5,34 @@ each method returns (`Region._perform_one`). The machine does no input or output
 
 How a shard moves from node A to node B (`coordinator` describes the same from its side):
 
-1. Every region receives the assignment MOVING. It closes its route (`_close_route`), so that `ShardRouter` holds new
-   messages, and sends a flush marker to A, on the connection that its earlier messages took (`SendFlushMarker`). On A,
-   messages otherwise reach running entities without the router. The closed route also ends this direct delivery.
-2. When A has the markers of all regions, no message for the shard is on its way any more. A lets the entities finish what
-   they have accepted and stops them (`DrainShard`, answered by `on_drained`).
-3. A sends the remaining messages to B, and then `HandOffComplete` (`SendRemaining`). Messages remain if an entity has ended
-   by itself, was being passivated, or needed more than `drain_timeout`, or if a remembered entity was waiting until the
-   store had its id. If an earlier move of the shard was cancelled, entities leave all messages in their mailboxes.
-4. B starts the shard, with these messages first (`StartShard`), and confirms it to the coordinator.
-5. Every region receives the assignment HOSTED and sends the messages that it holds to B (`RouteTo`). A forgets the messages
+1. A receives the assignment PREPARING, and brings the entities to rest (`PrepareShard`, answered by `on_prepared` or
+   `postpone_move`). All regions go on sending messages to A. A shard without entities skips this step.
+2. Every region receives the assignment MOVING. It closes its route (`_close_route`), so that `ShardRouter` holds new
+   messages, and sends a flush marker to A, on the connection that its earlier messages took (`SendFlushMarker`).
+3. When A has the markers of all regions, no message for the shard is on its way any more. A stops the entities
+   (`DrainShard`, answered by `on_drained`).
+4. A sends the messages that they have not handled to B, and then `HandOffComplete` (`SendRemaining`).
+5. B starts the shard, with these messages first (`StartShard`), and confirms it to the coordinator.
+6. Every region receives the assignment HOSTED and sends the messages that it holds to B (`RouteTo`). A forgets the messages
    that it has forwarded (`ForgetShard`).
 
-Until step 5, A keeps what it has forwarded, because the coordinator may cancel the move.
+Until step 6, A keeps what it has forwarded, because the coordinator may cancel the move.
 
-The event `HandOffAdvanced` reports steps 1 to 4, as ``"held"``, ``"flushed"``, ``"stopped"`` and ``"started"``.
+The event `HandOffAdvanced` reports steps 2 to 5, as ``"held"``, ``"flushed"``, ``"stopped"`` and ``"started"``.
 
 The stages of a shard on its owner:
 
-```text
-                  MOVING                all markers            on_drained
-  (start) HOSTING ------> FLUSHING ----------------> DRAINING ------------> HANDED_OFF ---HOSTED elsewhere---> (removed)
-             ^               |                           |                      |
-             +-- CANCELLING, RETURNING or a new term ----+      RETURNING: the shard starts here again, as HOSTING
-```
+| Stage | Event | Next stage |
+| --- | --- | --- |
+| HOSTING | the assignment PREPARING | PREPARING |
+| PREPARING | `on_prepared` | READY |
+| | `postpone_move` | HOSTING |
+| READY, or HOSTING if the shard is unused | the assignment MOVING | FLUSHING |
+| FLUSHING | all markers have come | DRAINING |
+| DRAINING | `on_drained` | HANDED_OFF |
+| PREPARING to DRAINING | the assignment HOSTED, CANCELLING or RETURNING, or a new term | HOSTING |
+| HANDED_OFF | the assignment HOSTED, with another owner | removed |
+| | the assignment RETURNING: the shard starts here again | HOSTING |
 
 Messages of the coordinator may be lost, so everything that was not answered is repeated.
 """
@@ -41,6 +45,7 @@ from enum import Enum, IntEnum
 from typing import TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from casty_trio.sharding.messages import (
     Assignment,
@@ -100,14 +105,20 @@ class StartShard(msgspec.Struct, frozen=True):
     source: MessageSource
 
 
+class PrepareShard(msgspec.Struct, frozen=True):
+    """Bring the entities of a shard to rest. `on_prepared` or `postpone_move` is the answer."""
+
+    shard: int
+
+
 class DrainShard(msgspec.Struct, frozen=True):
-    """Let the entities of a shard finish the messages that they have accepted, and stop them. `on_drained` is the answer."""
+    """Stop the entities of a shard. `on_drained` is the answer."""
 
     shard: int
 
 
 class ResumeShard(msgspec.Struct, frozen=True):
-    """The shard stays, although `DrainShard` was requested. Its entities continue."""
+    """The shard stays, although its move has begun. Its entities continue."""
 
     shard: int
 
@@ -140,6 +151,7 @@ RegionEffect: TypeAlias = (
     | SendFlushMarker
     | RouteTo
     | StartShard
+    | PrepareShard
     | DrainShard
     | ResumeShard
     | SendRemaining
@@ -156,6 +168,8 @@ class ShardStage(IntEnum):
 
     Attributes:
         HOSTING: the shard does not move.
+        PREPARING: the owner waits for the work of its entities.
+        READY: the entities are at rest. The owner waits for the assignment MOVING.
         FLUSHING: the owner waits for the flush markers of the other regions.
         DRAINING: the owner waits for its entities to stop.
         HANDED_OFF: the entities have stopped. The owner sends their remaining messages to the target, and keeps a copy until
@@ -163,9 +177,11 @@ class ShardStage(IntEnum):
     """
 
     HOSTING = 0
-    FLUSHING = 1
-    DRAINING = 2
-    HANDED_OFF = 3
+    PREPARING = 1
+    READY = 2
+    FLUSHING = 3
+    DRAINING = 4
+    HANDED_OFF = 5
 
 
 class OwnedShard(msgspec.Struct):
@@ -177,8 +193,8 @@ class OwnedShard(msgspec.Struct):
         stage: the progress of its hand-off.
         number: the number of the assignment MOVING; 0 when the shard does not move.
         target: the uid of the new owner.
-        refuses_move: whether the shard cannot leave now: its entities wait for others, or the move was for an unused shard,
-            and this one is in use.
+        refuses_move: whether the shard cannot leave now: its entities work, or the move was for an unused shard, and this
+            one is in use.
         used: whether an entity of the shard has started here.
     """
 
@@ -384,6 +400,14 @@ class RegionAssignments:
             own.refuses_move = own.stage == ShardStage.FLUSHING and assignment is not None and assignment.only_unused
             self._newly_used[shard] = None
 
+    def on_prepared(self, now: float, shard: int) -> list[RegionEffect]:
+        """The entities of the shard are at rest, or must not be waited for any longer."""
+        own = self._owned.get(shard)
+        if own is not None and own.stage == ShardStage.PREPARING:
+            own.stage = ShardStage.READY
+            self._acknowledge()
+        return self._take_effects(now)
+
     def on_drained(self, now: float, shard: int) -> list[RegionEffect]:
         """The entities of the shard have stopped."""
         own = self._owned.get(shard)
@@ -393,9 +417,11 @@ class RegionAssignments:
         return self._take_effects(now)
 
     def postpone_move(self, now: float, shard: int) -> list[RegionEffect]:
-        """The entities of a draining shard wait for others. Ask the coordinator to move the shard later."""
+        """The entities of a shard have not finished their work in time. Ask the coordinator to move the shard later."""
         own = self._owned.get(shard)
-        if own is not None and own.stage == ShardStage.DRAINING:
+        if own is not None and own.stage in (ShardStage.PREPARING, ShardStage.DRAINING):
+            if own.stage == ShardStage.PREPARING:
+                self._cancel_move(shard, own)
             own.refuses_move = True
             self._acknowledge()
         return self._take_effects(now)
@@ -424,8 +450,13 @@ class RegionAssignments:
                 own = self._owned.get(shard)
                 if own is not None and own.stage == ShardStage.HANDED_OFF:
                     self._effects.append(SendRemaining(shard, own.target, self._epoch(own.number)))
-        if any(own.refuses_move for own in self._owned.values()):
+        if self._awaits_decision:
             self._acknowledge()
+
+    @property
+    def _awaits_decision(self) -> bool:
+        """Whether a shard is ready to move or refuses to, and the coordinator has not answered that."""
+        return any(own.refuses_move or own.stage == ShardStage.READY for own in self._owned.values())
 
     # --- Terms and reports --------------------------------------------------------------------------------------------
 
@@ -506,7 +537,7 @@ class RegionAssignments:
             new = [each for each in message.assignments if self._up_to < each.number <= message.up_to]
             for assignment in new:
                 if assignment.shard < self._num_shards:
-                    self._apply(assignment)
+                    (self._prepare if assignment.phase == AssignmentPhase.PREPARING else self._apply)(assignment)
                     self._renew_token(assignment)
             self._up_to = max(self._up_to, message.up_to)
             for shard in self._pending:
@@ -536,7 +567,7 @@ class RegionAssignments:
                     self._start(shard, assignment.number, MessageSource.NONE)
             case AssignmentPhase.MOVING if own is not None:
                 self._begin_move(own, assignment)
-            case AssignmentPhase.CANCELLING if ours and own is not None:
+            case AssignmentPhase.HOSTED | AssignmentPhase.CANCELLING if ours and own is not None:
                 self._cancel_move(shard, own)
             case AssignmentPhase.RETURNING if ours and own is not None:
                 self._take_back(shard, own, assignment)
@@ -548,6 +579,14 @@ class RegionAssignments:
         own, is_hosted = self._owned.get(assignment.shard), assignment.phase == AssignmentPhase.HOSTED
         if own is not None and is_hosted and own.token[0] < self.term[0]:
             own.token = self.term[0], assignment.number
+
+    def _prepare(self, assignment: Assignment) -> None:
+        """The shard is still hosted by its owner, which brings the entities to rest."""
+        self._apply(replace(assignment, phase=AssignmentPhase.HOSTED, target=0))
+        own = self._owned.get(assignment.shard)
+        if own is not None and own.stage == ShardStage.HOSTING:
+            own.stage = ShardStage.PREPARING
+            self._effects.append(PrepareShard(assignment.shard))
 
     def _start(self, shard: int, number: int, source: MessageSource) -> None:
         epoch = self._epoch(number)
@@ -562,9 +601,11 @@ class RegionAssignments:
             self._effects.append(ForgetShard(shard, own.stage == ShardStage.HANDED_OFF))
 
     def _begin_move(self, own: OwnedShard, assignment: Assignment) -> None:
+        if assignment.only_unused:  # the assignment that has ended an earlier move may have been left out
+            self._cancel_move(assignment.shard, own)
         own.number, own.target = assignment.number, assignment.target
         own.refuses_move = assignment.only_unused and own.used
-        if own.stage == ShardStage.HOSTING:
+        if own.stage < ShardStage.FLUSHING:
             own.stage = ShardStage.FLUSHING
 
     def _drain_if_flushed(self, shard: int) -> None:
@@ -580,9 +621,8 @@ class RegionAssignments:
     def _cancel_move(self, shard: int, own: OwnedShard) -> None:
         """End the move. A shard that was handed off stays so until RETURNING, because the target may run it already."""
         own.number, own.refuses_move = 0, False
-        if own.stage == ShardStage.DRAINING:
+        if ShardStage.HOSTING < own.stage < ShardStage.HANDED_OFF:
             self._effects.append(ResumeShard(shard))
-        if own.stage != ShardStage.HANDED_OFF:
             own.stage = ShardStage.HOSTING
 
     def _take_back(self, shard: int, own: OwnedShard, assignment: Assignment) -> None:
@@ -594,10 +634,11 @@ class RegionAssignments:
 
     def _acknowledge(self) -> None:
         hosting = [shard for shard, each in self._pending.items() if each.expected_host == self.me and self.accepts(shard)]
-        busy = [shard for shard in self._pending if shard in self._owned and self._owned[shard].refuses_move]
+        busy = [shard for shard, own in self._owned.items() if own.refuses_move]
+        ready = [shard for shard, own in self._owned.items() if own.stage == ShardStage.READY]
         used = tuple(self._newly_used)
         self._newly_used.clear()
-        self._send(self.term[1], AssignmentsAck(self.term, self._up_to, tuple(hosting), tuple(busy), used))
+        self._send(self.term[1], AssignmentsAck(self.term, self._up_to, tuple(hosting), tuple(busy), used, tuple(ready)))
 
     # --- Routes -------------------------------------------------------------------------------------------------------
 
@@ -633,7 +674,8 @@ class RegionAssignments:
     def _take_effects(self, now: float) -> list[RegionEffect]:
         unregistered = self._open and not self.has_assignments and self._coordinator != 0
         unanswered = unregistered or (self._confirmed_report < self._last_report and self.term[1] in self._members)
-        if unanswered or any(each.phase == AssignmentPhase.MOVING for each in self._pending.values()):
+        is_moving = any(each.phase == AssignmentPhase.MOVING for each in self._pending.values())
+        if unanswered or is_moving or self._awaits_decision:
             self._retry_at = min(self._retry_at, now + self._retry)
         effects, self._effects = self._effects, []
         return effects

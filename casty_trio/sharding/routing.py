@@ -42,7 +42,7 @@ from casty_trio.errors import (
 from casty_trio.logs import PrefixedLog, ThrottledLogger
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.entity import shard_of
-from casty_trio.model.failures import TOO_OLD, may_be_repeated
+from casty_trio.model.failures import TOO_OLD, ShardMovedError, may_be_repeated
 from casty_trio.model.member import Member
 from casty_trio.model.restart_strategies import REPEAT_FOR, REPEATED_ASKS
 from casty_trio.remote.node import Node
@@ -286,6 +286,10 @@ class SentEntityAsk(msgspec.Struct):
         itself: see `ClientAsks.repeat`.
         """
         router, slot = self.router, self.message[2]
+        if isinstance(error, ShardMovedError) and slot is not None:
+            slot.carrier = None
+            router.route_returned(self.message)
+            return True
         if slot is None or slot.closed or router.shard_type not in router.node.durable_types:
             return False
         if not may_be_repeated(error, slot.repeated, watched=slot.watched):
@@ -444,6 +448,13 @@ class ShardRouter:
         else:
             self.route_received(message)
 
+    def route_returned(self, message: EntityMessage) -> None:
+        """Route an ask that the owner has returned, because its shard moves. It needs no room, because it was accepted."""
+        if self.successor is not None:
+            self.successor.route_returned(message)
+        else:
+            self.hold_again([message])
+
     async def send(self, entity_id: str, message: Any) -> bool:
         """Wait for room on the way to another node, and send the message there.
 
@@ -521,7 +532,8 @@ class ShardRouter:
         else:
             number, budget, name, body = peer.encode_with_ask(content, slot)
             head = number, budget, self.shard_type, self.num_shards
-            packed = wire.pack_entity(*head, entity_id, name, body, slot.ask_id, repeated=slot.repeated > 0)
+            repeated, nested = slot.repeated > 0, slot.is_nested
+            packed = wire.pack_entity(*head, entity_id, name, body, slot.ask_id, repeated=repeated, nested=nested)
             if slot.watched:
                 packed = wire.with_fields(FrameKind.ENTITY, packed, watch=True)
             former: SentEntityAsk | None = getattr(slot, "sent", None)

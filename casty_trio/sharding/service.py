@@ -58,7 +58,7 @@ from casty_trio.sharding.messages import (
     SendToNode,
     ShardTypeMessage,
 )
-from casty_trio.sharding.region import DaemonCell, EntityRef, Region, RegionCell, hand_off_shards
+from casty_trio.sharding.region import DaemonCell, EntityRef, Region, RegionCell, wait_shards_moved
 from casty_trio.sharding.remembered_entities import DaemonIds
 from casty_trio.sharding.routing import TERMS_PER_GENERATION, UNKNOWN_TYPE_TIMEOUT, NodeContext, unknown_type_error
 from casty_trio.transport import messages as wire
@@ -173,6 +173,9 @@ INFORM_INTERVAL: Final = 0.1
 
 ABANDONED_INTERVAL: Final = 0.1
 """Seconds between two searches of a leaving node for asks that no node can answer."""
+
+MOVE_RESERVE: Final = 5.0
+"""The last seconds of `leave_timeout`. Entities that still work use half of them to stop, and the rest is for the move."""
 
 MAX_UNKNOWN_TYPES: Final = 100
 """Number of unknown types for which messages are held. Clients may use any names."""
@@ -404,15 +407,30 @@ class ShardingService:
         """Whether messages wait here for shards that other members have, or will get."""
         return any(region.router.held.count and region.must_hand_off for region in self._running)
 
-    async def hand_over(self) -> None:
-        """Hand the shards of this node off to others, as far as there are any, and stop all entities."""
-        until = trio.current_time() + self._node.settings.leave_timeout
-        await hand_off_shards(self._node, self._running, until)
+    def stop_hosting(self, until: float) -> None:
+        """Have the shards of this node move to others, as far as there are any, before a point in scheduler time."""
+        left = until - trio.current_time()
+        reserve = _reserve(left)
+        for region in self._running:
+            region.stop_hosting(work_for=left - reserve, cancel_after=left - reserve / 2)
+
+    async def hand_over(self, until: float) -> None:
+        """Wait until the shards of this node have moved, or until a point in scheduler time, and stop all entities."""
+        self.stop_hosting(until)
+        began = trio.current_time()
+        await wait_shards_moved(self._node, self._running, until)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._fail_abandoned_asks)
+            await self._wait_for_tasks(began, until - _reserve(until - began))
             await self._finish_entities()
             await self._stop_entities()
             nursery.cancel_scope.cancel()
+
+    async def _wait_for_tasks(self, began: float, until: float) -> None:
+        """Let entities that no other member takes finish the tasks that they have begun before a point in time."""
+        with trio.move_on_at(until):
+            while any(region.entities.has_tasks(began) for region in self._running):  # noqa: ASYNC110 - no end is announced
+                await trio.sleep(ABANDONED_INTERVAL)
 
     async def _fail_abandoned_asks(self) -> None:
         """Fail asks that no node can answer, because this node waits for the handlers that have sent them."""
@@ -588,6 +606,11 @@ class ShardingService:
             self._topology_changed()
 
 
+def _reserve(seconds: float) -> float:
+    """The last part of the time of a leaving node, in which it does not wait for work any more."""
+    return min(seconds / 5, MOVE_RESERVE)
+
+
 def _slot_of(connection: PeerConnection, frame: ForwardedMessage | wire.EntityFrame) -> RemoteReplyRef | None:
     """The reply ref for a message to an entity, if it is an ask."""
     if not frame.ask:
@@ -596,4 +619,6 @@ def _slot_of(connection: PeerConnection, frame: ForwardedMessage | wire.EntityFr
     if frame.ask_id and connection.peer is not None:  # a client could ask for the replies of others
         slot.given_id = frame.ask_id
     slot.repeated = int(frame.repeated)
+    slot.nested = frame.nested and connection.peer is not None
+    slot.returnable = type(frame) is wire.EntityFrame and connection.peer is not None
     return slot

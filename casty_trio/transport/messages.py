@@ -40,7 +40,7 @@ from casty_trio.errors import (
     UnknownActorError,
 )
 from casty_trio.model.address import ActorAddress, quote_name
-from casty_trio.model.failures import describe_error, escaped
+from casty_trio.model.failures import ShardMovedError, describe_error, escaped
 from casty_trio.model.services import ServiceEntry
 from casty_trio.model.shared_data import Delta, Level, Name, Position, ValueChange
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
@@ -131,7 +131,7 @@ class EntityFrame(msgspec.Struct, array_like=True, frozen=True):
     Attributes:
         shard_type: the name of the sharded type.
         num_shards: the sender's number of shards, which must be the same as the receiver's.
-        reserved: empty.
+        nested: whether an actor of a node has made the ask; see `ReplySlot.is_nested`.
         ask_id: identifies the ask, if another node or client than the sender has begun it; see `ReplySlot.ask_id`.
         repeated: whether the ask may have been handled before. Only a durable entity can tell.
     """
@@ -144,7 +144,7 @@ class EntityFrame(msgspec.Struct, array_like=True, frozen=True):
     name: str
     body: msgspec.Raw
     watch: bool = False
-    reserved: str = ""
+    nested: bool = False
     ask_id: tuple[int, int, int] | None = None
     repeated: bool = False
 
@@ -253,6 +253,7 @@ class WaitQuery(msgspec.Struct, array_like=True, frozen=True):
         uid: the uid of the node that began the search.
         number: the number of the ask with which that node began the search; earlier versions number their searches instead.
         actors: the paths of the actors so far, each of which waits for the next one; for the error text.
+        urgent: whether the search marks all asks on its way as urgent, instead of looking for a circle.
     """
 
     ask: int = 0
@@ -262,6 +263,7 @@ class WaitQuery(msgspec.Struct, array_like=True, frozen=True):
     uid: int = 0
     number: int = 0
     actors: tuple[str, ...] = ()
+    urgent: bool = False
 
 
 Missed: TypeAlias = Annotated[int, Meta(ge=0, le=2**62)] | None
@@ -412,6 +414,7 @@ _NACKS: Final[dict[str, type[Exception]]] = {
     "store": StoreUnavailableError,
     "full": MailboxFullError,
     "lost": OutcomeUnknownError,
+    "moved": ShardMovedError,
     "nodes": NotEnoughNodesError,
     "overloaded": OverloadedError,
     "poison": PoisonMessageError,
@@ -524,10 +527,11 @@ def pack_entity(
     ask_id: tuple[int, int, int] | None = None,
     *,
     repeated: bool = False,
+    nested: bool = False,
 ) -> bytes:
     """Encode an `EntityFrame`."""
-    if ask_id is not None or repeated:
-        return pack((ask, budget, shard_type, num_shards, entity_id, name, raw(body), False, "", ask_id, repeated))
+    if ask_id is not None or repeated or nested:
+        return pack((ask, budget, shard_type, num_shards, entity_id, name, raw(body), False, nested, ask_id, repeated))
     return pack((ask, budget, shard_type, num_shards, entity_id, name, raw(body)))
 
 

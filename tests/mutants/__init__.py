@@ -299,6 +299,18 @@ MUTANTS = [
         ("ShardingService._stop_entities", "region.entities.stop_for_good()", "region.entities.stop_entities('')"),
     ),
     _mutant(
+        "S2-work",
+        "a shard moves although an entity has open work",
+        "sharding/test_moves_with_work.py::test_rebalance_cancels_no_work_and_moves_the_shards_later",
+        ("ShardPreparation._works", "cell.is_working", "False"),
+    ),
+    _mutant(
+        "S2-overtake",
+        "the ask of a handler overtakes its deferred messages",
+        "sharding/test_moves_with_work.py::test_working_entity_answers_a_handler_after_the_earlier_messages_of_that_handler",
+        ("DeferredMessages.defers", "not self._has_tells", "True"),
+    ),
+    _mutant(
         "S2",
         "a shard moves while messages are still on the way to its owner",
         "sharding/test_region_assignments.py::test_move_can_be_cancelled_at_each_stage",
@@ -307,15 +319,14 @@ MUTANTS = [
     _mutant(
         "S2-left",
         "the remaining messages of the old owner are lost",
-        "sharding/test_moves.py::test_messages_left_after_drain_timeout_arrive_first",
+        "sharding/test_moves.py::test_messages_left_in_a_mailbox_arrive_first",
         ("Region._start_shard", "....take(shard)", "()"),
     ),
     _mutant(
         "S2-busy",
-        "a shard stops although its entities still wait for replies",
+        "a leaving node does not wait for entities that wait for replies",
         "sharding/test_entities_that_ask.py::test_entities_that_ask_each_other_finish_before_their_node_leaves",
-        ("Region._check_drain", "busy and may_stay", "False"),
-        ("Region._check_drain", "busy or over", "over"),
+        ("Region._check_preparation", "moves.is_work_over(now)", "True"),
     ),
     _mutant(
         "S2-room",
@@ -433,7 +444,7 @@ MUTANTS = [
         "C8",
         "a leaving node keeps its shards until it ends",
         "sharding/test_several_nodes.py::test_planned_changes_lose_no_message",
-        ("hand_off_shards", "....stop_hosting(...)", "None"),
+        ("Region.stop_hosting", "self._perform(...)", "None"),
     ),
     _mutant(
         "V2-flag",

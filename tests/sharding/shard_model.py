@@ -33,6 +33,7 @@ class Node:
         view: the number of the last change of the members that it knows.
         open: whether it has the sharded type.
         queues: the messages of running entities, by shard.
+        preparing: the shards whose entities come to rest.
         draining: the shards that are about to leave.
         remaining: the messages left by drained shards.
         held: messages that wait for an owner of their shard.
@@ -48,6 +49,7 @@ class Node:
     alive: bool = True
     open: bool = True
     queues: dict[int, deque[Message]] = field(default_factory=dict)
+    preparing: dict[int, None] = field(default_factory=dict)
     draining: dict[int, None] = field(default_factory=dict)
     remaining: dict[int, list[Message]] = field(default_factory=dict)
     held: dict[int, deque[Message]] = field(default_factory=dict)
@@ -116,7 +118,7 @@ class Cluster:
         """Stop the type and its entities on a running node."""
         node.open = False
         self.lost += sum(map(len, node.queues.values())) + sum(map(len, node.held.values()))
-        for messages in (node.queues, node.held, node.remaining, node.draining):
+        for messages in (node.queues, node.held, node.remaining, node.preparing, node.draining):
             messages.clear()
         self.apply(node, node.region.close(self.now))
 
@@ -235,10 +237,13 @@ class Cluster:
                         self.route(node, shard, message)
                 case region_assignments.StartShard(shard, epoch, source):
                     self.start_shard(node, shard, epoch, source)
+                case region_assignments.PrepareShard(shard):
+                    node.preparing[shard] = None
                 case region_assignments.DrainShard(shard):
+                    assert shard not in node.preparing, "a shard is drained before its entities are at rest"
                     node.draining[shard] = None
                 case region_assignments.ResumeShard(shard):
-                    del node.draining[shard]
+                    node.preparing.pop(shard, None), node.draining.pop(shard, None)
                 case region_assignments.SendRemaining(shard, uid, epoch):
                     self.transmit(node.uid, uid, "user", ("handover", shard, epoch, tuple(node.remaining.get(shard, ()))))
                 case region_assignments.ForgetShard(shard, True):
@@ -269,14 +274,19 @@ class Cluster:
     # --- Time ---------------------------------------------------------------------------------------------------------
 
     def work(self, node: Node) -> None:
-        """Let an entity handle a message, or finish or postpone the drain of a shard."""
-        running = [shard for shard in node.queues if node.queues[shard] or shard in node.draining]
+        """Let an entity handle a message, or finish or postpone the preparation or the drain of a shard."""
+        moving = node.preparing | node.draining
+        running = [shard for shard in node.queues if node.queues[shard] or shard in moving]
         if not running:
             return
         shard = self.rng.choice(running)
         queue = node.queues[shard]
-        if shard in node.draining and self.rng.random() < self.busy:
+        if shard in moving and self.rng.random() < self.busy:
             self.apply(node, node.region.postpone_move(self.now, shard))
+            return
+        if shard in node.preparing and (not queue or self.rng.random() < 0.2):
+            del node.preparing[shard]
+            self.apply(node, node.region.on_prepared(self.now, shard))
             return
         if shard in node.draining and (not queue or self.rng.random() < 0.2):
             node.remaining[shard] = list(queue)

@@ -65,14 +65,23 @@ def idle_report(serial: int = 1, up_to: int = 0, *, hosts: bool = True) -> Regio
     return RegionReport(TERM, serial, up_to, True, hosts)
 
 
-def coordinator_with_move() -> ShardCoordinator:
+def report_ready(coordinator: ShardCoordinator, now: float, shard: int) -> None:
+    """The owner of a shard reports that its entities are at rest."""
+    assignment = coordinator.assignments[shard]
+    coordinator.receive(now, assignment.owner, AssignmentsAck(TERM, assignment.number, ready=(shard,)))
+
+
+def coordinator_with_move(*, ready: bool = True) -> ShardCoordinator:
     """A coordinator that moves shard 1 from node 3 to node 2, which hosts shard 0."""
     coordinator = active_coordinator(
         RegionReport(TERM, 1, 0, True, True, ((0, EPOCH),)), RegionReport(TERM, 1, 0, True, False, ((1, EPOCH),))
     )
     effects = coordinator.tick(1.0)
     assert MoveStarted(1, 3, 2) in effects
-    assert phases(coordinator) == {0: (AssignmentPhase.HOSTED, 2, 0), 1: (AssignmentPhase.MOVING, 3, 2)}
+    if ready:
+        report_ready(coordinator, 1.0, 1)
+    phase = AssignmentPhase.MOVING if ready else AssignmentPhase.PREPARING
+    assert phases(coordinator) == {0: (AssignmentPhase.HOSTED, 2, 0), 1: (phase, 3, 2)}
     return coordinator
 
 
@@ -142,6 +151,7 @@ def test_move_that_takes_too_long_is_cancelled_at_the_target_first() -> None:
     """S1: the target may have started the shard. Its owner resumes it only if the target has not."""
     coordinator = active_coordinator(idle_report(), RegionReport(TERM, 1, 0, True, True, ((0, EPOCH), (1, EPOCH))))
     assert MoveStarted(1, 3, 2) in coordinator.tick(1.0)
+    report_ready(coordinator, 1.0, 1)
     coordinator.tick(17.0)
     assert phases(coordinator)[1] == (AssignmentPhase.CANCELLING, 3, 2)
     number = coordinator.assignments[1].number
@@ -158,15 +168,37 @@ def test_move_from_a_leaving_node_is_not_cancelled() -> None:
     assert phases(coordinator)[1] == (AssignmentPhase.MOVING, 3, 2)
 
 
+def test_shard_starts_elsewhere_when_its_owner_is_removed_during_the_preparation() -> None:
+    """S3: the target cannot have it yet."""
+    coordinator = coordinator_with_move(ready=False)
+    coordinator.set_members(2.0, MEMBERS[:2], unreachable=False)
+    assert phases(coordinator)[1] == (AssignmentPhase.STARTING, 0, 2)
+
+
+def test_prepared_shard_gets_another_target_when_its_target_was_removed() -> None:
+    """S2: its entities need not come to rest again."""
+    coordinator = coordinator_with_move(ready=False)
+    coordinator.set_members(2.0, [MEMBERS[0], MEMBERS[2], make_member(4, "d")], unreachable=False)
+    coordinator.receive(2.0, 4, idle_report())
+    report_ready(coordinator, 3.0, 1)
+    assert phases(coordinator)[1] == (AssignmentPhase.MOVING, 3, 4)
+
+
+def test_preparation_ends_when_no_host_is_left() -> None:
+    """S2: the entities handle their deferred messages themselves."""
+    coordinator = coordinator_with_move(ready=False)
+    coordinator.receive(2.0, 2, RegionReport(TERM, 2, 0, True, False, ((0, EPOCH),)))
+    coordinator.tick(2.0)
+    assert phases(coordinator)[1] == (AssignmentPhase.HOSTED, 3, 0)
+
+
 def test_another_shard_moves_when_the_first_is_busy() -> None:
     """S4: at once, before the busy shard may be tried again."""
     coordinator = active_coordinator(
         RegionReport(TERM, 1, 0, True, True, ((0, EPOCH), (1, EPOCH), (2, EPOCH))), idle_report(), shards=3
     )
     assert MoveStarted(2, 2, 3) in coordinator.tick(1.0)
-    coordinator.receive(1.5, 2, AssignmentsAck(TERM, coordinator.assignments[2].number, (0, 1), busy=(2,)))
-    coordinator.receive(1.5, 3, AssignmentsAck(TERM, coordinator.assignments[2].number, ()))
-    effects = coordinator.receive(1.5, 2, AssignmentsAck(TERM, coordinator.assignments[2].number, (0, 1, 2)))
+    effects = coordinator.receive(1.5, 2, AssignmentsAck(TERM, coordinator.assignments[2].number, (0, 1), busy=(2,)))
     assert [MoveEnded(2, 2, 3, 0.5), MoveStarted(1, 2, 3)] == [
         effect for effect in effects if isinstance(effect, MoveStarted | MoveEnded)
     ]

@@ -1,4 +1,4 @@
-"""Draining of a shard: its entities finish the messages they have accepted, and later messages are returned."""
+"""Draining of a shard: its entities finish their current messages, and all others are returned."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Drain:
     def __init__(self, children: EntityChildren, shard: int) -> None:
         self._children = children
         self._shard = shard
-        children.drain_shard(shard, leave_queued=False)
+        children.drain_shard(shard)
 
     @property
     def finished(self) -> bool:
@@ -74,14 +74,15 @@ def remaining_numbers(drain: Drain) -> list[tuple[str, int]]:
     return [(entity_id, message.number) for entity_id, message, _ in drain.remaining]
 
 
-def test_drained_entities_handle_accepted_messages() -> None:
+def test_drained_entities_finish_their_current_messages() -> None:
     """S2: later messages are returned. Other shards go on, and this shard can start again."""
 
     async def body(system: ClusteredActorSystem, region: Region, children: EntityChildren, diary: Diary) -> None:
         for each in (*SHARD_0, *SHARD_1):
-            send(region, each, 1, 2, work=1.0)
+            send(region, each, 1, work=2.0)
+        await trio.sleep(0.1)
         drain = Drain(children, 0)
-        children.drain_shard(0, leave_queued=False)  # the drain continues
+        children.drain_shard(0)  # the drain continues
         send(region, SHARD_0[0], 3)
         send(region, SHARD_1[0], 3)
         await trio.sleep(1.5)
@@ -91,9 +92,9 @@ def test_drained_entities_handle_accepted_messages() -> None:
         assert drain.finished
         assert remaining_numbers(drain) == [(SHARD_0[0], 3), (SHARD_0[0], 4)]
         for each in SHARD_0:
-            assert diary.lines.count((each, 1, 2)) == 1
+            assert diary.lines.count((each, 1, 1)) == 1
             assert (each, 1) not in diary.living
-        assert diary.handled(SHARD_1[0]) == [1, 2, 3]
+        assert diary.handled(SHARD_1[0]) == [1, 3]
         assert {(each, 1) for each in SHARD_1} <= diary.living
         send(region, SHARD_0[0], 5)
         await trio.sleep(1)
@@ -133,7 +134,7 @@ def test_stopped_drain_returns_unhandled_messages() -> None:
             send(region, SHARD_0[1], 4)
             await trio.sleep(3)
             assert not drain.finished
-            children.stop_shard(0)
+            children.stop_shard(0, 5.0)
             await wait_finished(drain)
             returned = [(each, message.number) for each, message, _ in drain.remaining if isinstance(message, Record)]
             assert sorted(returned, key=itemgetter(0)) == [(SHARD_0[0], 2), (SHARD_0[0], 3), (SHARD_0[1], 4)]
@@ -146,7 +147,7 @@ def test_stopped_drain_returns_unhandled_messages() -> None:
 
 
 def test_drained_entities_receive_one_stop_message() -> None:
-    """S2: after the accepted messages. An entity that is already being passivated gets no second one."""
+    """S2: after the current message. An entity that is already being passivated gets no second one."""
 
     async def body(system: ClusteredActorSystem, region: Region, children: EntityChildren, diary: Diary) -> None:
         send(region, SHARD_0[0], 1)
@@ -237,7 +238,7 @@ def test_cancelled_move_does_not_keep_the_least_recently_used_entity() -> None:
         for each in SHARD_1[:2]:
             await trio.sleep(0.1)
             send(region, each, 1)
-        children.drain_shard(0, leave_queued=False)
+        children.drain_shard(0)
         children.resume_shard(0)
         await trio.sleep(10)
         assert diary.living == {(each, 1) for each in SHARD_1[:2]}
@@ -265,7 +266,7 @@ def test_each_message_is_handled_or_returned_once(
         async def cut_short() -> None:
             await trio.sleep(time)
             if children.is_draining(0):
-                children.stop_shard(0)
+                children.stop_shard(0, 5.0)
 
         async with trio.open_nursery() as nursery:
             for number, (entity_id, work, pause, passivate) in enumerate(steps):

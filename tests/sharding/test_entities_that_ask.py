@@ -75,7 +75,7 @@ def worker(received: Received, node: str) -> Callable[[str], Behavior[Work | Not
                     done: tuple[str, ...] = ()
                     if row:
                         other: ActorRef[Any] = ctx.system.entity_ref("worker", row[0])
-                        done = await ctx.ask(other, lambda r: Work(seconds, row[1:], r), timeout=20.0)
+                        done = await ctx.ask(other, lambda r: Work(seconds, row[1:], r), timeout=60.0)
                     reply_to.tell((entity_id, *done))
 
         return Behaviors.receive(receive)
@@ -181,8 +181,8 @@ def test_entity_that_waits_for_a_reply_keeps_its_shard() -> None:
         await cluster.wait_formed("n1", "n2")
         await trio.sleep(40)
         tries = [event for event in finished if event.shard_type == "waiting"]
-        for shard in (0, 1):
-            assert 3 <= sum(event.shard == shard for event in tries) <= 6
+        assert {event.shard for event in tries} == {0, 1}
+        assert 4 <= len(tries) <= 12
         assert not any(event.moved for event in tries)
         await trio.sleep(90)
         assert [event.moved for event in finished if event.shard_type == "waiting"][-1]
@@ -191,7 +191,7 @@ def test_entity_that_waits_for_a_reply_keeps_its_shard() -> None:
 
 
 def test_leaving_entity_gets_the_message_that_it_needs_for_an_answer() -> None:
-    """S2: each attempt to move its shard holds the message, which has to be released before the next one."""
+    """S2: although it takes no other messages from outside."""
 
     def factory(entity_id: str) -> Behavior[ActorRef[str] | Note]:
         asked = list[ActorRef[str]]()
@@ -225,7 +225,7 @@ def test_leaving_entity_gets_the_message_that_it_needs_for_an_answer() -> None:
 
 
 def test_leaving_node_lets_entities_load_their_state() -> None:
-    """S2: an entity needs the answer of another one in the same shard, which starts between two attempts to move it."""
+    """S2: an entity needs the answer of another one in the same shard, which starts while the shard waits."""
 
     def factory(entity_id: str) -> Behavior[Work | Note]:
         async def receive(ctx: ActorContext[Any], message: Work) -> None:
@@ -304,8 +304,8 @@ def test_child_gets_the_reply_that_it_waits_for_before_its_node_leaves() -> None
     run_cluster(2, scenario)
 
 
-def test_leaving_node_lets_entities_work_for_half_of_the_leave_timeout() -> None:
-    """S2: each entity needs the answer of the next one in the same shard, also after several attempts to move it."""
+def test_leaving_node_lets_a_chain_of_entities_in_one_shard_finish() -> None:
+    """S2: each entity needs the answer of the next one, which starts while the shard waits."""
 
     async def scenario(cluster: Cluster) -> None:
         settings = Settings(sharding=ShardingSettings(leave_timeout=60.0))
@@ -367,7 +367,7 @@ def test_messages_behind_a_hanging_handler_move_without_it() -> None:
 
 
 def test_remembered_entities_restart_when_their_shard_stays() -> None:
-    """S6: some of them have already stopped for the move."""
+    """S6: while others wait for replies."""
 
     async def scenario(cluster: Cluster) -> None:
         begin = opener({}, remember_entities=True)
@@ -520,7 +520,7 @@ SMALL = LinkSettings(queue=64 * 1024, max_frame=1_024, max_message=16 * 1_024)
 
 
 def test_more_messages_than_a_connection_holds_move_in_order() -> None:
-    """S2, C8: the messages left by an entity, and those held for its shard during the move."""
+    """S2, C8: the messages left by an entity, and those that come while it finishes its work."""
 
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
@@ -537,7 +537,7 @@ def test_more_messages_than_a_connection_holds_move_in_order() -> None:
             cluster.sim.host("n1").terminate()
             await trio.sleep(0.5)
             for number in range(200):
-                there.tell(Note(1_000 + number, bytes(2_000)))
+                await there.send(Note(1_000 + number, bytes(2_000)))
         assert await cluster.wait_ended("n1") is None
         await trio.sleep(5)
         numbers = [number for _, number in received[entity]]
@@ -630,7 +630,7 @@ def test_node_leaves_in_time_although_its_entities_wait_for_replies() -> None:
                 await system.ask(ref, request(Work, 0.0, (slow,)), timeout=60.0)
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(partial(work, system, slow, seconds=25.0))
+            nursery.start_soon(partial(work, system, slow, seconds=29.0))
             await trio.sleep(0.1)
             for entity in shards.values():
                 nursery.start_soon(ask, entity)
@@ -641,7 +641,7 @@ def test_node_leaves_in_time_although_its_entities_wait_for_replies() -> None:
             begun = trio.current_time()
             cluster.sim.host("n1").terminate()
             assert await cluster.wait_ended("n1") is None
-            assert trio.current_time() - begun < 16
+            assert trio.current_time() - begun < 25
         assert {entity: received[entity] for entity in shards.values()} == {
             entity: [("n2", number) for number in range(5)] for entity in shards.values()
         }

@@ -22,7 +22,6 @@ from casty_trio import (
     MailboxFullError,
     RendezvousHash,
     Settings,
-    SettingsError,
     ShardEnvelope,
     ShardHomeChanged,
     ShardHost,
@@ -52,7 +51,7 @@ def collect_events(system: ClusteredActorSystem, kind: type[Any]) -> list[Any]:
     return events
 
 
-def test_messages_left_after_drain_timeout_arrive_first() -> None:
+def test_messages_left_in_a_mailbox_arrive_first() -> None:
     """S2: the new owner handles them in order, before newer messages."""
 
     async def scenario(cluster: Cluster) -> None:
@@ -74,7 +73,7 @@ def test_messages_left_after_drain_timeout_arrive_first() -> None:
         assert shard not in [event.shard for event in started], "a shard in use waits for rebalance_interval"
         for number in range(1, 30):
             refs["n1"].tell(ShardEnvelope("a", Put(number)))
-        while shard not in [event.shard for event in finished]:  # noqa: ASYNC110 - another task brings it about
+        while shard not in [event.shard for event in finished if event.moved]:  # noqa: ASYNC110 - another task brings it about
             await trio.sleep(0.1)
         assert trio.current_time() - begun > 4.0
         refs["n1"].tell(ShardEnvelope("a", Put(30)))
@@ -83,10 +82,9 @@ def test_messages_left_after_drain_timeout_arrive_first() -> None:
         nodes = [node for node, _ in log.handled["a"]]
         assert nodes == sorted(nodes)
         assert set(nodes) == {"n1", "n2"}
-        [move] = [event for event in finished if event.shard == shard_of("a", 12)]
-        assert move.moved
+        [move] = [event for event in finished if event.shard == shard and event.moved]
         assert move.home == cluster.systems["n2"].self_node
-        assert 1.0 <= move.duration < 3.0
+        assert move.duration < 1.0
         assert started[0].source.node_id == "n1"
         assert started[0].target.node_id == "n2"
 
@@ -188,16 +186,6 @@ def test_new_term_of_a_coordinator_logs_the_same_owners_only_once(caplog: pytest
     assert [line for line in caplog.messages if "shards of 'cart':" in line] == ["n1: the 12 shards of 'cart': 12 on n1"]
 
 
-def test_drain_timeout_must_be_less_than_hand_off_timeout() -> None:
-    """S4: otherwise a shard with busy entities would start to move again and again, and never arrive."""
-    with pytest.raises(
-        SettingsError, match=r"ShardingSettings.drain_timeout must be seconds, less than hand_off_timeout, not 15.0"
-    ):
-        ShardingSettings(drain_timeout=15.0)
-    with pytest.raises(SettingsError, match="hand_off_timeout, not 5"):
-        ShardingSettings(hand_off_timeout=4.0)
-
-
 def test_move_is_cancelled_when_a_flush_marker_is_missing(caplog: pytest.LogCaptureFixture) -> None:
     """S2: after `hand_off_timeout` the shard is back at its owner. It moves when the silent node answers again."""
 
@@ -231,7 +219,7 @@ def test_leaving_node_stops_its_entities_after_leave_timeout() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         log, refs = Log(), dict[str, Carts]()
-        settings = Settings(sharding=ShardingSettings(leave_timeout=2.0, drain_timeout=50.0, hand_off_timeout=100.0))
+        settings = Settings(sharding=ShardingSettings(leave_timeout=2.0))
         await cluster.form("n1", "n2", begin=recorded_carts(log, refs, 40.0), settings=settings)
         await wait_shards_balanced(cluster, 2)
         for number in range(20):
@@ -240,7 +228,7 @@ def test_leaving_node_stops_its_entities_after_leave_timeout() -> None:
         begun = trio.current_time()
         cluster.sim.host("n1").terminate()
         assert await cluster.wait_ended("n1") is None
-        assert 2.0 <= trio.current_time() - begun < 10.0
+        assert 1.6 <= trio.current_time() - begun < 2.5
         await wait_shards_balanced(cluster, 1)
 
     run_cluster(1, scenario)

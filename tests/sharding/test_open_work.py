@@ -603,11 +603,11 @@ def test_entity_finishes_its_work_before_its_node_leaves(way: Way, options: dict
 
 
 @pytest.mark.parametrize("way", ["pipe", "helper tells back", "never"])
-def test_ask_fails_when_drain_timeout_ends(way: Way) -> None:
+def test_ask_fails_when_the_time_of_a_leaving_node_is_over(way: Way) -> None:
     """S2, L5: with `ActorStoppedError`, long before its own timeout."""
 
     async def scenario(cluster: Cluster) -> None:
-        settings = Settings(sharding=ShardingSettings(drain_timeout=2.0))
+        settings = Settings(sharding=ShardingSettings(leave_timeout=5.0))
         await cluster.form("n1", "n2", begin=opener(), settings=settings)
         await trio.sleep(3)
         system = cluster.systems["n2"]
@@ -653,8 +653,8 @@ def test_shards_move_without_a_failed_ask(way: Way) -> None:
     run_cluster(1, scenario)
 
 
-def test_shards_move_in_the_end_although_their_entities_always_have_open_asks() -> None:
-    """S2: as with long polls, of which a new one begins before the last one ends."""
+def test_rebalance_fails_no_ask_although_entities_always_have_open_asks() -> None:
+    """S2: as with long polls, of which a new one begins before the last one ends. Each of them has its whole time."""
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.form("n1", begin=opener())
@@ -663,16 +663,17 @@ def test_shards_move_in_the_end_although_their_entities_always_have_open_asks() 
         async def keep_polling(delay: float) -> None:
             await trio.sleep(delay)
             while True:
-                await outcomes(system, "never", timeout=10.0)
+                assert await outcomes(system, "never", timeout=10.0) == {"AskTimeoutError": len(IDS)}
 
         async with trio.open_nursery() as nursery:
             for delay in (0.0, 2.5, 5.0, 7.5):
                 nursery.start_soon(keep_polling, delay)
             await trio.sleep(10)
             cluster.start("n2", begin=opener())
-            await trio.sleep(180)
-            assert {home.node_id for home in system.shard_homes("worker") if home is not None} == {"n1", "n2"}
+            await trio.sleep(90)
             nursery.cancel_scope.cancel()
+        await trio.sleep(75)
+        assert {home.node_id for home in system.shard_homes("worker") if home is not None} == {"n1", "n2"}
 
     run_cluster(1, scenario)
 

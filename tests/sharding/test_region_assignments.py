@@ -495,6 +495,7 @@ def test_returning_shard_names_its_removed_target() -> None:
     coordinator.receive(1.0, 3, RegionReport(TERM, 2, 9, True, True))
     coordinator.receive(1.0, 1, RegionReport(TERM, 2, 9, True, False))
     coordinator.tick(2.0)
+    coordinator.receive(2.0, 2, AssignmentsAck(TERM, 9, ready=(0,)))
     assert (coordinator.assignments[0].phase, coordinator.assignments[0].owner, coordinator.assignments[0].target) == (
         AssignmentPhase.MOVING,
         2,

@@ -118,10 +118,20 @@ def test_asks_and_messages_of_a_moving_shard_fail_when_its_node_is_downed() -> N
 
 
 def test_dead_letters_of_a_leaving_node_name_the_reason() -> None:
-    """L4: an entity is still busy after ``leave_timeout``."""
+    """L4: an entity is still busy after ``leave_timeout``, because its handler cannot be cancelled."""
+
+    async def receive(ctx: Any, message: Work | Note) -> None:
+        with trio.CancelScope(shield=True):
+            await trio.sleep(3)
+        await trio.sleep_forever()
+
+    def worker(entity_id: str) -> Behavior[Work | Note]:
+        return Behaviors.receive(receive)
 
     async def scenario(cluster: Cluster) -> None:
-        begin = opener({})
+        def begin(system: ClusteredActorSystem) -> None:
+            system.spawn(Behaviors.sharded(worker, num_shards=12), "worker")
+
         settings = Settings(actors=ActorSettings(grace=5.0), sharding=ShardingSettings(leave_timeout=1.0))
         await cluster.form("n1", "n2", begin=begin, settings=settings)
         await trio.sleep(5)

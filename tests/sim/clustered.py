@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import nullcontext
 from itertools import combinations, product
 from typing import Any
 
@@ -27,6 +28,7 @@ from casty_trio.testing.simulation import NodeProgram, SimulatedEnv
 from tests.internals import is_downed, member_of, observations_of, refuses_connections
 from tests.sim.entities import EntityTraffic, Item, Tally
 from tests.sim.hand_offs import HandOffs, first_fault
+from tests.sim.jobs import JobTraffic
 from tests.sim.memberships import Convergence, MembershipInvariant, ObservedView, Suspicions, system_of
 from tests.sim.services import Listings, Subscriptions
 from tests.sim.singletons import SingletonTraffic
@@ -245,7 +247,8 @@ def clustered(bench: Bench, *, complete: bool = False, **more: Any) -> NodeProgr
 
     Parameters:
         bench: the bench that runs them.
-        complete: whether every item sent to an entity must be handled. This holds only for plans without faults.
+        complete: whether every item sent to an entity must be handled, and all work must finish. This holds only for
+            plans without faults.
         more: further arguments of each node's `ClusteredActorSystem`.
 
     Examples:
@@ -255,6 +258,7 @@ def clustered(bench: Bench, *, complete: bool = False, **more: Any) -> NodeProgr
     traffic = Traffic(bench, port=PORT, tells=4.0, liveness=CONVERGED_WITHIN)
     entities = EntityTraffic(bench, rate=4.0 if complete else 2.0, complete=complete)
     singletons = SingletonTraffic(bench, rate=4.0 if complete else 1.0, start=entities.start, complete=complete)
+    jobs = JobTraffic(bench) if complete else None
     observer = bench.observer
     observer.add(MemberSuspicions())
     observer.add(EachObservedView(lambda: views_of(bench), forming=first_fault(bench)))
@@ -285,7 +289,8 @@ def clustered(bench: Bench, *, complete: bool = False, **more: Any) -> NodeProgr
         async with system, trio.open_nursery() as nursery:
             nursery.start_soon(listings.churn, system, bench.sim.rng(f"services of {name}"))
             nursery.start_soon(listings.run_client, env, name, seeds, system.name)
-            async with traffic.on(system, name) as life, entities.on(system, life), singletons.on(system, life):
+            with_jobs = jobs.on(system) if jobs is not None else nullcontext()
+            async with traffic.on(system, name) as life, entities.on(system, life), singletons.on(system, life), with_jobs:
                 await bench.told_to_leave(name)
             nursery.cancel_scope.cancel()
 

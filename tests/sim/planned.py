@@ -2,8 +2,9 @@
 
     python -m tests.sim.planned --seeds 0..200 --minutes 30 --results planned.jsonl
 
-Every item sent to an entity must be handled exactly once, and in order for each sender (S2). Each finished seed is a line
-of JSON in the results and is not run again. The output ends with the totals of all lines.
+Every item sent to an entity must be handled exactly once, and in order for each sender. Entities with open work ask each
+other, and all of this work must finish (S2). Each finished seed is a line of JSON in the results and is not run again. The
+output ends with the totals of all lines.
 """
 
 from __future__ import annotations
@@ -138,6 +139,7 @@ class Totals:
             "items sent, items handled exactly once and in order",
             f"{self.figures['items told']}, {self.figures['items handled']}",
         )
+        yield "steps of jobs that entities have finished in handlers and tasks", f"{self.figures['steps of jobs']}"
 
     def table(self) -> Iterator[str]:
         """The totals as a Markdown table."""

@@ -1,0 +1,226 @@
+"""Messages that an entity does not handle because its shard is about to move; `sharding.preparation` describes when.
+
+The actor takes each item out of its mailbox as usual, and asks `DeferredMessages.defers`. Deferred items still count as
+queued. They go to the new owner of the shard, or back into the mailbox if the move is called off.
+
+The actor is *closed* while it has open work, and afterwards for as long as that work has taken: its next message would
+probably start the same work again. If its node leaves and is short of time, an actor that has done long work stays closed.
+An actor that is not closed handles everything, except during a pause.
+
+| Item | Closed | `Mode.PAUSED` | `Mode.READY` | `Mode.STOPPING` |
+| --- | --- | --- | --- | --- |
+| result of its own task or child | handled | handled | handled | handled |
+| message through an adapter, `Terminated` | handled | like a tell | deferred | handled |
+| timer | handled | like a tell | deferred | like a tell |
+| tell, stored message | handled if a reply or an urgent sender may need it | the same | deferred | the same |
+| ask | handled if it is urgent or about to time out | handled if urgent | deferred | deferred |
+| ask of another actor | also handled if the open work is in the background | the same | deferred | deferred |
+
+The messages of one sender keep their order: before the actor handles a tell or an ask, it handles all deferred items
+except asks. An ask may be overtaken, because its sender waits for the reply and sends nothing meanwhile.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from enum import Enum
+from typing import Any, Final, Protocol
+
+import msgspec
+import trio
+
+from casty_trio.actors.mailbox import MessagesWaiting, PipedResult, StopAfterQueue, WakeUp, WatchedActorEnded
+from casty_trio.actors.refs import AdaptedMessage, AskedMessage, ReplySlot
+from casty_trio.model.deadlines import Timer
+
+ASK_RESERVE: Final = 2.5
+"""Seconds before its timeout at which a closed actor handles an ask after all: half of the default timeout."""
+
+LONG_WORK: Final = 1.0
+"""Seconds of work after which an actor stays closed if its node is short of time."""
+
+
+class Mode(Enum):
+    """The progress of a shard towards its move.
+
+    Attributes:
+        SERVING: the shard waits for long work, and its other entities handle their messages.
+        PAUSED: no entity begins new work, so that all of them come to rest at the same time.
+        READY: all entities are at rest, or their time is over.
+        STOPPING: the entities stop.
+    """
+
+    SERVING = "serving"
+    PAUSED = "paused"
+    READY = "ready"
+    STOPPING = "stopping"
+
+
+class ShardRules(msgspec.Struct):
+    """The rules for all entities of a shard.
+
+    Attributes:
+        mode: the progress of the shard.
+        is_short_of_time: whether the node leaves, and has used half of its time. From then on, it is more important that
+            work ends than that messages are handled soon.
+    """
+
+    mode: Mode = Mode.PAUSED
+    is_short_of_time: bool = False
+
+
+class WorkingActor(Protocol):
+    """The members of `HostedCell` that `DeferredMessages` uses; see there."""
+
+    queue: deque[Any]
+
+    @property
+    def needs_messages(self) -> bool: ...
+    @property
+    def blocks_sender(self) -> bool: ...
+    @property
+    def work_began(self) -> float: ...
+    def wake(self) -> None: ...
+
+
+class DeferredMessages:
+    """The deferred items of one actor, in the order of their arrival.
+
+    Parameters:
+        actor: the entity.
+        rules: the rules of its shard, which change over time.
+        on_deferred: called for each deferred item. From then on, the caller has to call `review` regularly.
+    """
+
+    def __init__(self, actor: WorkingActor, rules: ShardRules, on_deferred: Callable[[], object]) -> None:
+        self._actor = actor
+        self._rules = rules
+        self._on_deferred = on_deferred
+        self._items: list[object] = []
+        self._asks: list[ReplySlot] = []  # of the items
+        self._last_admitted: WakeUp | None = None  # the actor handles all items up to this one
+        self._work_began = math.inf
+        self._closed_until = -math.inf
+        self._has_worked_long = False
+        self._works_in_background = False  # or did so last; a handler would delay the asks of other actors in any case
+
+    def __bool__(self) -> bool:
+        return bool(self._items)
+
+    @property
+    def needs_review(self) -> bool:
+        """Whether items are deferred, or the actor was working when it was last observed."""
+        return bool(self._items) or self._work_began < math.inf
+
+    @property
+    def has_admitted(self) -> bool:
+        """Whether the mailbox contains items that the actor will handle in any mode."""
+        return self._last_admitted is not None or any(type(item) is PipedResult for item in self._actor.queue)
+
+    def admit_queued(self) -> None:
+        """Let the actor handle the items that are in its mailbox now."""
+        if self._actor.queue:
+            self._last_admitted = WakeUp()
+            self._actor.queue.append(self._last_admitted)
+
+    def end_admission(self) -> None:
+        """Apply the rules to the rest of the admitted items."""
+        self._last_admitted = None
+
+    def observe(self, busy_since: float = math.inf) -> None:
+        """Note whether the actor works. ``busy_since`` is the start of its handler, if one is running."""
+        began = min(busy_since, self._actor.work_began)
+        if began < math.inf:
+            self._works_in_background = self._actor.work_began < math.inf
+            self._work_began, self._closed_until = min(self._work_began, began), math.inf
+        elif self._work_began < math.inf:
+            duration = trio.current_time() - self._work_began
+            self._work_began, self._closed_until = math.inf, trio.current_time() + duration
+            self._has_worked_long = self._has_worked_long or duration >= LONG_WORK
+
+    def defers(self, item: object) -> bool:
+        """Keep an item that the actor has taken out of its mailbox, unless the actor has to handle it now."""
+        if self._last_admitted is not None:
+            if item is self._last_admitted:
+                self._last_admitted = None
+            return False
+        self.observe()
+        if self._may_overtake(item):
+            return False
+        passes = self._takes_ask(item.slot) if type(item) is AskedMessage else self._takes_tells
+        if passes and not self._has_tells:
+            return False
+        if passes:
+            self._admit_tells_and(item)
+            return True
+        self._items.append(item)
+        if type(item) is AskedMessage:
+            self._asks.append(item.slot)
+        self._on_deferred()
+        return True
+
+    def review(self) -> None:
+        """Put the items back into the mailbox if the actor may handle one of them now."""
+        if (self._has_tells and self._takes_tells) or any(map(self._takes_ask, self._asks)):
+            self.put_back()
+
+    def put_back(self, *, force: bool = False) -> None:
+        """Put the items at the front of the mailbox. Without ``force``, they stay here while others are admitted."""
+        if self._items and (force or self._last_admitted is None):
+            self._actor.queue.extendleft(reversed(self._items))
+            self._items, self._asks = [], []
+            self._actor.wake()
+
+    def take_oldest(self, may_drop: Callable[[object], bool]) -> list[object]:
+        """Remove the oldest item that may be dropped, to make room. The list is empty if there is none."""
+        for index, item in enumerate(self._items):
+            if may_drop(item):
+                if type(item) is AskedMessage:
+                    del self._asks[0]  # any ask may be dropped, so this is the oldest one
+                return [self._items.pop(index)]
+        return []
+
+    def _admit_tells_and(self, last: object) -> None:
+        tells = [item for item in self._items if type(item) is not AskedMessage]
+        self._items = [item for item in self._items if type(item) is AskedMessage]
+        self._last_admitted = WakeUp()
+        self._actor.queue.extendleft(reversed([*tells, last, self._last_admitted]))
+
+    # --- The rules ----------------------------------------------------------------------------------------------------
+
+    @property
+    def _has_tells(self) -> bool:
+        """Whether other items than asks are deferred."""
+        return len(self._items) > len(self._asks)
+
+    @property
+    def _is_open(self) -> bool:
+        stays_closed = self._rules.is_short_of_time and self._has_worked_long
+        return self._rules.mode is Mode.SERVING and trio.current_time() >= self._closed_until and not stays_closed
+
+    @property
+    def _takes_tells(self) -> bool:
+        if self._is_open:
+            return True
+        return self._rules.mode is not Mode.READY and (self._actor.needs_messages or self._actor.blocks_sender)
+
+    def _takes_ask(self, slot: ReplySlot) -> bool:
+        if self._rules.mode is not Mode.SERVING:
+            return self._rules.mode is Mode.PAUSED and slot.is_urgent
+        is_late = not self._rules.is_short_of_time and slot.deadline - trio.current_time() <= ASK_RESERVE
+        is_nested = self._works_in_background and slot.is_nested
+        return self._is_open or (not slot.closed and (is_late or is_nested or slot.is_urgent))
+
+    def _may_overtake(self, item: object) -> bool:
+        """Whether an item does not come from outside, and the actor handles it now."""
+        match item:
+            case PipedResult() | StopAfterQueue() | WakeUp():
+                return True
+            case AdaptedMessage() | WatchedActorEnded():
+                return self._rules.mode in (Mode.SERVING, Mode.STOPPING)
+            case Timer():
+                return self._rules.mode is Mode.SERVING and type(item.message) is not MessagesWaiting
+            case _:
+                return False

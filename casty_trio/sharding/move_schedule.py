@@ -1,0 +1,114 @@
+"""Decides how long the owner of a moving shard waits for its entities. `Region` asks it at each check.
+
+| The shard moves because | Its entities may work | Then |
+| --- | --- | --- |
+| of a rebalance, first attempt | for one short pause | the move is called off, so the strategy tries idle shards first |
+| of a rebalance, further attempts | for `drain_timeout` | the move is called off, and tried again later |
+| its node leaves | until `leave_timeout` is nearly over | the work is cancelled |
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from casty_trio.model.restart_strategies import RecentCounter
+from casty_trio.settings import ShardingSettings
+
+CHECK_INTERVAL: Final = 0.02
+"""Seconds between two checks of the moving shards. Nothing reports the end of open work."""
+
+FIRST_DRAIN: Final = 0.25
+"""Seconds for which stopping entities may wait for others in the first attempt. The time doubles with each attempt."""
+
+LONGEST_DRAIN: Final = 2.0
+"""The longest such time. It is shorter than the default timeout of asks, because all messages for the shard are held."""
+
+FORGET_AFTER: Final = 60.0
+"""Seconds that an attempt to move a shard is remembered, in addition to the longest pause between two attempts."""
+
+
+class MoveSchedule:
+    """The time limits of the shards that leave one region.
+
+    Parameters:
+        settings: say how long a rebalance waits for work, and how long a shard stays between two attempts.
+    """
+
+    def __init__(self, settings: ShardingSettings) -> None:
+        self._timeout = settings.drain_timeout
+        self._attempts: RecentCounter[int] = RecentCounter(settings.longest_stay + settings.drain_timeout + FORGET_AFTER)
+        self._limits: dict[int, float] = {}  # by moving shard: when it has waited long enough in its present stage
+        self._check_at = math.inf
+        self._short_from = self._work_until = self._cancel_at = math.inf
+
+    @property
+    def next_wakeup(self) -> float:
+        """The time of the next check."""
+        return self._check_at if self._limits else math.inf
+
+    def due(self, now: float) -> list[int]:
+        """The shards to check now."""
+        if now < self.next_wakeup:
+            return []
+        self._check_at = now + CHECK_INTERVAL
+        return list(self._limits)
+
+    def leave(self, now: float, work_for: float, cancel_after: float) -> None:
+        """All shards have to leave this node.
+
+        Parameters:
+            now: the time.
+            work_for: seconds after which entities give up their open work, and get their stop message.
+            cancel_after: seconds after which their handlers are cancelled.
+        """
+        self._short_from = min(self._short_from, now + work_for / 2)
+        self._work_until = min(self._work_until, now + work_for)
+        self._cancel_at = min(self._cancel_at, now + cancel_after)
+
+    def begin_preparation(self, now: float, shard: int) -> None:
+        """An attempt to move a shard begins."""
+        is_first = self._attempts.happened(now, shard) == 1
+        self._watch(now, shard, 0.0 if is_first else self._timeout)
+
+    def begin_drain(self, now: float, shard: int) -> None:
+        """The entities of a shard begin to stop."""
+        attempt, _ = self._attempts.of(shard)
+        self._watch(now, shard, min(FIRST_DRAIN * 2.0 ** min(attempt - 1, 30), LONGEST_DRAIN))
+
+    def _watch(self, now: float, shard: int, patience: float) -> None:
+        if not self._limits:
+            self._check_at = now + CHECK_INTERVAL
+        self._limits[shard] = now + patience
+
+    def end(self, shard: int) -> None:
+        """A shard does not move any more."""
+        self._limits.pop(shard, None)
+
+    def stopped(self, shard: int) -> None:
+        """All entities of a shard have stopped. If it was to leave, its next move is a first attempt again."""
+        if self._limits.pop(shard, None) is not None:
+            self._attempts.forget(shard)
+
+    def has_waited(self, now: float, shard: int) -> bool:
+        """Whether the preparation of a shard has taken as long as a rebalance may wait."""
+        return now >= self._limits[shard]
+
+    def has_drained_long(self, now: float, shard: int) -> bool:
+        """Whether the entities of a shard have had their time to stop. Then the next check is as far away again."""
+        if now < self._limits[shard]:
+            return False
+        self.begin_drain(now, shard)
+        return True
+
+    def is_short_of_time(self, now: float) -> bool:
+        """Whether this node leaves, and half of the time for the work is over."""
+        return now >= self._short_from
+
+    def is_work_over(self, now: float) -> bool:
+        """Whether this node leaves, and does not wait for open work any more."""
+        return now >= self._work_until
+
+    def must_cancel(self, now: float) -> bool:
+        """Whether this node leaves, and does not wait for handlers any more."""
+        return now >= self._cancel_at

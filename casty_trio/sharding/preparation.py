@@ -1,0 +1,163 @@
+"""Brings the entities of a shard to rest before it moves, while the shard still gets messages.
+
+A shard can move only when none of its entities has open work: a new owner has a higher fencing token, so no entity can stay
+behind. Some work takes milliseconds, but there is always some of it. Other work takes many seconds, and the rest of the
+shard must not wait for it. So `ShardPreparation` alternates between two modes:
+
+```text
+                       all entities are at rest, or the time of a leaving node is over
+  (start) --> PAUSED ------------------------------------------------------------------> READY --> STOPPING
+               |  ^
+  after `pause`|  | the entities that were working then have finished
+               v  |
+              SERVING
+```
+
+In a pause, no entity begins new work, so short work ends. Each pause is twice as long as the last one.
+
+The remaining work may wait for an ask that is deferred, perhaps through other actors and nodes. `hurry` finds these asks and
+marks them as urgent, like priority inheritance in a scheduler. `actors.deferred_messages` says which messages an
+entity handles in each mode.
+
+No entity stops during the preparation. So if the move is called off, all of them continue with their states.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import trio
+
+from casty_trio.actors.ask import open_asks
+from casty_trio.actors.deferred_messages import DeferredMessages, Mode, ShardRules
+from casty_trio.actors.hosted_cell import HostedCell
+from casty_trio.actors.refs import ReplySlot
+
+FIRST_PAUSE: Final = 0.25
+"""Seconds of the first pause. Each further one takes twice as long."""
+
+LONGEST_PAUSE: Final = 1.0
+"""Seconds of the longest pause in a rebalance. A node that leaves has no such limit, because it would cancel the work."""
+
+HURRY_INTERVAL: Final = 0.05
+"""Seconds between two searches for urgent asks. A search may send a message for each ask that the entities wait for."""
+
+SCAN_INTERVAL: Final = 0.5
+"""Seconds between two searches for entities that have begun long work. A shard may have thousands of entities."""
+
+
+class ShardPreparation:
+    """The entities of one shard that is to move. The region calls `check` at short intervals.
+
+    Parameters:
+        cells: the running entities.
+        hurry: marks the asks for which an ask waits, directly or not, as urgent.
+
+    Attributes:
+        rules: say which messages the entities defer.
+    """
+
+    def __init__(self, cells: Iterable[HostedCell], hurry: Callable[[ReplySlot], None]) -> None:
+        self.rules: ShardRules = ShardRules()
+        self._hurry = hurry
+        self._cells: dict[HostedCell, DeferredMessages] = {}
+        self._watched: dict[HostedCell, None] = {}  # with deferred messages or work; looked at in each check
+        self._starting: set[HostedCell] = set()  # started during this pause
+        self._backlogs: list[DeferredMessages] = []  # handled until the first pause ends
+        for cell in cells:
+            self._accept_backlog(cell, self._attach(cell))
+        self._working = list(self._cells)  # the next step waits for these
+        self._hurry_at = -math.inf
+        self._pause = FIRST_PAUSE
+        self._pause_ends = self._scan_at = trio.current_time() + FIRST_PAUSE
+
+    def add(self, cell: HostedCell) -> None:
+        """An entity starts. The work of its start delays no pause, because there may always be an entity that starts."""
+        self._attach(cell)
+        if self.rules.mode is Mode.PAUSED:
+            self._starting.add(cell)
+
+    def remove(self, cell: HostedCell) -> None:
+        """An entity has ended."""
+        del self._cells[cell]
+
+    def check(self, *, must_move: bool) -> None:
+        """Look at the work of the entities, and change the mode if it is time."""
+        if self.rules.mode not in (Mode.SERVING, Mode.PAUSED):
+            return
+        self._working = [cell for cell in self._working if self._works(cell)]
+        if self.rules.mode is Mode.SERVING and not self._working:
+            self._begin_pause(math.inf if must_move else LONGEST_PAUSE)
+        if self.rules.mode is Mode.PAUSED:
+            self._check_pause()
+        self._hurry_asks()
+        self._review_watched()
+
+    def end(self) -> None:
+        """The shard stays: its entities handle all messages again."""
+        for cell, deferred in self._cells.items():
+            deferred.put_back(force=True)
+            cell.deferred = None
+
+    def _attach(self, cell: HostedCell) -> DeferredMessages:
+        cell.deferred = self._cells[cell] = DeferredMessages(cell, self.rules, lambda: self._watched.setdefault(cell))
+        return cell.deferred
+
+    def _accept_backlog(self, cell: HostedCell, deferred: DeferredMessages) -> None:
+        """Let an entity handle its queued messages: all if results of its tasks may be among them, else for one pause."""
+        deferred.admit_queued()
+        if cell.children is None:
+            self._backlogs.append(deferred)
+
+    def _works(self, cell: HostedCell) -> bool:
+        deferred = self._cells.get(cell)
+        if deferred is None or not cell.has_started:
+            return False
+        deferred.observe(cell.handler_began)
+        return cell.is_working or deferred.has_admitted
+
+    def _begin_pause(self, longest: float) -> None:
+        self.rules.mode = Mode.PAUSED
+        self._pause = min(2 * self._pause, longest)
+        self._pause_ends = trio.current_time() + self._pause
+
+    def _check_pause(self) -> None:
+        is_over = trio.current_time() >= self._pause_ends
+        if is_over or not self._working:  # urgent asks may have given work to others
+            self._working = [cell for cell in self._cells if cell not in self._starting and self._works(cell)]
+        if not self._working:
+            self.rules.mode = Mode.READY
+        elif is_over:
+            self._end_pause()
+
+    def _hurry_asks(self) -> None:
+        """Mark the asks for which the remaining work waits."""
+        if trio.current_time() >= self._hurry_at:
+            self._hurry_at = trio.current_time() + HURRY_INTERVAL
+            tasks = [task for cell in self._working for task in (cell.task, *cell.working_tasks) if task is not None]
+            for slot in [slot for task in tasks for slot in open_asks(task)]:
+                self._hurry(slot)
+
+    def _end_pause(self) -> None:
+        self.rules.mode = Mode.SERVING
+        self._starting.clear()
+        while self._backlogs:
+            self._backlogs.pop().end_admission()
+        for deferred in self._cells.values():
+            deferred.put_back()  # also closed entities handle their timers now
+
+    def _review_watched(self) -> None:
+        watched = list(self._watched)
+        if trio.current_time() >= self._scan_at:
+            self._scan_at = trio.current_time() + SCAN_INTERVAL
+            watched = list(self._cells)
+        self._watched = {}
+        for cell in watched:
+            deferred = self._cells.get(cell)
+            if deferred is not None:
+                deferred.observe(cell.handler_began)
+                deferred.review()
+                if deferred.needs_review:
+                    self._watched[cell] = None

@@ -1,0 +1,564 @@
+"""Moves wait for the open work of entities, and the rest of the shard keeps answering (S2)."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from typing import Any, Literal
+
+import pytest
+import trio
+
+from casty_trio import (
+    ActorContext,
+    ActorRef,
+    Behavior,
+    Behaviors,
+    ClusteredActorSystem,
+    HandOffFinished,
+    Mailbox,
+    MemoryStore,
+    Settings,
+    ShardingSettings,
+)
+from casty_trio.model.entity import shard_of
+from tests.cluster.simulated_clusters import PORT, Cluster
+from tests.sharding.test_moves import collect_events
+from tests.sharding.test_several_nodes import run_cluster
+from tests.sim.shop import make_client
+
+SHARDS = 4
+Way = Literal["handler", "pipe", "task"]
+WAYS: list[Way] = ["handler", "pipe", "task"]
+
+
+@dataclass(frozen=True)
+class Call:
+    """Some seconds of work. Then the entity asks the entities in `row`, of which each asks the next."""
+
+    way: Way
+    seconds: float
+    row: tuple[str, ...] = ()
+    reply_to: ActorRef[str] | None = None
+
+
+@dataclass(frozen=True)
+class Where:
+    """The reply is the node of the entity."""
+
+    reply_to: ActorRef[str]
+
+
+@dataclass(frozen=True)
+class Note:
+    number: int
+
+
+Msg = Call | Where | Note
+
+
+@dataclass
+class Diary:
+    """What the entities of all nodes have done."""
+
+    calls: Counter[str] = field(default_factory=Counter)
+    mailbox: Mailbox | None = None
+    starts: Counter[str] = field(default_factory=Counter)
+    notes: list[tuple[str, int]] = field(default_factory=list)
+
+    async def call(self, ctx: ActorContext[Msg], call: Call) -> Note:
+        self.calls["begun"] += 1
+        await trio.sleep(call.seconds)
+        if call.row:
+            other: ActorRef[Msg] = ctx.system.entity_ref("chat", call.row[0])
+            await ctx.ask(other, partial(Call, call.way, call.seconds, call.row[1:]), timeout=60)
+        self.calls["finished"] += 1
+        if call.reply_to is not None:
+            call.reply_to.tell("done")
+        return Note(-1)
+
+    def chat(self, entity_id: str) -> Behavior[Msg]:
+        self.starts[entity_id] += 1
+
+        async def receive(ctx: ActorContext[Any], message: Msg) -> None:
+            node: str = ctx.system.node_id  # type: ignore[attr-defined] # the system is clustered
+            match message:
+                case Call("handler"):
+                    await self.call(ctx, message)
+                case Call("pipe"):
+                    ctx.pipe_to_self(self.call(ctx, message))
+                case Call():
+                    ctx.start_soon(self.call, ctx, message)
+                case Where(reply_to):
+                    reply_to.tell(node)
+                case Note(number) if number >= 0:
+                    self.notes.append((node, number))
+
+        return Behaviors.receive(receive)
+
+    def begin(self, system: ClusteredActorSystem) -> None:
+        system.spawn(Behaviors.sharded(self.chat, num_shards=SHARDS, mailbox=self.mailbox), "chat")
+
+    def assert_all_finished(self) -> None:
+        assert self.calls["finished"] == self.calls["begun"] > 0
+
+
+def ids_in(shard: int, number: int) -> list[str]:
+    return [each for n in range(100 * number) if shard_of(each := f"c{n:03}", SHARDS) == shard][:number]
+
+
+def shard_on(system: ClusteredActorSystem, node: str) -> int:
+    return next(shard for shard, home in enumerate(system.shard_homes("chat")) if home and home.node_id == node)
+
+
+def chat(system: Any, entity_id: str) -> ActorRef[Any]:
+    ref: ActorRef[Any] = system.entity_ref("chat", entity_id)
+    return ref
+
+
+async def two_nodes(cluster: Cluster, diary: Diary, **more: Any) -> tuple[ClusteredActorSystem, list[str]]:
+    """Form a cluster. Returns the node that stays, and ids of one shard on the other node, n2."""
+    await cluster.form("n1", "n2", begin=diary.begin, **more)
+    await trio.sleep(3)
+    return cluster.systems["n1"], ids_in(shard_on(cluster.systems["n1"], "n2"), 12)
+
+
+async def leave(cluster: Cluster, name: str = "n2") -> float:
+    """Let a node leave, and return the seconds that this took."""
+    began = trio.current_time()
+    cluster.sim.host(name).terminate()
+    assert await cluster.wait_ended(name) is None
+    return trio.current_time() - began
+
+
+async def slowest_answer(system: Any, entity_id: str, seconds: float, ask: Callable[..., Msg] = Where) -> float:
+    """Ask an entity again and again for some seconds, and return the longest time that a reply took."""
+    until, slowest = trio.current_time() + seconds, 0.0
+    while (began := trio.current_time()) < until:
+        await system.ask(chat(system, entity_id), ask, timeout=60)
+        slowest = max(slowest, trio.current_time() - began)
+        await trio.sleep(0.1)
+    return slowest
+
+
+# --- A node leaves ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_leaving_node_waits_for_long_work(way: Way) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        system, ids = await two_nodes(cluster, diary := Diary())
+        chat(system, ids[0]).tell(Call(way, 19.0))
+        await trio.sleep(0.1)
+        assert await leave(cluster) < 20
+        diary.assert_all_finished()
+
+    run_cluster(2, scenario)
+
+
+def test_leave_timeout_gives_work_more_time() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        system, ids = await two_nodes(cluster, diary := Diary(), settings=ShardingSettings(leave_timeout=100.0))
+        chat(system, ids[0]).tell(Call("pipe", 90.0))
+        await trio.sleep(0.1)
+        await leave(cluster)
+        diary.assert_all_finished()
+
+    run_cluster(2, scenario)
+
+
+def test_last_node_waits_for_background_work() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.form("n1", begin=(diary := Diary()).begin)
+        chat(cluster.systems["n1"], "a").tell(Call("pipe", 12.0))
+        await trio.sleep(1)
+        await leave(cluster, "n1")
+        diary.assert_all_finished()
+
+    run_cluster(1, scenario)
+
+
+@pytest.mark.parametrize(("way", "work"), [("handler", "handlers"), ("pipe", "background"), ("task", "background")])
+def test_cancelled_work_is_logged_and_counted(way: Way, work: str, caplog: pytest.LogCaptureFixture) -> None:
+    """The node still leaves within the usual grace period of 30 s."""
+
+    async def scenario(cluster: Cluster) -> None:
+        system, ids = await two_nodes(cluster, Diary())
+        leaving = cluster.systems["n2"]
+        chat(system, ids[0]).tell(Call(way, 1000.0))
+        await trio.sleep(0.1)
+        assert await leave(cluster) < 25
+        assert leaving.statistics().cancelled_work == 1
+        [warning] = [record.getMessage() for record in caplog.records if "was cancelled (" in record.getMessage()]
+        assert all(part in warning for part in (f"/chat/{ids[0]}", work, "leave_timeout"))
+
+    caplog.set_level(logging.WARNING)
+    run_cluster(2, scenario)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_idle_entities_answer_while_their_shard_waits(way: Way) -> None:
+    """Also those that start meanwhile, and those whose own handlers take a moment."""
+
+    async def scenario(cluster: Cluster) -> None:
+        system, ids = await two_nodes(cluster, Diary())
+
+        async def check(entity_id: str, ask: Callable[..., Msg], limit: float) -> None:
+            assert await slowest_answer(system, entity_id, 20, ask) < limit
+
+        chat(system, ids[0]).tell(Call(way, 18.0))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(check, ids[1], partial(Call, "handler", 0.4, ()), 1.5)
+            await trio.sleep(0.3)
+            nursery.start_soon(leave, cluster)
+            await trio.sleep(3)
+            nursery.start_soon(check, ids[2], Where, 0.6)
+
+    run_cluster(2, scenario)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_messages_for_a_working_entity_wait_for_its_new_home(way: Way) -> None:
+    """Tells and asks, of a node and of a client."""
+
+    async def scenario(cluster: Cluster) -> None:
+        system, [busy, *_] = await two_nodes(cluster, diary := Diary())
+
+        async def ask(asker: Any) -> None:
+            assert await asker.ask(chat(asker, busy), Where, timeout=30) == "n1"
+
+        chat(system, busy).tell(Call(way, 9.0))
+        async with make_client(cluster.sim, contacts=[("n1", PORT)]) as client, trio.open_nursery() as nursery:
+            nursery.start_soon(leave, cluster)
+            for number in range(8):
+                await trio.sleep(1)
+                chat(system, busy).tell(Note(number))
+                nursery.start_soon(ask, system)
+                nursery.start_soon(ask, client)
+        assert diary.notes == [("n1", number) for number in range(8)]
+
+    run_cluster(2, scenario)
+
+
+def test_working_entity_answers_an_ask_before_it_times_out() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        system, [busy, *_] = await two_nodes(cluster, Diary())
+        chat(system, busy).tell(Call("pipe", 15.0))
+        await trio.sleep(0.1)
+        cluster.sim.host("n2").terminate()
+        await trio.sleep(1)
+        assert await system.ask(chat(system, busy), Where) == "n2"
+
+    run_cluster(2, scenario)
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+def test_working_entity_answers_a_handler_after_the_earlier_messages_of_that_handler(node: str) -> None:
+    """S2, L1: at once, although its other messages wait."""
+
+    async def scenario(cluster: Cluster) -> None:
+        system, [busy, *_] = await two_nodes(cluster, diary := Diary())
+        seen = list[object]()
+
+        async def receive(ctx: ActorContext[str], message: str) -> None:
+            began, ref = trio.current_time(), chat(ctx.system, busy)
+            ref.tell(Note(1))
+            seen.extend([await ctx.ask(ref, Where, timeout=30), trio.current_time() - began < 0.1, *diary.notes])
+
+        chat(system, busy).tell(Call("pipe", 15.0))
+        await trio.sleep(0.1)
+        cluster.sim.host("n2").terminate()
+        await trio.sleep(1)
+        cluster.systems[node].spawn(Behaviors.receive(receive)).tell("ask")
+        await trio.sleep(1)
+        assert seen == ["n2", True, ("n2", 1)]
+
+    run_cluster(2, scenario)
+
+
+def test_results_of_a_task_reach_its_entity_while_other_messages_wait() -> None:
+    """Although these fill its mailbox."""
+
+    def streamer(received: list[str], entity_id: str) -> Behavior[str]:
+        async def stream(ref: ActorRef[str]) -> None:
+            for number in range(50):
+                await ref.send(f"token {number}")
+                await trio.sleep(0.1)
+
+        def receive(ctx: ActorContext[str], message: str) -> None:
+            if message == "begin":
+                ctx.start_soon(stream, ctx.self)
+            else:
+                received.append(message)
+
+        return Behaviors.receive(receive)
+
+    async def scenario(cluster: Cluster) -> None:
+        received = list[str]()
+        sharded = Behaviors.sharded(partial(streamer, received), num_shards=SHARDS, mailbox=Mailbox(1))
+        await cluster.form("n1", "n2", begin=lambda system: system.spawn(sharded, "chat"))
+        await trio.sleep(3)
+        ref = chat(cluster.systems["n1"], ids_in(shard_on(cluster.systems["n1"], "n2"), 1)[0])
+        ref.tell("begin")
+        await trio.sleep(1)
+        cluster.sim.host("n2").terminate()
+        await trio.sleep(1)
+        ref.tell("from outside")
+        await trio.sleep(5)
+        assert received == [*(f"token {number}" for number in range(50)), "from outside"]
+
+    run_cluster(2, scenario)
+
+
+@pytest.mark.parametrize(("way", "seconds"), [("handler", 0.01), ("pipe", 0.05), ("handler", 1.5), ("pipe", 7.0)])
+def test_node_leaves_although_its_entities_always_get_new_work(way: Way, seconds: float) -> None:
+    """Each caller asks again as soon as it has its reply, so there is no moment without work."""
+
+    async def scenario(cluster: Cluster) -> None:
+        system, ids = await two_nodes(cluster, diary := Diary())
+
+        async def keep_asking(entity_id: str, delay: float) -> None:
+            await trio.sleep(delay)
+            while "n2" in cluster.systems:
+                await system.ask(chat(system, entity_id), partial(Call, way, seconds, ()), timeout=60)
+
+        async with trio.open_nursery() as nursery:
+            for position, entity_id in enumerate(ids):
+                nursery.start_soon(keep_asking, entity_id, seconds * position / len(ids))
+            await trio.sleep(seconds)
+            assert await leave(cluster) < seconds + 2
+        diary.assert_all_finished()
+
+    run_cluster(2, scenario)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_no_ask_fails_when_entities_ask_each_other_across_nodes_without_a_break(way: Way) -> None:
+    """Chains of asks leave the moving shards and come back."""
+
+    async def scenario(cluster: Cluster) -> None:
+        system, _ = await two_nodes(cluster, diary := Diary())
+        rng, ids = cluster.sim.rng("rows"), [f"c{number:03}" for number in range(60)]
+
+        async def keep_asking() -> None:
+            while "n2" in cluster.systems:
+                first, *row = sorted(rng.sample(ids, 4))
+                await system.ask(chat(system, first), partial(Call, way, 0.2, tuple(row)), timeout=60)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(20):
+                nursery.start_soon(keep_asking)
+            await trio.sleep(2)
+            assert await leave(cluster) < 15
+        diary.assert_all_finished()
+
+    run_cluster(2, scenario)
+
+
+def test_waiting_ask_does_not_keep_the_leaving_node() -> None:
+    """It goes back to its node, so that its reply need not pass the former owner."""
+
+    async def scenario(cluster: Cluster) -> None:
+        system, [busy, *_] = await two_nodes(cluster, Diary())
+        chat(system, busy).tell(Call("pipe", 3.0))
+        async with trio.open_nursery() as nursery:
+            await trio.sleep(0.1)
+            nursery.start_soon(leave, cluster)
+            await trio.sleep(1)
+            assert await system.ask(chat(system, busy), partial(Call, "pipe", 50.0, ()), timeout=60) == "done"
+
+    run_cluster(2, scenario)
+
+
+def test_drop_oldest_keeps_the_newest_messages_that_wait_for_a_move() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        system, [busy, *_] = await two_nodes(cluster, diary := Diary(mailbox=Mailbox(3, "drop_oldest")))
+        chat(system, busy).tell(Call("pipe", 12.0))
+        await trio.sleep(0.1)
+        cluster.sim.host("n2").terminate()
+        for number in range(10):
+            await trio.sleep(1)
+            chat(system, busy).tell(Note(number))
+        await trio.sleep(5)
+        assert diary.notes == [("n1", 7), ("n1", 8), ("n1", 9)]
+
+    run_cluster(2, scenario)
+
+
+def test_handler_that_sends_to_a_full_neighbour_finishes_before_their_shard_moves() -> None:
+    """The neighbour has worked for long, so it would take no more messages on this node."""
+    received = list[int]()
+
+    def entity(entity_id: str) -> Behavior[float | str | int]:
+        async def receive(ctx: ActorContext[Any], message: float | str | int) -> None:
+            match message:
+                case float():
+                    ctx.pipe_to_self(trio.sleep(message), lambda _: -1)  # noqa: ASYNC105 - the task awaits it
+                case str():
+                    await trio.sleep(2)
+                    for number in range(100):
+                        await chat(ctx.system, message).send(number)
+                case _ if message >= 0:
+                    received.append(message)
+
+        return Behaviors.receive(receive)
+
+    async def scenario(cluster: Cluster) -> None:
+        sharded = Behaviors.sharded(entity, num_shards=SHARDS, mailbox=Mailbox(5))
+        await cluster.form("n1", "n2", begin=lambda system: system.spawn(sharded, "chat"))
+        await trio.sleep(3)
+        system = cluster.systems["n1"]
+        sender, neighbour = ids_in(shard_on(system, "n2"), 2)
+        chat(system, neighbour).tell(15.0)
+        chat(system, sender).tell(neighbour)
+        await trio.sleep(0.1)
+        assert await leave(cluster) < 16
+        await trio.sleep(1)
+        assert received == list(range(100))
+
+    run_cluster(2, scenario)
+
+
+def test_daemon_that_always_works_moves_between_two_jobs() -> None:
+    """Its timer begins no further job on the old node."""
+    jobs = Counter[str]()
+
+    def worker(index: int, workers: int) -> Behavior[str]:
+        async def work(ctx: ActorContext[str], message: str) -> None:
+            jobs["begun"] += 1
+            await trio.sleep(7)
+            jobs["finished"] += 1
+            if trio.current_time() < 40:
+                ctx.timers.once("next", 0.0, "work")
+
+        def begin(ctx: ActorContext[str]) -> Behavior[str]:
+            ctx.timers.once("next", 0.0, "work")
+            return Behaviors.receive(work)
+
+        return Behaviors.setup(begin)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.form("n1", "n2", begin=lambda system: system.spawn(Behaviors.daemons(worker, 4), "workers"))
+        await trio.sleep(10)
+        assert await leave(cluster) < 8
+        await trio.sleep(50)
+        assert jobs["finished"] == jobs["begun"]
+
+    run_cluster(2, scenario)
+
+
+def test_stored_messages_for_a_working_entity_arrive_once_and_in_order() -> None:
+    """D7: at its new home."""
+    handled = list[tuple[str, int]]()
+
+    def durable(entity_id: str) -> Behavior[Call | Note | int]:
+        def on_command(ctx: ActorContext[Any], total: int, message: Call | Note | int) -> int:
+            match message:
+                case Call(_, seconds):
+                    ctx.pipe_to_self(trio.sleep(seconds), lambda _: Note(-1))  # noqa: ASYNC105 - the task awaits it
+                case int():
+                    chat(ctx.system, target[0]).tell(Note(message))
+                case Note(number) if number >= 0:
+                    handled.append((ctx.system.node_id, number))  # type: ignore[attr-defined] # the system is clustered
+            return total + 1
+
+        return Behaviors.durable_state(initial_state=0, on_command=on_command)
+
+    target = list[str]()
+
+    async def scenario(cluster: Cluster) -> None:
+        sharded = Behaviors.sharded(durable, num_shards=SHARDS)
+        await cluster.form("n1", "n2", begin=lambda system: system.spawn(sharded, "chat"), store=MemoryStore())
+        await trio.sleep(3)
+        system = cluster.systems["n1"]
+        target.extend(ids_in(shard_on(system, "n2"), 1))
+        sender = chat(system, ids_in(shard_on(system, "n1"), 1)[0])
+        chat(system, target[0]).tell(Call("pipe", 6.0))
+        await trio.sleep(0.5)
+        cluster.sim.host("n2").terminate()
+        for number in range(10):
+            await trio.sleep(1)
+            sender.tell(number)
+        await trio.sleep(3)
+        assert handled == [("n1", number) for number in range(10)]
+
+    run_cluster(2, scenario)
+
+
+# --- A node joins -----------------------------------------------------------------------------------------------------
+
+
+async def one_busy_node(cluster: Cluster, diary: Diary, way: Way, seconds: dict[int, float]) -> ClusteredActorSystem:
+    """Start n1 with two entities in each shard. In some shards, the first one works for some seconds."""
+    await cluster.form("n1", begin=diary.begin)
+    system = cluster.systems["n1"]
+    for shard in range(SHARDS):
+        first, second = ids_in(shard, 2)
+        chat(system, first).tell(Call(way, seconds.get(shard, 0.0)))
+        chat(system, second).tell(Note(-1))
+    await trio.sleep(1)
+    return system
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_rebalance_cancels_no_work_and_moves_the_shards_later(way: Way) -> None:
+    """S2: also after several attempts."""
+
+    async def scenario(cluster: Cluster) -> None:
+        system = await one_busy_node(cluster, diary := Diary(), way, dict.fromkeys(range(SHARDS), 100.0))
+        cluster.start("n2", begin=diary.begin)
+        await trio.sleep(95)
+        assert set(diary.starts.values()) == {1}, "the idle entities have kept their states"
+        await trio.sleep(70)
+        assert Counter(home and home.node_id for home in system.shard_homes("chat")) == {"n1": 2, "n2": 2}
+        diary.assert_all_finished()
+
+    run_cluster(1, scenario)
+
+
+@pytest.mark.parametrize("busy", [(0, 1), (2, 3), (0, 3)])
+def test_rebalance_prefers_idle_shards(busy: tuple[int, int]) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        system = await one_busy_node(cluster, diary := Diary(), "pipe", dict.fromkeys(busy, 8.0))
+        finished = collect_events(system, HandOffFinished)
+        cluster.start("n2", begin=diary.begin)
+        await trio.sleep(4)
+        assert {event.shard for event in finished if event.moved} == set(range(SHARDS)) - set(busy)
+
+    run_cluster(1, scenario)
+
+
+def test_messages_that_waited_for_a_move_are_handled_in_order_when_it_is_called_off() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        system = await one_busy_node(cluster, diary := Diary(), "pipe", dict.fromkeys(range(SHARDS), 1000.0))
+        cluster.start("n2", begin=diary.begin)
+        numbers = count()
+        for _ in range(40):
+            for shard in range(SHARDS):
+                chat(system, ids_in(shard, 1)[0]).tell(Note(1000 * shard + next(numbers)))
+            await trio.sleep(0.5)
+        await trio.sleep(11)
+        for shard in range(SHARDS):
+            notes = [note for note in diary.notes if note[1] // 1000 == shard]
+            assert notes == [("n1", 1000 * shard + SHARDS * step + shard) for step in range(40)]
+
+    run_cluster(1, scenario)
+
+
+def test_wait_for_returns_although_shards_keep_waiting_for_work() -> None:
+    """C7."""
+
+    async def scenario(cluster: Cluster) -> None:
+        settings = Settings(sharding=ShardingSettings(drain_timeout=100.0))
+        await cluster.form("n1", begin=(diary := Diary()).begin, settings=settings)
+        for shard in range(SHARDS):
+            chat(cluster.systems["n1"], ids_in(shard, 1)[0]).tell(Call("pipe", 1000.0))
+        await trio.sleep(1)
+        cluster.start("n2", begin=diary.begin, settings=settings)
+        await (await cluster.wait_started("n2")).wait_for(2, timeout=30)
+
+    run_cluster(1, scenario)
