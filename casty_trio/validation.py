@@ -25,6 +25,11 @@ LONGEST_TIME: Final = sys.float_info.max
 """The longest finite time, in seconds."""
 
 
+def is_typed_dict(cls: Any) -> bool:
+    """Whether a class is a ``TypedDict``, also one of typing_extensions, which pydantic requires on Python 3.11."""
+    return isinstance(cls, type) and dict in cls.__mro__ and hasattr(cls, "__required_keys__")
+
+
 def refuse(what: str, value: object, allowed: str) -> NoReturn:
     """Raise a `SettingsError` for a value that is not allowed."""
     raise SettingsError(f"{what} must be {allowed}, not {value!r:.200}")

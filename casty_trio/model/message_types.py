@@ -63,11 +63,6 @@ def class_annotation(cls: type, name: str) -> Any:
     raise KeyError(name)
 
 
-def is_typed_dict(cls: Any) -> bool:
-    """Whether a class is a ``TypedDict``, also one of typing_extensions, which pydantic requires on Python 3.11."""
-    return isinstance(cls, type) and dict in cls.__mro__ and hasattr(cls, "__required_keys__")
-
-
 def is_qualifier(origin: object) -> bool:
     """Whether the origin of an annotation is ``Required``, ``ReadOnly``, ``Final`` or the like."""
     return origin is not None and str(origin) in _QUALIFIERS  # by name, because typing_extensions has its own

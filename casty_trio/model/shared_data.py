@@ -16,8 +16,7 @@ from typing import Annotated, Any, ClassVar, Final, Generic, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from casty_trio.model.message_types import is_typed_dict
-from casty_trio.validation import check_count, check_flag, check_seconds, check_text, refuse
+from casty_trio.validation import check_count, check_flag, check_seconds, check_text, is_typed_dict, refuse
 
 T = TypeVar("T")
 I = TypeVar("I")  # noqa: E741 - the type of items

@@ -15,12 +15,12 @@ import trio
 
 from casty_trio.errors import DecodeError, StateVersionError, SystemClosedError
 from casty_trio.logs import ThrottledLogger
-from casty_trio.model.message_types import is_typed_dict
 from casty_trio.persistence.store import StoredEvent
 from casty_trio.persistence.store_calls import EVENT_BATCH, StoreCalls, checked_list
 from casty_trio.serialization.state_codec import StateCodec, decode_row
 from casty_trio.serialization.type_inspection import fields_of, fits_typed_dict, is_data, runtime_class, subclasses
 from casty_trio.serialization.type_names import wire_name
+from casty_trio.validation import is_typed_dict
 
 T = TypeVar("T")
 

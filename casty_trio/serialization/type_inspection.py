@@ -23,7 +23,6 @@ from casty_trio.model.context import ActorContext, Behavior, System
 from casty_trio.model.message_types import (
     class_annotation,
     is_qualifier,
-    is_typed_dict,
     is_union,
     own_annotations,
     signature_of,
@@ -35,7 +34,8 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.encoding_errors import MESSAGE_TYPE, name_of, reason_against, unsupported_type
 from casty_trio.serialization.pydantic_models import is_model, model_parts
 from casty_trio.serialization.type_names import SCALARS
-from casty_trio.serialization.wrapped_types import Wrapper, wrapper_of
+from casty_trio.serialization.wrapped_types import ValueConversion, wrapper_of
+from casty_trio.validation import is_typed_dict
 
 class_of: abc.Callable[[object], Any] = type
 """The real class of a value, whatever its ``__class__`` attribute says."""
@@ -280,7 +280,7 @@ class TypeInfo(msgspec.Struct, frozen=True, eq=False):
     cls: Any = object
     parts: tuple[Any, ...] = ()
     fields: tuple[Field, ...] = ()
-    wrapper: Wrapper | None = None
+    wrapper: ValueConversion | None = None
 
 
 class TypeInspector:

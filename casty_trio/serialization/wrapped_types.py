@@ -18,7 +18,7 @@ _TEXTS: Final = (PurePath, ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddre
 """Classes that `str` and their constructor convert exactly."""
 
 
-class Wrapper(NamedTuple):
+class ValueConversion(NamedTuple):
     """The conversion between a class and the type that is encoded in its place.
 
     Attributes:
@@ -32,7 +32,7 @@ class Wrapper(NamedTuple):
     wrap: Callable[[Any], Any]
 
 
-def wrapper_of(annotation: Any) -> Wrapper | None:
+def wrapper_of(annotation: Any) -> ValueConversion | None:
     """Return the conversion for a type; None if there is none. Its errors contain no values, because errors are logged."""
     cls: Any = get_origin(annotation) or annotation
     bases: tuple[type, ...] = getattr(cls, "__mro__", ())
@@ -41,27 +41,27 @@ def wrapper_of(annotation: Any) -> Wrapper | None:
     return _pydantic_wrapper(cls, annotation) if bases and hasattr(cls, "__get_pydantic_core_schema__") else None
 
 
-def _pydantic_wrapper(cls: Any, annotation: Any) -> Wrapper | None:
+def _pydantic_wrapper(cls: Any, annotation: Any) -> ValueConversion | None:
     pydantic = import_module("pydantic")
     if pydantic.ImportString in cls.__mro__:  # a peer must not be able to import a module
         return None
     if {pydantic.SecretStr, pydantic.SecretBytes, pydantic.Secret}.intersection(cls.__mro__):
         return _wrapper(cls, _secret_type(annotation, cls), lambda secret: secret.get_secret_value(), cls)
     adapter = pydantic.TypeAdapter(annotation)
-    return Wrapper(
+    return ValueConversion(
         str if is_from_pydantic(cls) and int not in cls.__mro__ else Any,
         _discreet(cls, lambda value: adapter.dump_python(value, mode="json", round_trip=True, warnings="error")),
         _discreet(cls, lambda plain: adapter.validate_json(msgspec.json.encode(plain))),
     )
 
 
-def _wrapper(cls: type, part: Any, unwrap: Callable[[Any], Any], wrap: Callable[[Any], Any]) -> Wrapper:
+def _wrapper(cls: type, part: Any, unwrap: Callable[[Any], Any], wrap: Callable[[Any], Any]) -> ValueConversion:
     def unwrap_checked(value: object) -> Any:
         if not isinstance(value, cls):
             raise EncodeError(f"expected {name_of(cls)}, not {name_of(type(value))}")
         return unwrap(value)
 
-    return Wrapper(part, unwrap_checked, _discreet(cls, wrap))
+    return ValueConversion(part, unwrap_checked, _discreet(cls, wrap))
 
 
 def _secret_type(annotation: Any, cls: type) -> Any:
