@@ -561,7 +561,8 @@ class ClusteredActorSystem(ActorSystem):
         """Wait until ``n`` members are up, and all members have the same view of the cluster.
 
         This also waits until the shards of all types of this node are distributed over the members. After that, no shard
-        moves until a member joins, leaves or fails.
+        moves until a member joins, leaves or fails. Only shards whose entities are still working after
+        `ShardingSettings.hand_off_timeout` move later.
 
         Parameters:
             n: number of members, including this node.

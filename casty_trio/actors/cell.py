@@ -497,7 +497,7 @@ class ActorCell(Generic[M]):
             error = OutcomeUnknownError(f"{self.path} may have handled the message before, and was cancelled")
             repeat_or_fail(self.slot, error)
             self.slot = None
-        self._fail_ask(signal.failure, f"was cancelled on the message, for {why}")
+        self._fail_ask(signal.failure, f"had its handler cancelled, because {why}")
         raise signal
 
     def time_out(self) -> None:

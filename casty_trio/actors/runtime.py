@@ -416,7 +416,7 @@ class ActorRuntime:
     def report_cancelled_work(self, path: str, work: str, setting: str) -> None:
         """Log and count that an entity or a singleton stops before its work has ended. ``setting`` is its time limit."""
         self._cancelled_work += 1
-        text = "%s had to stop, and its work was cancelled (%s); %s is the time that it gets in a planned stop"
+        text = "%s had to stop, and its work was cancelled (%s); to give it more time in a planned stop, raise %s"
         self._throttled_log.warning(path, text, path, work, setting)
 
     def statistics(self) -> SystemStatistics:

@@ -644,7 +644,8 @@ class Behaviors:
             mailbox: limits the messages that wait for each entity; by default 10 000 messages and 32 MiB. If it is full,
                 ``await ref.send`` waits, on any node or client. ``Mailbox()`` is no limit.
             handler_timeout: seconds after which an async handler is cancelled. The entity then fails with
-                `HandlerTimeoutError`, and its supervision decides. By default, there is no limit.
+                `HandlerTimeoutError`. Without `supervise`, it stops, and its waiting messages become dead letters. By
+                default, there is no limit.
 
         Raises:
             SettingsError: an argument has the wrong type or is out of range.

@@ -52,9 +52,10 @@ class Mailbox:
     Attributes:
         capacity: maximum number of waiting messages, 1 or more, or ``math.inf``.
         overflow: what `ActorRef.tell` does if the mailbox is full. ``"drop_new"`` turns the new message into a dead letter,
-            and ``"drop_oldest"`` the one that has waited longest. ``"reject"`` raises `MailboxFullError` at the sender.
-            An ask whose message is dropped fails with the same error. `ActorRef.send` waits until there is room, if the
-            actor is an entity or on the same node. So two actors that do this to each other may wait for ever.
+            and ``"drop_oldest"`` the one that has waited longest. ``"reject"`` also raises `MailboxFullError`, if the sender
+            is on the same node. An ask whose message is dropped fails with the same error. `ActorRef.send` waits until there
+            is room, if the actor is an entity or on the same node. So two actors that do this to each other may wait for
+            ever.
         max_bytes: estimated memory of the decoded messages at which the mailbox is full, or ``math.inf``. The stash has the
             same limit. A single message is never too large. The default is 32 MiB for an entity with a finite ``capacity``,
             and otherwise no limit.

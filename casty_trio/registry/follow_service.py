@@ -221,7 +221,8 @@ def confirm_delivery(connection: PeerConnection, publication: int, count: int) -
 
 
 def _unregistered_error(topic: str) -> UnknownActorError:
-    return UnknownActorError(f"the contact has not registered the topic {topic!r}: call register_topic on each node")
+    advice = "call register_topic on each node, with this name, or with its beginning and prefix=True"
+    return UnknownActorError(f"the contact has not registered the topic {topic!r}: {advice}")
 
 
 def _refuse(connection: PeerConnection, number: int, error: Exception) -> None:
