@@ -287,14 +287,39 @@ def _without_parsers(node: Any, definitions: dict[str, Schema]) -> Any:
     if _is_parser(schema):
         return _without_parsers(schema.get("schema", {"type": "any"}), definitions)
     copy = {key: each for key, each in schema.items() if key not in ("ref", "validation_alias", "serialization", "metadata")}
-    return {
+    copy = {
         key: each if key in ("default", "function") else _without_parsers(each, definitions) for key, each in copy.items()
     }
+    if kind == "function-after" and not is_from_pydantic(_function_of(schema)):
+        function = {**schema["function"], "function": partial(_check_result, schema["function"]["function"])}
+        return {**copy, "type": "function-wrap", "function": function}
+    return copy
+
+
+def _check_result(validator: Callable[..., Any], value: Any, check_input: Callable[[Any], Any], *info: Any) -> Any:
+    """Check a value that a validator of the mode "after" has produced.
+
+    The constraints describe the input of the validator. They also hold for its result, unless it converts a text, as by
+    hashing a password. Such a validator changes its own result again. Limits of numbers always apply.
+    """
+    try:
+        checked = check_input(value)
+    except ValueError:
+        is_text = isinstance(value, str | bytes) or hasattr(value, "get_secret_value")
+        with suppress(Exception):  # the validator does not expect this value, and may raise anything
+            if is_text and (once := validator(value, *info)) != validator(once, *info):
+                return value
+        raise
+    return validator(checked, *info)
+
+
+def _function_of(schema: Schema) -> Any:
+    function = schema.get("function", {}).get("function")
+    return function.func if isinstance(function, partial) else function
 
 
 def _is_parser(schema: Schema) -> bool:
-    function = schema.get("function", {}).get("function")
-    function = function.func if isinstance(function, partial) else function
+    function = _function_of(schema)
     if schema["type"] == "function-wrap":
         return not is_from_pydantic(function)
     is_decoder = hasattr(getattr(function, "__self__", None), "encoder") and is_from_pydantic(function)  # as of Base64Str

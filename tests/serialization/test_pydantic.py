@@ -2,6 +2,7 @@
 
 import datetime as dt
 import enum
+import hashlib
 import subprocess
 import sys
 import traceback
@@ -263,6 +264,35 @@ def test_invalid_model_from_a_peer_is_refused_without_its_values(cls: type, body
     with pytest.raises(DecodeError, match=reason) as caught:
         Codec([cls]).decode(wire_name(cls), msgspec.msgpack.encode(body), read_ref)
     assert PASSWORD not in "".join(traceback.format_exception(caught.value))
+
+
+def sign(token: SecretStr) -> SecretStr:
+    return SecretStr(f"{token.get_secret_value()}.signed")
+
+
+class Signup(BaseModel):
+    """The constraints are for the input. The results of two validators do not meet them."""
+
+    password: str = Field(max_length=20)
+    token: Annotated[SecretStr, Field(max_length=4), pydantic.AfterValidator(sign)] | None = None
+    name: Annotated[str, Field(max_length=3), pydantic.AfterValidator(lambda name: name.lower())] = ""
+    code: Annotated[int, pydantic.AfterValidator(lambda code: code + 1)] | str = 0
+
+    @pydantic.field_validator("password")
+    @classmethod
+    def hash_password(cls, password: str, info: pydantic.ValidationInfo) -> str:
+        return hashlib.sha256(f"{info.field_name}:{password}".encode()).hexdigest()
+
+
+def test_result_of_a_converting_validator_need_not_meet_the_constraints_of_its_input() -> None:
+    signup = Signup(password=PASSWORD, token=SecretStr("abcd"), name="Ann", code="x")
+    assert round_trip(Codec(), signup) == signup
+
+
+@pytest.mark.parametrize("name", ["anna", "ANNA"])
+def test_constraints_apply_to_a_field_whose_validator_only_normalizes(name: str) -> None:
+    with pytest.raises(DecodeError, match=r"Signup\.name is not valid"):
+        round_trip(Codec(), Signup.model_construct(password="", name=name))
 
 
 def test_stored_model_is_read_although_it_is_no_longer_valid() -> None:
