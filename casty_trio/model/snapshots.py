@@ -10,7 +10,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set as AbstractSet
 from itertools import chain
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
 
 T = TypeVar("T")
 
@@ -142,3 +142,11 @@ class MapSnapshot(Mapping[str, Any]):
 
     def __repr__(self) -> str:
         return repr(dict(self))
+
+
+def as_builtin(value: Any) -> Any:
+    """Return the ``frozenset`` or ``dict`` that is sent and stored in place of a snapshot. Other values stay as they are."""
+    cls = type(cast("object", value))
+    if cls is MapSnapshot:
+        return {name: as_builtin(each) for name, each in value.items()}
+    return frozenset(value) if cls is SetSnapshot else value

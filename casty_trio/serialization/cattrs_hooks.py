@@ -30,6 +30,7 @@ from casty_trio.errors import DecodeError, EncodeError
 from casty_trio.model.failures import escaped
 from casty_trio.model.message_types import strip_annotation, union_of
 from casty_trio.model.ref import ActorRef
+from casty_trio.model.snapshots import as_builtin
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.pydantic_models import generic_origin, is_model, model_check, model_record, restore_model
 from casty_trio.serialization.type_inspection import (
@@ -291,7 +292,7 @@ class CattrsHooks:
         match info.kind:
             case TypeKind.OPEN:
                 return (
-                    lambda value: self._directory.write_tagged(_expect(value, info, EncodeError)),
+                    lambda value: self._directory.write_tagged(_expect(as_builtin(value), info, EncodeError)),
                     lambda pair: _expect(self._directory.read_tagged(*pair), info, DecodeError),
                 )
             case TypeKind.ENUM if issubclass(info.cls, enum.Flag):
@@ -324,6 +325,8 @@ class CattrsHooks:
                 return found[0], found[1](value)
             if any(_is_instance(value, base) for base in open_bases):
                 return self._directory.write_tagged(value)
+            if (builtin := as_builtin(value)) is not value:
+                return write(builtin)
             raise EncodeError(f"{name_of(cls)} is not a member of {info.annotation}: name the class itself in the union")
 
         def read(pair: Pair) -> Any:
@@ -415,7 +418,7 @@ class CattrsHooks:
         (write, read), (write_item, read_item) = parts[0], parts[-1]  # of the keys and values of a dict
 
         def expect(value: Any) -> Any:
-            return _expect(value, info, EncodeError)
+            return _expect(as_builtin(value), info, EncodeError)
 
         match info.kind:
             case TypeKind.OPTIONAL:

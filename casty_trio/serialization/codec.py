@@ -27,6 +27,7 @@ from casty_trio.errors import (
 )
 from casty_trio.model.failures import describe_error, ends_program, escaped
 from casty_trio.model.ref import ActorRef
+from casty_trio.model.snapshots import as_builtin
 from casty_trio.serialization.cattrs_hooks import CattrsHooks, custom_type_test
 from casty_trio.serialization.encoding_errors import MESSAGE_TYPE, name_of, unsupported_type
 from casty_trio.serialization.pydantic_models import generic_origin, is_from_pydantic
@@ -221,6 +222,8 @@ class Codec:
         if entry is None:
             if isinstance(message, EncodedMessage):
                 return message.name, message.encode(write_ref)
+            if (builtin := as_builtin(message)) is not message:
+                return self.encode(builtin, write_ref, stored=stored)
             entry = self._learn(type(message))
             self._learned.add(type(message))
         if not entry.is_bounded:
@@ -379,11 +382,13 @@ class Codec:
                 return name_of(cls, field.name)
         return name_of(cls)
 
-    def _encode_other(self, value: Any) -> Ext:
-        """Encode a ref as an extension. msgspec calls this method for each value that it does not support."""
+    def _encode_other(self, value: Any) -> Any:
+        """Encode a ref as an extension, and a snapshot as its builtin. msgspec calls this for unknown values."""
         cls = class_of(value)
         if ActorRef in cls.__mro__:
             return Ext(*self._write_ref(value))
+        if (builtin := as_builtin(value)) is not value:
+            return builtin
         raise EncodeError(f"the type of its field does not allow a {name_of(cls)}: correct the value or the annotation")
 
     # Registration

@@ -17,9 +17,11 @@ import msgspec
 from casty_trio.errors import CastyError, DecodeError, EncodeError, StateVersionError
 from casty_trio.model.failures import describe_error
 from casty_trio.model.ref import ActorRef
+from casty_trio.model.snapshots import as_builtin
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.refs import RefReader
+from casty_trio.serialization.type_inspection import class_of
 from casty_trio.serialization.type_names import Upcaster, named_class, upcasters_of, wire_name
 
 RefEncoder: TypeAlias = Callable[[ActorRef[Any]], tuple[int, bytes] | None]
@@ -105,7 +107,8 @@ class StateCodec:
         Raises:
             EncodeError: a part of it cannot be stored, does not match its type, or would come back changed.
         """
-        cls = type(value)
+        value = as_builtin(value)
+        cls = class_of(value)
         if not self._foreign:
             self.check_declared(value)
         name, body = self.codec.encode(value, self._write, stored=not self._foreign)

@@ -20,6 +20,7 @@ import msgspec
 
 from casty_trio.errors import EncodeError
 from casty_trio.model.ref import ActorRef
+from casty_trio.model.snapshots import as_builtin
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.pydantic_models import UNSET, generic_origin, is_model, model_record
 from casty_trio.serialization.type_inspection import class_of
@@ -142,7 +143,7 @@ def _differences(value: object, copy: object) -> Iterator[tuple[tuple[type, str 
         if _fields_getter(cls) is not None and generic_origin(cls) is generic_origin(class_of(copied)):
             fields, copies = named_parts(part), named_parts(copied)
             todo += [((cls, name), field, copies.get(name, ...)) for name, field in fields.items() if name != UNSET]
-        elif (pairs := _pairs(part, copied)) is None:
+        elif (pairs := _pairs(as_builtin(part), copied)) is None:
             yield place, part, copied
         else:
             todo += [(place, *pair) for pair in pairs]

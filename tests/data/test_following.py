@@ -10,7 +10,7 @@ import pytest
 import trio
 from hypothesis import given, strategies as st
 
-from casty_trio import ClusterClient
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient
 from casty_trio.model import snapshots
 from casty_trio.model.shared_data import SharedData, SharedValue
 from casty_trio.model.snapshots import ABSENT, SetSnapshot, Trie
@@ -175,3 +175,19 @@ def test_values_are_printed_like_sets_and_dicts() -> None:
         assert "c" not in data.map("x").value
 
     on_one_node(scenario)
+
+
+def test_actor_replies_to_another_node_with_the_value_of_a_set() -> None:
+    async def scenario(nodes: Cluster, client: ClusterClient) -> None:
+        system, other = nodes.systems["n2"], nodes.systems["n3"]
+        names = system.data.set("names", str)
+        await names.add("ann")
+
+        def receive(ctx: ActorContext[ActorRef[Any]], reply_to: ActorRef[Any]) -> Behavior[ActorRef[Any]]:
+            reply_to.tell(names.value)
+            return Behaviors.same()
+
+        actor: ActorRef[Any] = other.resolve(system.spawn(Behaviors.receive(receive), "names").address)
+        assert await other.ask(actor, lambda reply_to: reply_to) == frozenset({"ann"})
+
+    with_client(scenario)
