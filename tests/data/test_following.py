@@ -44,9 +44,9 @@ def test_followers_decode_only_the_items_that_have_changed(kind: str, monkeypatc
     """V6"""
     decoded, decode = list[object](), Codec.decode
 
-    def record(codec: Codec, name: str, *arguments: Any) -> Any:
+    def record(codec: Codec, name: str, *arguments: Any, **keywords: Any) -> Any:
         decoded.append(name)
-        return decode(codec, name, *arguments)
+        return decode(codec, name, *arguments, **keywords)
 
     async def scenario(nodes: Cluster, client: ClusterClient) -> None:
         written, read = (value_of(nodes.systems[name].data, kind) for name in ("n2", "n3"))
