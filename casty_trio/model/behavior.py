@@ -644,7 +644,7 @@ class Behaviors:
             mailbox: limits the messages that wait for each entity; by default 10 000 messages and 32 MiB. If it is full,
                 ``await ref.send`` waits, on any node or client. ``Mailbox()`` is no limit.
             handler_timeout: seconds after which an async handler is cancelled. The entity then fails with
-                `HandlerTimeoutError`. Without `supervise`, it stops, and its waiting messages become dead letters. By
+                `HandlerTimeoutError`. Without `supervise`, it starts anew for its waiting messages. By
                 default, there is no limit.
 
         Raises:

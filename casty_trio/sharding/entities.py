@@ -52,6 +52,7 @@ from casty_trio.errors import (
     ActorStoppedError,
     AskError,
     DecodeError,
+    HandlerTimeoutError,
     StaleOwnerError,
     SystemClosedError,
     UnknownActorError,
@@ -291,6 +292,8 @@ class EntityCell(HostedCell):
 
     async def _close(self, failure: Exception | None) -> Exception | None:
         self.cancelled = sys.exception() is not None
+        if isinstance(failure, HandlerTimeoutError) and self.paused is None and self.has_unfinished_messages():
+            self.entities.pause(self)  # the next actor gets the other messages, so that a slow one harms only itself
         if isinstance(failure, StaleOwnerError) and self._durable is None:  # the program has a store of its own
             self.entities.router.request_higher_token(self.shard, self.fencing_token)
         return await super()._close(failure)
@@ -590,12 +593,13 @@ class EntityChildren(Children):
         if cell.paused is not None or cell.has_to_stop:
             cell.review_stop()  # there may be another reason now, which does not wait for stashed messages
             return
-        self._pause(cell)
+        self.pause(cell)
         cell.stop_after_queue(self.behavior.stop_message, cell.runtime.all_settings.entities.stop_timeout)
         if leave_queued:
             cell.leave_queued_messages()
 
-    def _pause(self, cell: EntityCell) -> PausedEntity:
+    def pause(self, cell: EntityCell) -> PausedEntity:
+        """Keep the messages of an actor that stops for the next one."""
         cell.paused = paused = PausedEntity(cell)
         self._set_target(cell, paused)
         self._forget_recent(cell)
@@ -788,7 +792,7 @@ class EntityChildren(Children):
         for cell in self._shards.get(shard, {}).values():
             if cell.paused is None:
                 self.passivate(cell, leave_queued=True)
-                stopping.append(cell.paused or self._pause(cell))  # None if it is stopping by itself
+                stopping.append(cell.paused or self.pause(cell))  # None if it is stopping by itself
             else:
                 cell.review_stop()
         if shard not in self._shards:

@@ -2,7 +2,7 @@
 
 | Message | If the mailbox is full |
 | --- | --- |
-| `tell`, ask | the overflow rule decides |
+| `tell`, ask | the overflow rule decides; except with ``"reject"``, one ask may follow each `send` that has filled it |
 | `AcceptedMessage`; `MessagesWaiting`; `tell` of the entity to itself | it is taken, up to the hard limit |
 | `RoomQuery` | it is answered when there is room; see `transport.send_windows` |
 | timer, result of `pipe_to_self`, stored message, stop message | it is taken, and needs no room |
@@ -25,7 +25,7 @@ from trio.lowlevel import in_trio_task
 
 from casty_trio.actors.interfaces import ActorView
 from casty_trio.actors.mailbox import BoundedRef, MessagesWaiting
-from casty_trio.actors.refs import ReplySlot, running_task
+from casty_trio.actors.refs import AskedMessage, ReplySlot, running_task
 from casty_trio.errors import MailboxFullError
 from casty_trio.model.context import Mailbox
 from casty_trio.sharding.held_messages import AcceptedMessage, mailbox_item
@@ -51,11 +51,12 @@ def entity_bound(mailbox: Mailbox | None) -> Mailbox:
 class EntityMailbox(BoundedRef[Any]):
     """The ref to the present actor of an entity."""
 
-    __slots__ = ("_queries", "_stored")
+    __slots__ = ("_extra_asks", "_queries", "_stored")
 
     def __init__(self, cell: ActorView, incarnation: int) -> None:
         super().__init__(cell, incarnation, cell.parent.mailbox)
         self._queries: dict[int, ReplySlot] = {}  # by `id`, the oldest first
+        self._extra_asks = 0  # so that a sender can ask for a confirmation after its last message
         self._stored: set[int] | None = None  # the `id` of each waiting message that was taken out of the store
 
     # --- Messages -----------------------------------------------------------------------------------------------------
@@ -81,6 +82,8 @@ class EntityMailbox(BoundedRef[Any]):
                 self.offer(mailbox_item(message, slot), put)
         elif self._has_reserve:
             put(mailbox_item(message.message, slot))
+            is_filled = self.load.is_full and self._mailbox.overflow != "reject"
+            self._extra_asks = min(self._extra_asks + 1, MOST_CREDIT) if is_filled else 0
         else:
             self.cell.runtime.slow_actors.log_full_queue(self.cell)
             self.refuse(mailbox_item(message.message, slot), "the mailbox is at its hard limit")
@@ -94,6 +97,9 @@ class EntityMailbox(BoundedRef[Any]):
         cell: Any = self.cell
         is_own = cell.runs_current_task or (in_trio_task() and running_task() is cell.task)
         if (is_own or type(item) is MessagesWaiting) and self._has_reserve:
+            put(item)
+        elif type(item) is AskedMessage and self._extra_asks and self._has_reserve:
+            self._extra_asks -= 1
             put(item)
         else:
             cell.runtime.slow_actors.log_full_queue(cell)
@@ -146,6 +152,8 @@ class EntityMailbox(BoundedRef[Any]):
     def release_place(self, item: object) -> None:
         """Give the free place to the sender that has waited longest. An empty mailbox lets no sender wait."""
         super().release_place(item)
+        if not self.load.count:
+            self._extra_asks = 0
         if self._stored:
             self._stored.discard(id(item))
         if self._queries and not self.load.is_full:

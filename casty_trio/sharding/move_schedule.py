@@ -68,8 +68,12 @@ class MoveSchedule:
 
     def begin_preparation(self, now: float, shard: int) -> None:
         """An attempt to move a shard begins."""
-        is_first = self._attempts.happened(now, shard) == 1
-        self._watch(now, shard, 0.0 if is_first else self._timeout)
+        self._attempts.happened(now, shard)
+        self._watch(now, shard, self._timeout if self.is_retry(shard) else 0.0)
+
+    def is_retry(self, shard: int) -> bool:
+        """Whether an earlier attempt to move a shard was called off recently."""
+        return self._attempts.of(shard)[0] > 1
 
     def begin_drain(self, now: float, shard: int) -> None:
         """The entities of a shard begin to stop."""

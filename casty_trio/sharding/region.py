@@ -482,6 +482,9 @@ class Region:
         if preparation.rules.mode is Mode.READY:
             self._perform(self.router.assignments.on_prepared(now, shard))
         elif preparation.rules.mode is Mode.SERVING and moves.has_waited(now, shard) and not self._leaving:
+            if moves.is_retry(shard):
+                text = "shard %d of %r stays here, because its entities still work after drain_timeout; it moves later"
+                self.node.cluster_log.info(text, shard, self.shard_type)
             self._perform(self.router.assignments.postpone_move(now, shard))
 
     def _check_drain(self, now: float, shard: int) -> None:

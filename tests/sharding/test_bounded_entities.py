@@ -496,3 +496,18 @@ def test_daemons_take_a_mailbox_and_spawn_says_where_it_belongs() -> None:
             assert node.statistics().dead_letters == 3
 
     simulate(scenario, 1)
+
+
+@pytest.mark.parametrize("origin", ORIGINS)
+def test_sender_can_ask_for_a_confirmation_after_it_has_filled_the_mailbox(origin: str) -> None:
+    async def scenario(sim: Simulation) -> None:
+        sink = Sink(mailbox=Mailbox(10))
+        sink.pace = 0.01
+        sink.opened.set()
+        async with open_sender(sim, sink, origin) as (_, sender):
+            ref = sender.entity_ref("sink", "hot")
+            await Producer(ref, range(100)).run()
+            await sender.ask(ref, question)
+            assert sink.handled == [*range(100), -1]
+
+    simulate(scenario, 1)

@@ -118,3 +118,12 @@ def test_failures_of_many_entities_cause_few_log_lines(caplog: pytest.LogCapture
 def test_limit_must_be_positive() -> None:
     with pytest.raises(SettingsError, match="handler_timeout"):
         Behaviors.sharded(worker, handler_timeout=0)
+
+
+def test_messages_behind_a_handler_that_takes_too_long_reach_the_next_actor() -> None:
+    async def body(sim: Simulation, node: ClusteredActorSystem, ref: ActorRef[Job]) -> None:
+        for seconds in (math.inf, 0.0, 0.0):
+            ref.tell(Job(seconds))
+        assert await node.ask(ref, partial(Job, 0.0)) == 3
+
+    run(body)
