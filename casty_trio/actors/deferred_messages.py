@@ -11,7 +11,7 @@ An actor that is not closed handles everything, except during a pause.
 | --- | --- | --- | --- | --- |
 | result of its own task or child | handled | handled | handled | handled |
 | message through an adapter, `Terminated` | handled | like a tell | deferred | handled |
-| timer | handled | like a tell | deferred | like a tell |
+| timer | handled; if short of time, only while an ask is open | like a tell | deferred | like a tell |
 | tell, stored message | handled if a reply or an urgent sender may need it | the same | deferred | the same |
 | ask | handled if it is urgent or about to time out | handled if urgent | deferred | deferred |
 | ask of another actor | also handled if the open work is in the background | the same | deferred | deferred |
@@ -77,6 +77,8 @@ class WorkingActor(Protocol):
     queue: deque[Any]
 
     @property
+    def has_open_asks(self) -> bool: ...
+    @property
     def needs_messages(self) -> bool: ...
     @property
     def blocks_sender(self) -> bool: ...
@@ -106,8 +108,8 @@ class DeferredMessages:
         self._has_worked_long = False
         self._works_in_background = False  # or did so last; a handler would delay the asks of other actors in any case
 
-    def __bool__(self) -> bool:
-        return bool(self._items)
+    def __len__(self) -> int:
+        return len(self._items)
 
     @property
     def needs_review(self) -> bool:
@@ -220,6 +222,8 @@ class DeferredMessages:
                 return True
             case AdaptedMessage() | WatchedActorEnded():
                 return self._rules.mode in (Mode.SERVING, Mode.STOPPING)
+            case Timer() if self._rules.is_short_of_time and not self._actor.has_open_asks:
+                return False  # it could start new work again and again
             case Timer():
                 return self._rules.mode is Mode.SERVING and type(item.message) is not MessagesWaiting
             case _:

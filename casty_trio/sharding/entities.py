@@ -292,8 +292,9 @@ class EntityCell(HostedCell):
 
     async def _close(self, failure: Exception | None) -> Exception | None:
         self.cancelled = sys.exception() is not None
-        if isinstance(failure, HandlerTimeoutError) and self.paused is None and self.has_unfinished_messages():
-            self.entities.pause(self)  # the next actor gets the other messages, so that a slow one harms only itself
+        has_timed_out = isinstance(failure, HandlerTimeoutError) and self.has_unfinished_messages()
+        if self.paused is None and (has_timed_out or (self.deferred and not self.told_to_stop)):
+            self.entities.pause(self)  # the next actor gets the messages that wait behind a slow one, or for a move
         if isinstance(failure, StaleOwnerError) and self._durable is None:  # the program has a store of its own
             self.entities.router.request_higher_token(self.shard, self.fencing_token)
         return await super()._close(failure)
@@ -473,10 +474,10 @@ class EntityChildren(Children):
             slot.may_call = False  # the ask passes the mailbox, because the actor may have to defer it
         target.deliver(message, slot)
 
-    def deliver_accepted(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
+    def deliver_accepted(self, entity_id: str, message: Any, slot: ReplySlot | None, *, has_moved: bool = True) -> None:
         """Deliver a message that an earlier actor of the entity has left. A full mailbox does not refuse it."""
-        is_exempt = isinstance(message, AcceptedMessage | MessagesWaiting | RoomQuery)
-        self.deliver(entity_id, message if is_exempt else AcceptedMessage(message), slot)
+        is_exempt = isinstance(message, MessagesWaiting | RoomQuery)
+        self.deliver(entity_id, message if is_exempt else AcceptedMessage(unwrapped(message), has_moved), slot)
 
     def _deliver_first(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
         """Deliver a message to an entity that has no actor."""
@@ -652,7 +653,7 @@ class EntityChildren(Children):
                 elif self.is_draining(shard):
                     self.outgoing.add(shard, message)
                 else:
-                    self.deliver_accepted(*message)  # which starts the next actor
+                    self.deliver_accepted(*message, has_moved=False)  # which starts the next actor
         cell.ref.dismiss_senders()
         if self.remembering is not None and entity_id not in self.targets and entity_id not in self._unstored:
             self._update_remembered(cell, self.remembering)
@@ -669,7 +670,7 @@ class EntityChildren(Children):
         """
         if self.is_draining(cell.shard) or self.stopping:
             return
-        was_passivated = cell.paused is not None and cell.paused.refusal is None
+        was_passivated = cell.planned_stop is not None and cell.paused is not None and cell.paused.refusal is None
         if cell.paused is not None and cell.paused.shard_stays:
             remembering.revive(cell.entity_id)
         elif cell.cancelled or (cell.has_failed and not was_passivated):  # cancelled: it has not stopped in time

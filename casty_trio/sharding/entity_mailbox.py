@@ -10,6 +10,9 @@
 A sender with credit may exceed the bound by a few messages. These stay encoded until their turn, so they take only their
 size on the wire. The hard limit stops peers that ignore their credit.
 
+Messages that wait for a move do not show that the entity is too slow. So a `tell` or an ask is also taken, up to the hard
+limit, if the mailbox would have room without them. Only ``drop_oldest`` applies in any case.
+
 While the actor stops, `PausedEntity` keeps new messages. They count towards the same bound.
 """
 
@@ -51,10 +54,11 @@ def entity_bound(mailbox: Mailbox | None) -> Mailbox:
 class EntityMailbox(BoundedRef[Any]):
     """The ref to the present actor of an entity."""
 
-    __slots__ = ("_extra_asks", "_queries", "_stored")
+    __slots__ = ("_delayed", "_extra_asks", "_queries", "_stored")
 
     def __init__(self, cell: ActorView, incarnation: int) -> None:
         super().__init__(cell, incarnation, cell.parent.mailbox)
+        self._delayed = 0  # how many of the oldest messages have waited for a move
         self._queries: dict[int, ReplySlot] = {}  # by `id`, the oldest first
         self._extra_asks = 0  # so that a sender can ask for a confirmation after its last message
         self._stored: set[int] | None = None  # the `id` of each waiting message that was taken out of the store
@@ -81,6 +85,7 @@ class EntityMailbox(BoundedRef[Any]):
             with suppress(MailboxFullError):
                 self.offer(mailbox_item(message, slot), put)
         elif self._has_reserve:
+            self._delayed += message.has_moved
             put(mailbox_item(message.message, slot))
             is_filled = self.load.is_full and self._mailbox.overflow != "reject"
             self._extra_asks = min(self._extra_asks + 1, MOST_CREDIT) if is_filled else 0
@@ -93,10 +98,17 @@ class EntityMailbox(BoundedRef[Any]):
         load = self.load
         return load.count < load.capacity + RESERVE_COUNT and load.bytes < load.max_bytes + RESERVE_BYTES
 
+    def _is_full_from_move(self) -> bool:
+        """Whether there would be room without the messages that wait, or have waited, for a move."""
+        cell: Any = self.cell
+        self._delayed = max(self._delayed, len(cell.deferred or ()))
+        has_room = self._delayed > 0 and self.load.count - self._delayed < self.load.capacity
+        return has_room and self._mailbox.overflow != "drop_oldest"
+
     def _overflow(self, item: Any, put: Callable[[Any], None]) -> None:
         cell: Any = self.cell
         is_own = cell.runs_current_task or (in_trio_task() and running_task() is cell.task)
-        if (is_own or type(item) is MessagesWaiting) and self._has_reserve:
+        if (is_own or type(item) is MessagesWaiting or self._is_full_from_move()) and self._has_reserve:
             put(item)
         elif type(item) is AskedMessage and self._extra_asks and self._has_reserve:
             self._extra_asks -= 1
@@ -154,6 +166,8 @@ class EntityMailbox(BoundedRef[Any]):
         super().release_place(item)
         if not self.load.count:
             self._extra_asks = 0
+        if self._delayed:
+            self._delayed = min(self._delayed - 1, self.load.count)
         if self._stored:
             self._stored.discard(id(item))
         if self._queries and not self.load.is_full:

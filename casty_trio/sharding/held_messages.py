@@ -42,9 +42,15 @@ MAX_HELD_BYTES: Final = 128 * 1024 * 1024
 
 
 class AcceptedMessage(msgspec.Struct, eq=False):
-    """A message that a full mailbox does not refuse: its sender has waited for room, or it comes from an earlier mailbox."""
+    """A message that a full mailbox does not refuse: its sender has waited for room, or it comes from an earlier mailbox.
+
+    Attributes:
+        message: the message.
+        has_moved: whether it has waited for a move of its shard. Then it takes no room from later messages.
+    """
 
     message: Any
+    has_moved: bool = False
 
 
 def unwrapped(message: Any) -> Any:

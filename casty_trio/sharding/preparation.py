@@ -66,6 +66,7 @@ class ShardPreparation:
         self._watched: dict[HostedCell, None] = {}  # with deferred messages or work; looked at in each check
         self._starting: set[HostedCell] = set()  # started during this pause
         self._backlogs: list[DeferredMessages] = []  # handled until the first pause ends
+        self._long_backlogs: list[DeferredMessages] = []  # handled until the node is short of time
         for cell in cells:
             self._accept_backlog(cell, self._attach(cell))
         self._working = list(self._cells)  # the next step waits for these
@@ -87,6 +88,8 @@ class ShardPreparation:
         """Look at the work of the entities, and change the mode if it is time."""
         if self.rules.mode not in (Mode.SERVING, Mode.PAUSED):
             return
+        if self.rules.is_short_of_time:
+            self._end_backlogs(self._long_backlogs)
         self._working = [cell for cell in self._working if self._works(cell)]
         if self.rules.mode is Mode.SERVING and not self._working:
             self._begin_pause(math.inf if must_move else LONGEST_PAUSE)
@@ -106,10 +109,13 @@ class ShardPreparation:
         return cell.deferred
 
     def _accept_backlog(self, cell: HostedCell, deferred: DeferredMessages) -> None:
-        """Let an entity handle its queued messages: all if results of its tasks may be among them, else for one pause."""
+        """Let an entity handle its queued messages for one pause, or longer if results of its tasks may be among them."""
         deferred.admit_queued()
-        if cell.children is None:
-            self._backlogs.append(deferred)
+        (self._backlogs if cell.children is None else self._long_backlogs).append(deferred)
+
+    def _end_backlogs(self, backlogs: list[DeferredMessages]) -> None:
+        while backlogs:
+            backlogs.pop().end_admission()
 
     def _works(self, cell: HostedCell) -> bool:
         deferred = self._cells.get(cell)
@@ -143,8 +149,7 @@ class ShardPreparation:
     def _end_pause(self) -> None:
         self.rules.mode = Mode.SERVING
         self._starting.clear()
-        while self._backlogs:
-            self._backlogs.pop().end_admission()
+        self._end_backlogs(self._backlogs)
         for deferred in self._cells.values():
             deferred.put_back()  # also closed entities handle their timers now
 

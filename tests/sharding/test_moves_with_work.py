@@ -26,6 +26,8 @@ from casty_trio import (
     ShardingSettings,
 )
 from casty_trio.model.entity import shard_of
+from casty_trio.settings import Overflow
+from casty_trio.testing import Conditions
 from tests.cluster.simulated_clusters import PORT, Cluster
 from tests.sharding.test_moves import collect_events
 from tests.sharding.test_several_nodes import run_cluster
@@ -125,6 +127,13 @@ async def two_nodes(cluster: Cluster, diary: Diary, **more: Any) -> tuple[Cluste
     await cluster.form("n1", "n2", begin=diary.begin, **more)
     await trio.sleep(3)
     return cluster.systems["n1"], ids_in(shard_on(cluster.systems["n1"], "n2"), 12)
+
+
+async def entity_on_second_node(cluster: Cluster, factory: Callable[[str], Behavior[Any]]) -> ActorRef[Any]:
+    """Form a cluster with another kind of entities. Returns the ref by which n1 reaches one on n2."""
+    await cluster.form("n1", "n2", begin=lambda system: system.spawn(Behaviors.sharded(factory, num_shards=SHARDS), "chat"))
+    await trio.sleep(3)
+    return chat(cluster.systems["n1"], ids_in(shard_on(cluster.systems["n1"], "n2"), 1)[0])
 
 
 async def leave(cluster: Cluster, name: str = "n2") -> float:
@@ -385,6 +394,92 @@ def test_drop_oldest_keeps_the_newest_messages_that_wait_for_a_move() -> None:
             chat(system, busy).tell(Note(number))
         await trio.sleep(5)
         assert diary.notes == [("n1", 7), ("n1", 8), ("n1", 9)]
+
+    run_cluster(2, scenario)
+
+
+@pytest.mark.parametrize("overflow", ["drop_new", "reject"])
+def test_entity_that_keeps_up_loses_no_tell_although_more_wait_for_a_move_than_its_mailbox_takes(overflow: Overflow) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        system, [busy, *_] = await two_nodes(cluster, diary := Diary(mailbox=Mailbox(50, overflow)))
+        cluster.sim.network.set_conditions(Conditions(delay=(0.005, 0.005)), between=("n1", "n2"))
+        chat(system, busy).tell(Call("pipe", 3.0))
+        await trio.sleep(0.1)
+        cluster.sim.host("n2").terminate()
+        for number in range(1000):
+            await trio.sleep(0.005)
+            chat(system, busy).tell(Note(number))
+        await trio.sleep(5)
+        assert [number for _, number in diary.notes] == list(range(1000))
+
+    run_cluster(2, scenario)
+
+
+@pytest.mark.parametrize("end", ["stops", "fails"])
+def test_messages_that_wait_for_a_move_outlast_an_entity_that_ends_after_its_work(end: str) -> None:
+    received = list[int]()
+
+    def entity(entity_id: str) -> Behavior[str | int]:
+        def receive(ctx: ActorContext[Any], message: str | int) -> Behavior[str | int]:
+            match message:
+                case "work":
+                    ctx.pipe_to_self(trio.sleep(5), lambda _: end)  # noqa: ASYNC105 - the task awaits it
+                case "stops":
+                    return Behaviors.stopped()
+                case str():
+                    raise ValueError("the work has failed")
+                case _:
+                    received.append(message)
+            return Behaviors.same()
+
+        return Behaviors.receive(receive)
+
+    async def scenario(cluster: Cluster) -> None:
+        ref = await entity_on_second_node(cluster, entity)
+        ref.tell("work")
+        await trio.sleep(0.1)
+        cluster.sim.host("n2").terminate()
+        for number in range(3):
+            await trio.sleep(1)
+            ref.tell(number)
+        await trio.sleep(5)
+        assert received == [0, 1, 2]
+
+    run_cluster(2, scenario)
+
+
+def test_backlog_of_an_entity_with_a_former_task_does_not_get_its_handler_cancelled() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        system, [busy, *_] = await two_nodes(cluster, diary := Diary())
+        chat(system, busy).tell(Call("pipe", 0.1))
+        await trio.sleep(1)
+        for _ in range(10):
+            chat(system, busy).tell(Call("handler", 6.0))
+        await trio.sleep(0.1)
+        await leave(cluster)
+        await trio.sleep(60)
+        assert diary.calls["finished"] == 11
+
+    run_cluster(2, scenario)
+
+
+def test_node_leaves_without_cancelling_work_although_a_timer_keeps_starting_more() -> None:
+    """Each poll begins before the last one has ended."""
+    diary = Diary()
+
+    def entity(entity_id: str) -> Behavior[str | int]:
+        def receive(ctx: ActorContext[Any], message: str | int) -> None:
+            if message == "poll":
+                ctx.timers.once("next", 2.0, "poll")
+                ctx.pipe_to_self(diary.call(ctx, Call("pipe", 3.0)), lambda _: 0)
+
+        return Behaviors.receive(receive)
+
+    async def scenario(cluster: Cluster) -> None:
+        (await entity_on_second_node(cluster, entity)).tell("poll")
+        await trio.sleep(0.5)
+        await leave(cluster)
+        diary.assert_all_finished()
 
     run_cluster(2, scenario)
 
