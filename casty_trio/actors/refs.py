@@ -268,6 +268,9 @@ class LocalRef(WatchableRef[M]):
     def release_place(self, item: object) -> None:
         """A message has left the mailbox."""
 
+    def hurry(self, slot: ReplySlot) -> None:
+        """An ask for this actor has become urgent: the move of a shard waits for it."""
+
     def add_unstashed(self, items: Iterable[object]) -> None:
         """Stashed messages have returned to the mailbox."""
 

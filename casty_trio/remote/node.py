@@ -758,8 +758,10 @@ class CircularAskDetector:
         todo: deque[tuple[ReplySlot, tuple[str, ...]]] = deque([(slot, query.actors)])
         while todo:
             slot, actors = todo.popleft()
-            if query.urgent:
+            if query.urgent and not slot.is_urgent:
                 slot.urgent = True
+                if (holder := blocking_actor(slot)) is not None:
+                    holder.ref.hurry(slot)
             if isinstance(slot.carrier, Peer):
                 if slot.carrier.connection is not None:
                     body = wire.pack(msgspec.structs.replace(query, follows=slot.wire_number, actors=actors))

@@ -117,6 +117,17 @@ class EntityMailbox(BoundedRef[Any]):
             cell.runtime.slow_actors.log_full_queue(cell)
             super()._overflow(item, put)
 
+    def hurry(self, slot: ReplySlot) -> None:
+        """Let an urgent ask overtake the asks directly before it. Their senders wait, and send nothing meanwhile."""
+        queue, place = self.cell.queue, 0
+        for index, item in enumerate(queue):
+            if type(item) is AskedMessage and item.slot is slot:
+                del queue[index]
+                queue.insert(place, item)
+                return
+            if type(item) is not AskedMessage or item.slot.is_urgent:
+                place = index + 1
+
     def protect(self, stored: Iterable[object]) -> None:
         """Keep ``drop_oldest`` from dropping messages that come from the store."""
         if self._mailbox.overflow == "drop_oldest":

@@ -368,6 +368,26 @@ def test_no_ask_fails_when_entities_ask_each_other_across_nodes_without_a_break(
     run_cluster(2, scenario)
 
 
+def test_ask_for_which_a_leaving_node_waits_overtakes_other_asks_but_no_tell() -> None:
+    """The asked entity stays on its node, and has work for half a minute."""
+
+    async def scenario(cluster: Cluster) -> None:
+        system, [asker, *_] = await two_nodes(cluster, diary := Diary())
+        [hot] = ids_in(shard_on(system, "n1"), 1)
+        for _ in range(3):
+            chat(system, hot).tell(Call("handler", 1.0))
+        async with trio.open_nursery() as nursery:
+            for _ in range(30):
+                nursery.start_soon(partial(system.ask, chat(system, hot), partial(Call, "handler", 1.0, ()), timeout=60))
+            await trio.sleep(0.1)
+            chat(system, asker).tell(Call("handler", 0.0, (hot,)))
+            await trio.sleep(0.1)
+            assert 2.5 < await leave(cluster) < 6
+        diary.assert_all_finished()
+
+    run_cluster(2, scenario)
+
+
 def test_waiting_ask_does_not_keep_the_leaving_node() -> None:
     """It goes back to its node, so that its reply need not pass the former owner."""
 
