@@ -94,7 +94,7 @@ class FollowService:
         for connection in self._node.connections:
             if connection.peer is not None:
                 with suppress(LinkClosedError):
-                    connection.link.write_always(FrameKind.FOLLOWING, messages.pack(PublisherStopped()))
+                    connection.link.write_last_notice(FrameKind.FOLLOWING, messages.pack(PublisherStopped()))
 
     # --- Topics that clients may follow -------------------------------------------------------------------------------
 

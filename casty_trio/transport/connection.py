@@ -551,7 +551,7 @@ class Link(WriteQueue):
         self._bytes_in = self._frames_in = 0
         self._paused = False  # whether reading has paused since the last check of `_keep_alive`
         self._confirmed = 0  # bytes of messages that the peer has read, from its last PONG
-        self._goodbye_size = 0
+        self._goodbye_size = 0  # with the notices before it
         self._keep_alive_scope = anyio.CancelScope()  # the scope of `_keep_alive`
         self._next_check = inf  # when `_keep_alive` has to check the peer
         self._lateness = 0.0  # the seconds that its last check came too late
@@ -577,7 +577,12 @@ class Link(WriteQueue):
     @property
     def unconfirmed(self) -> int:
         """An upper bound for the bytes of messages that were written and that the peer has not read."""
-        return self._message_bytes_out - self._confirmed
+        return max(0, self._message_bytes_out - self._confirmed)
+
+    def write_last_notice(self, kind: int, body: bytes) -> None:
+        """As `write_always`, for a small frame just before `close`. Like the goodbye, it does not count as `unconfirmed`."""
+        self.write_always(kind, body)
+        self._goodbye_size += HEADER_SIZE + len(body)
 
     @property
     def timed_out(self) -> bool:
@@ -603,7 +608,7 @@ class Link(WriteQueue):
         self._refuse_writes(self.session.reason)
         self._ending = True
         self._append((goodbye,))
-        self._goodbye_size = len(goodbye)
+        self._goodbye_size += len(goodbye)
         if not timeout:  # otherwise the link waits for the peer, and unsent messages may use another connection
             limit_unsent(self._stream, 0)  # the kernel goes on sending after the end of the link
         self._end_within(max(timeout, self.session.limits.close_timeout))
@@ -730,7 +735,7 @@ class Link(WriteQueue):
                     self._end_within(self.session.limits.close_timeout)
                     return
             elif self._ending:
-                self._message_bytes_out -= self._goodbye_size  # the last frame is no message
+                self._message_bytes_out -= self._goodbye_size  # the last frames are no messages
                 return
             else:
                 await parking.park()  # until something is queued, or `run` cancels this task
