@@ -767,7 +767,7 @@ class ClientParts:
         self.runtime.asks.durable_types.update(shards.name for shards in state.shard_types if shards.durable)
         members = accepting_members(topology, state.contact_role)
         self.router.update(topology, members, contact_uid)
-        self.runtime.cluster = state.cluster
+        self.runtime.cluster = state.cluster or self.runtime.cluster  # a contact that ends is in no cluster any more
         self.finder.learn(members)
         self.ready.set()
         self.contact.on_state()

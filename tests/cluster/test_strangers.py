@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
 import trio
 
-from casty_trio import Behaviors, ClusterClient
+from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, NodeDownedError
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, cluster, run
 from tests.remote.nodes import sink
@@ -132,5 +133,34 @@ def test_c10_client_does_not_use_a_stranger_at_the_address_of_a_former_member(is
                 await blue.form("b1")
                 await trio.sleep(20)
                 assert [member.node_id for member in client.topology.members] == ["b1"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("end", ["cancelled", "down"])
+def test_c10_client_continues_at_other_members_when_its_contact_is_in_no_cluster_any_more(end: str) -> None:
+    """The last state that the contact sends has no id of a cluster."""
+
+    async def scenario(sim: Simulation) -> None:
+        async def contact(task_status: trio.TaskStatus[None]) -> None:
+            seeds, env = [("b1", PORT)], sim.env("contact")
+            system = ClusteredActorSystem(NAME, "contact", PORT, "contact", seed_nodes=seeds, env=env, insecure=True)
+            with suppress(NodeDownedError), scope:
+                async with system:
+                    await system.wait_for(3)
+                    task_status.started()
+                    await trio.sleep_forever()
+
+        scope = trio.CancelScope()
+        async with cluster(sim, "b1") as nodes, trio.open_nursery() as nursery:
+            await nodes.form("b1", "b2")
+            await nursery.start(contact)
+            async with ClusterClient([("contact", PORT)], NAME, env=sim.env("client")) as client:
+                if end == "cancelled":
+                    scope.cancel()
+                else:
+                    nodes.systems["b1"].down("contact")
+                await trio.sleep(30)
+                assert sorted(member.node_id for member in client.topology.members) == ["b1", "b2"]
 
     run(scenario)
