@@ -641,8 +641,8 @@ class Behaviors:
             stop_message: message that an entity receives instead of being stopped, when it is passivated, its shard moves,
                 or the node or the type stops. The entity must return `stopped()`, or call ``ctx.passivate()``, within
                 ``EntitySettings.stop_timeout`` seconds.
-            mailbox: limits the messages that wait for each entity; by default 10 000 messages and 32 MiB. If it is full,
-                ``await ref.send`` waits, on any node or client. ``Mailbox()`` is no limit.
+            mailbox: limits the messages that wait for each entity; by default 32 MiB, and 100 000 messages, or 10 000
+                for `send`. If it is full, ``await ref.send`` waits, on any node or client. ``Mailbox()`` is no limit.
             handler_timeout: seconds after which an async handler is cancelled. The entity then fails with
                 `HandlerTimeoutError`. Without `supervise`, it starts anew for its waiting messages. By
                 default, there is no limit.

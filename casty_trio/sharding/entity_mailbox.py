@@ -38,6 +38,9 @@ from casty_trio.transport.send_windows import MOST_CREDIT
 DEFAULT_CAPACITY: Final = 10_000
 DEFAULT_BYTES: Final = 32 * 1024 * 1024
 
+DEFAULT_BURST: Final = 100_000
+"""Up to this number of messages, the default mailbox takes tells and asks while it has memory. They cannot wait for room."""
+
 RESERVE_COUNT: Final = 100_000
 """The number of messages between the bound of a mailbox and its hard limit."""
 
@@ -54,10 +57,11 @@ def entity_bound(mailbox: Mailbox | None) -> Mailbox:
 class EntityMailbox(BoundedRef[Any]):
     """The ref to the present actor of an entity."""
 
-    __slots__ = ("_delayed", "_extra_asks", "_queries", "_stored")
+    __slots__ = ("_burst", "_delayed", "_extra_asks", "_queries", "_stored")
 
     def __init__(self, cell: ActorView, incarnation: int) -> None:
         super().__init__(cell, incarnation, cell.parent.mailbox)
+        self._burst = DEFAULT_BURST if cell.parent.behavior.mailbox is None else 0
         self._delayed = 0  # how many of the oldest messages have waited for a move
         self._queries: dict[int, ReplySlot] = {}  # by `id`, the oldest first
         self._extra_asks = 0  # so that a sender can ask for a confirmation after its last message
@@ -68,7 +72,7 @@ class EntityMailbox(BoundedRef[Any]):
     def deliver(self, message: Any, slot: ReplySlot | None) -> None:
         """As for any ref, but ``overflow="reject"`` raises nothing: the caller may be a connection."""
         kind: object = type(message)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
-        if kind is AcceptedMessage or kind is RoomQuery or (slot is None and self.load.is_full):
+        if kind is AcceptedMessage or kind is RoomQuery or (slot is None and self._is_full):
             self.admit(message, slot, self.accept)
         elif slot is None:
             self.accept(message)
@@ -92,6 +96,18 @@ class EntityMailbox(BoundedRef[Any]):
         else:
             self.cell.runtime.slow_actors.log_full_queue(self.cell)
             self.refuse(mailbox_item(message.message, slot), "the mailbox is at its hard limit")
+
+    @property
+    def _is_full(self) -> bool:
+        """Whether a tell or an ask finds no room."""
+        load = self.load
+        return load.bytes >= load.max_bytes or (load.count >= load.capacity and load.count >= self._burst)
+
+    def offer(self, item: Any, put: Callable[[Any], None]) -> None:
+        if self.load.is_full and not self._is_full:
+            put(item)
+        else:
+            super().offer(item, put)
 
     @property
     def _has_reserve(self) -> bool:

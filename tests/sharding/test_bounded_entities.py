@@ -195,15 +195,6 @@ def test_default_bound_counts_decoded_memory() -> None:
     on_one_node(body)
 
 
-def test_default_bound_counts_messages() -> None:
-    async def body(sim: Simulation, node: ClusteredActorSystem, sink: Sink, hot: ActorRef[Item]) -> None:
-        for number in range(10_050):
-            hot.tell(Item(number))
-        assert node.statistics().dead_letters == 50
-
-    on_one_node(body)
-
-
 def test_cancelled_send_has_sent_nothing_and_the_next_sender_continues() -> None:
     async def body(sim: Simulation, node: ClusteredActorSystem, sink: Sink, hot: ActorRef[Item]) -> None:
         await Producer(hot, range(1)).run()
@@ -511,3 +502,19 @@ def test_sender_can_ask_for_a_confirmation_after_it_has_filled_the_mailbox(origi
             assert sink.handled == [*range(100), -1]
 
     simulate(scenario, 1)
+
+
+def test_default_mailbox_takes_a_burst_of_small_tells_up_to_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """More than `send` would put into it, because `tell` cannot wait."""
+
+    async def body(sim: Simulation, node: ClusteredActorSystem, sink: Sink, hot: ActorRef[Item]) -> None:
+        for number in range(150):
+            hot.tell(Item(number))
+        sink.opened.set()
+        await trio.sleep(1)
+        assert sink.handled == list(range(100))
+        assert node.statistics().dead_letters == 50
+
+    monkeypatch.setattr(entity_mailbox, "DEFAULT_CAPACITY", 10)
+    monkeypatch.setattr(entity_mailbox, "DEFAULT_BURST", 100)
+    on_one_node(body)
