@@ -34,6 +34,9 @@ _QUALIFIERS = {
 }
 _AWAITABLES = (Awaitable, Coroutine)
 
+own_annotations: Callable[[Any], dict[str, Any]]
+signature_of: Callable[..., inspect.Signature]
+
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 

@@ -58,6 +58,7 @@ class EntityMailbox(BoundedRef[Any]):
     """The ref to the present actor of an entity."""
 
     __slots__ = ("_burst", "_delayed", "_extra_asks", "_queries", "_stored")
+    sent: int
 
     def __init__(self, cell: ActorView, incarnation: int) -> None:
         super().__init__(cell, incarnation, cell.parent.mailbox)
