@@ -324,9 +324,9 @@ MUTANTS = [
     ),
     _mutant(
         "S2-busy",
-        "a leaving node does not wait for entities that wait for replies",
-        "sharding/test_entities_that_ask.py::test_entities_that_ask_each_other_finish_before_their_node_leaves",
-        ("Region._check_preparation", "moves.is_work_over(now)", "True"),
+        "a leaving node does not wait for open work",
+        "sharding/test_moves_with_work.py::test_leaving_node_waits_for_long_work",
+        ("MoveSchedule.is_work_over", "now >= self._work_until", "True"),
     ),
     _mutant(
         "S2-room",

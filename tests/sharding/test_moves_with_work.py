@@ -159,6 +159,8 @@ async def slowest_answer(system: Any, entity_id: str, seconds: float, ask: Calla
 
 @pytest.mark.parametrize("way", WAYS)
 def test_leaving_node_waits_for_long_work(way: Way) -> None:
+    """S2: for up to 20 s."""
+
     async def scenario(cluster: Cluster) -> None:
         system, ids = await two_nodes(cluster, diary := Diary())
         chat(system, ids[0]).tell(Call(way, 19.0))
@@ -627,6 +629,8 @@ def test_rebalance_cancels_no_work_and_moves_the_shards_later(way: Way) -> None:
         system = await one_busy_node(cluster, diary := Diary(), way, dict.fromkeys(range(SHARDS), 100.0))
         cluster.start("n2", begin=diary.begin)
         await trio.sleep(95)
+        for shard in range(SHARDS):
+            await system.ask(chat(system, ids_in(shard, 2)[1]), Where)
         assert set(diary.starts.values()) == {1}, "the idle entities have kept their states"
         await trio.sleep(70)
         assert Counter(home and home.node_id for home in system.shard_homes("chat")) == {"n1": 2, "n2": 2}
