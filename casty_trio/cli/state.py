@@ -134,7 +134,7 @@ def _has_actors(store: StateStore, name: str) -> bool:
     if isinstance(store, PostgresStore):
         import psycopg
 
-        query = "SELECT 1 FROM pg_attribute WHERE attrelid = to_regclass('entity') AND attname = 'last_commit'"
+        query = "SELECT 1 FROM pg_attribute WHERE attrelid = to_regclass('casty_entity') AND attname = 'last_commit'"
         with psycopg.connect(name, connect_timeout=CONNECT_TIMEOUT) as server:
             return server.execute(query).fetchone() is not None
     if not Path(name).is_file():
@@ -142,7 +142,9 @@ def _has_actors(store: StateStore, name: str) -> bool:
     import sqlite3
 
     with closing(sqlite3.connect(f"{Path(name).absolute().as_uri()}?mode=ro", uri=True)) as file:
-        return file.execute("SELECT 1 FROM pragma_table_info('entity') WHERE name = 'last_commit'").fetchone() is not None
+        return (
+            file.execute("SELECT 1 FROM pragma_table_info('casty_entity') WHERE name = 'last_commit'").fetchone() is not None
+        )
 
 
 def list_states(options: argparse.Namespace, env: Env) -> None:

@@ -47,37 +47,37 @@ The last two are usual, but a database may have others, and psycopg would store 
 
 TABLES: Final = """
 SELECT pg_advisory_xact_lock(7215110331);
-CREATE TABLE IF NOT EXISTS store (id text NOT NULL);
-INSERT INTO store SELECT md5(random()::text || clock_timestamp()::text) WHERE NOT EXISTS (SELECT FROM store);
-CREATE TABLE IF NOT EXISTS entity (
+CREATE TABLE IF NOT EXISTS casty_store (id text NOT NULL);
+INSERT INTO casty_store SELECT md5(random()::text || clock_timestamp()::text) WHERE NOT EXISTS (SELECT FROM casty_store);
+CREATE TABLE IF NOT EXISTS casty_entity (
     kind text, id text, cluster bigint NOT NULL, term bigint NOT NULL, number bigint NOT NULL, claim bigint NOT NULL,
     revision bigint NOT NULL DEFAULT 0, last_commit bigint NOT NULL DEFAULT 0,
     state bytea, state_revision bigint NOT NULL DEFAULT 0, interrupted boolean NOT NULL DEFAULT false,
     PRIMARY KEY (kind, id)
 ) WITH (fillfactor = 70);
-CREATE TABLE IF NOT EXISTS event (
+CREATE TABLE IF NOT EXISTS casty_event (
     position bigint PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL,
     at double precision NOT NULL, event bytea NOT NULL,
     UNIQUE (kind, id, revision)
 );
-CREATE TABLE IF NOT EXISTS tag (tag text, position bigint, PRIMARY KEY (tag, position));
-CREATE INDEX IF NOT EXISTS tag_position ON tag USING hash (position); -- for DELETE; readers would misuse a btree
-CREATE TABLE IF NOT EXISTS message (
+CREATE TABLE IF NOT EXISTS casty_tag (tag text, position bigint, PRIMARY KEY (tag, position));
+CREATE INDEX IF NOT EXISTS casty_tag_position ON casty_tag USING hash (position); -- for DELETE; readers would misuse a btree
+CREATE TABLE IF NOT EXISTS casty_message (
     position bigserial PRIMARY KEY, kind text NOT NULL, id text NOT NULL, message bytea NOT NULL,
     name text NOT NULL, due timestamptz NOT NULL,
     failures integer NOT NULL DEFAULT 0, attempts integer NOT NULL DEFAULT 0
 );
-CREATE INDEX IF NOT EXISTS message_recipient ON message (kind, id, position);
-CREATE INDEX IF NOT EXISTS message_waiting ON message (due, position);
-CREATE INDEX IF NOT EXISTS message_timer ON message (kind, id, due) WHERE name <> '';
-CREATE TABLE IF NOT EXISTS answer (ask text PRIMARY KEY, reply bytea NOT NULL, at timestamptz NOT NULL DEFAULT now());
-CREATE INDEX IF NOT EXISTS answer_at ON answer (at);
-CREATE TABLE IF NOT EXISTS running ( -- the ids of remembered entities
+CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, position);
+CREATE INDEX IF NOT EXISTS casty_message_waiting ON casty_message (due, position);
+CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, due) WHERE name <> '';
+CREATE TABLE IF NOT EXISTS casty_answer (ask text PRIMARY KEY, reply bytea NOT NULL, at timestamptz NOT NULL DEFAULT now());
+CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at);
+CREATE TABLE IF NOT EXISTS casty_running ( -- the ids of remembered entities
     kind text, id text, hash bigint NOT NULL, PRIMARY KEY (kind, id)
 );
-CREATE TABLE IF NOT EXISTS head (position bigint NOT NULL);
-ALTER TABLE head REPLICA IDENTITY FULL; -- it has no key, and a publication for all tables would stop its updates
-INSERT INTO head SELECT 0 WHERE NOT EXISTS (SELECT FROM head);
+CREATE TABLE IF NOT EXISTS casty_head (position bigint NOT NULL);
+ALTER TABLE casty_head REPLICA IDENTITY FULL; -- it has no key, and a publication for all tables would stop its updates
+INSERT INTO casty_head SELECT 0 WHERE NOT EXISTS (SELECT FROM casty_head);
 """
 """``head`` contains the position of the last event or a later one. A commit with events locks it until its end, so positions
 appear in the order of the commits."""
@@ -87,7 +87,7 @@ WITH w AS MATERIALIZED (
     SELECT * FROM unnest(?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[])
         AS w(kind, id, cluster, term, number, claim, former)
 )
-INSERT INTO entity AS e (kind, id, cluster, term, number, claim)
+INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim)
 SELECT kind, id, cluster, term, number, claim FROM w ORDER BY kind, id
 ON CONFLICT (kind, id) DO UPDATE
 SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, claim = excluded.claim,
@@ -95,19 +95,19 @@ SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, 
 WHERE (e.cluster <> excluded.cluster OR (e.term, e.number) <= (excluded.term, excluded.number))
     AND EXISTS (SELECT FROM w WHERE (w.kind, w.id) = (e.kind, e.id) AND (w.former = 0 OR e.claim IN (w.former, w.claim)))
 RETURNING kind, id, revision, last_commit, state, state_revision, interrupted,
-    (SELECT 1 FROM message WHERE (message.kind, message.id) = (e.kind, e.id) LIMIT 1) IS NOT NULL -- EXISTS may read all rows
+    (SELECT 1 FROM casty_message m WHERE (m.kind, m.id) = (e.kind, e.id) LIMIT 1) IS NOT NULL -- EXISTS may read all rows
 """
 
 RELEASE: Final = """
 WITH ended AS MATERIALIZED (
     SELECT e.kind, e.id, (e.revision, e.last_commit) = (0, 0) AS is_empty
     FROM unnest(?::text[], ?::text[], ?::bigint[]) AS w(kind, id, claim)
-    JOIN entity e ON (e.kind, e.id, e.claim) = (w.kind, w.id, w.claim)
+    JOIN casty_entity e ON (e.kind, e.id, e.claim) = (w.kind, w.id, w.claim)
     FOR UPDATE OF e SKIP LOCKED
 ), removed AS (
-    DELETE FROM entity e USING ended w WHERE (e.kind, e.id) = (w.kind, w.id) AND w.is_empty
+    DELETE FROM casty_entity e USING ended w WHERE (e.kind, e.id) = (w.kind, w.id) AND w.is_empty
 )
-UPDATE entity e SET claim = 0 FROM ended w WHERE (e.kind, e.id) = (w.kind, w.id) AND NOT w.is_empty RETURNING 1
+UPDATE casty_entity e SET claim = 0 FROM ended w WHERE (e.kind, e.id) = (w.kind, w.id) AND NOT w.is_empty RETURNING 1
 """
 """Skips the rows that their next owner is claiming, so that two nodes cannot wait for each other."""
 
@@ -124,12 +124,12 @@ ROW_COLUMNS: Final = "n, kind, id, claim, revision, number, state, state_revisio
 
 MAY_COMMIT: Final = """
 (e.kind, e.id, e.claim) = (w.kind, w.id, w.claim) AND w.last_commit IN (-1, e.last_commit)
-AND NOT EXISTS (SELECT FROM answered a WHERE a.n = w.n AND (SELECT true FROM answer x WHERE x.ask = a.ask))
+AND NOT EXISTS (SELECT FROM answered a WHERE a.n = w.n AND (SELECT true FROM casty_answer x WHERE x.ask = a.ask))
 """
 """Whether the change ``w`` of the row ``e`` is accepted. The subquery is three times as fast as a join with ``answer``."""
 
 UPDATE_ROW: Final = """
-UPDATE entity e
+UPDATE casty_entity e
 SET revision = w.revision, last_commit = w.number,
     state = CASE w.state_revision WHEN -1 THEN e.state ELSE w.state END,
     state_revision = CASE w.state_revision WHEN -1 THEN e.state_revision ELSE w.state_revision END
@@ -140,7 +140,7 @@ CHANGE_ROWS: Final = f"""
     SELECT w.*
     FROM unnest(?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bytea[], ?::bigint[], ?::bigint[])
         AS w({ROW_COLUMNS})
-    JOIN entity e ON {MAY_COMMIT}
+    JOIN casty_entity e ON {MAY_COMMIT}
     ORDER BY e.kind, e.id
     FOR UPDATE OF e
 ), accepted AS (
@@ -161,7 +161,7 @@ CHANGE_ONE_ROW: Final = f"""
 
 ADD_ANSWERS: Final = """
 , stored_answers AS (
-    INSERT INTO answer (ask, reply) SELECT ask, reply FROM answered JOIN accepted USING (n)
+    INSERT INTO casty_answer (ask, reply) SELECT ask, reply FROM answered JOIN accepted USING (n)
 )
 """
 
@@ -171,14 +171,14 @@ ADD_EVENTS: Final = """
     FROM unnest(?::int[], ?::int[], ?::bigint[], ?::float8[], ?::bytea[]) AS w(m, n, revision, at, event)
     JOIN accepted USING (n)
 ), last AS (
-    UPDATE head SET position = position + (SELECT count(*) FROM new) RETURNING position
+    UPDATE casty_head SET position = position + (SELECT count(*) FROM new) RETURNING position
 ), placed AS MATERIALIZED (
     SELECT last.position - new.total + new.place AS position, new.* FROM new LEFT JOIN last ON true -- fails if head is empty
 ), added AS (
-    INSERT INTO event (position, kind, id, revision, at, event)
+    INSERT INTO casty_event (position, kind, id, revision, at, event)
     SELECT position, kind, id, revision, at, event FROM placed
 ), tagged AS (
-    INSERT INTO tag (tag, position)
+    INSERT INTO casty_tag (tag, position)
     SELECT DISTINCT w.tag, placed.position FROM unnest(?::int[], ?::text[]) AS w(m, tag) JOIN placed USING (m)
 )
 """
@@ -187,19 +187,19 @@ CHANGE_MESSAGES: Final = """
 , own AS MATERIALIZED ( -- the handled and failed messages, if they belong to the committing actor
     SELECT w.position, w.has_failed FROM unnest(?::int[], ?::bigint[], ?::bool[]) AS w(n, position, has_failed)
     JOIN accepted a USING (n)
-    WHERE (SELECT (m.kind, m.id) = (a.kind, a.id) FROM message m WHERE m.position = w.position)
+    WHERE (SELECT (m.kind, m.id) = (a.kind, a.id) FROM casty_message m WHERE m.position = w.position)
 ), ended AS MATERIALIZED ( -- the handled messages and the cancelled timers
     SELECT position FROM own WHERE NOT has_failed
     UNION ALL
-    SELECT unnest(ARRAY(SELECT position FROM message m WHERE (m.kind, m.id, m.name) = (a.kind, a.id, w.name)))
+    SELECT unnest(ARRAY(SELECT position FROM casty_message m WHERE (m.kind, m.id, m.name) = (a.kind, a.id, w.name)))
     FROM unnest(?::int[], ?::text[]) AS w(n, name) JOIN accepted a USING (n)
 ), removed AS (
-    DELETE FROM message WHERE position = ANY(ARRAY(SELECT position FROM ended))
+    DELETE FROM casty_message WHERE position = ANY(ARRAY(SELECT position FROM ended))
 ), failed AS (
-    UPDATE message SET failures = failures + 1, due = now() + ? * interval '1 second'
+    UPDATE casty_message SET failures = failures + 1, due = now() + ? * interval '1 second'
     WHERE position = ANY(ARRAY(SELECT position FROM own EXCEPT SELECT position FROM ended))
 ), sent AS (
-    INSERT INTO message (kind, id, message, name, due)
+    INSERT INTO casty_message (kind, id, message, name, due)
     SELECT w.kind, w.id, w.message, w.name, now() + least(w.delay, 1e11) * interval '1 second' -- a limit of timestamptz
     FROM unnest(?::int[], ?::int[], ?::text[], ?::text[], ?::bytea[], ?::text[], ?::float8[])
         AS w(m, n, kind, id, message, name, delay)
@@ -211,42 +211,42 @@ the table is empty when the server plans a join, each later commit may read all 
 
 CHANGE_RUNNING: Final = """
 , started AS (
-    INSERT INTO running (kind, id, hash)
+    INSERT INTO casty_running (kind, id, hash)
     SELECT accepted.kind, w.id, w.hash FROM unnest(?::int[], ?::text[], ?::bigint[]) AS w(n, id, hash)
     JOIN accepted USING (n)
     ON CONFLICT DO NOTHING
 ), stopped AS (
-    DELETE FROM running USING unnest(?::int[], ?::text[]) AS w(n, id) JOIN accepted USING (n)
-    WHERE (running.kind, running.id) = (accepted.kind, w.id)
+    DELETE FROM casty_running r USING unnest(?::int[], ?::text[]) AS w(n, id) JOIN accepted USING (n)
+    WHERE (r.kind, r.id) = (accepted.kind, w.id)
 )
 """
 
 DELETE: Final = """
-SELECT FROM entity WHERE (kind, id) = (%(kind)s, %(id)s) FOR UPDATE;
-WITH removed AS (DELETE FROM event WHERE (kind, id) = (%(kind)s, %(id)s) RETURNING position),
-timers AS (DELETE FROM message WHERE (kind, id) = (%(kind)s, %(id)s) AND name <> ''),
-untagged AS (DELETE FROM tag USING removed WHERE tag.position = removed.position)
-UPDATE entity SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, state_revision = revision + 1
+SELECT FROM casty_entity WHERE (kind, id) = (%(kind)s, %(id)s) FOR UPDATE;
+WITH removed AS (DELETE FROM casty_event WHERE (kind, id) = (%(kind)s, %(id)s) RETURNING position),
+timers AS (DELETE FROM casty_message WHERE (kind, id) = (%(kind)s, %(id)s) AND name <> ''),
+untagged AS (DELETE FROM casty_tag t USING removed WHERE t.position = removed.position)
+UPDATE casty_entity SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, state_revision = revision + 1
 WHERE (kind, id) = (%(kind)s, %(id)s) AND (state IS NOT NULL OR EXISTS (SELECT FROM removed))
 """
 """Waits for a commit of the actor first: a statement does not see what is committed after its start. Both statements are one
 transaction, which the server gets in one message, so a node cannot pause between them."""
 
 TAGGED_EVENTS: Final = """
-SELECT position, kind, id, revision, at, event FROM event
-WHERE position = ANY(ARRAY(SELECT position FROM tag WHERE tag = ? AND position > ? ORDER BY position LIMIT ?))
+SELECT position, kind, id, revision, at, event FROM casty_event
+WHERE position = ANY(ARRAY(SELECT position FROM casty_tag WHERE tag = ? AND position > ? ORDER BY position LIMIT ?))
 ORDER BY position
 """
 """For a join, the planner would read all events from the first one."""
 
 FORGET: Final = """
-DELETE FROM answer
-WHERE ask = ANY(ARRAY(SELECT ask FROM answer WHERE at < now() - ? * interval '1 second' ORDER BY at LIMIT ?))
+DELETE FROM casty_answer
+WHERE ask = ANY(ARRAY(SELECT ask FROM casty_answer WHERE at < now() - ? * interval '1 second' ORDER BY at LIMIT ?))
 RETURNING 1
 """
 
 SKIP_POSITIONS: Final = """
-UPDATE head SET position = greatest(position, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint)
+UPDATE casty_head SET position = greatest(position, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint)
 """
 """Raises the position to the time in microseconds. After a failover or a restored backup, the database may lack the last
 events, but readers continue after the positions that they have seen. So new events need higher positions."""
@@ -260,11 +260,11 @@ MESSAGE_COLUMNS: Final = (
 MESSAGES: Final = f"""
 SELECT m.* FROM unnest(?::text[], ?::text[]) AS w(kind, id) CROSS JOIN LATERAL (
     (
-        SELECT {MESSAGE_COLUMNS} FROM message
+        SELECT {MESSAGE_COLUMNS} FROM casty_message
         WHERE (kind, id) = (w.kind, w.id) AND failures < ? AND (name = '' OR due <= now())
         ORDER BY position LIMIT ?
     ) UNION ALL (
-        SELECT {MESSAGE_COLUMNS} FROM message
+        SELECT {MESSAGE_COLUMNS} FROM casty_message
         WHERE (kind, id) = (w.kind, w.id) AND failures < ? AND name <> '' AND due > now()
         ORDER BY due LIMIT ?
     )
@@ -421,7 +421,7 @@ def _prepare(connection: psycopg.Connection, create_tables: bool) -> str:
             connection.execute(TABLES)
     with suppress(InsufficientPrivilege, ReadOnlySqlTransaction):  # a connection that only reads adds no events
         connection.execute(SKIP_POSITIONS)
-    row = connection.execute("SELECT id FROM store").fetchone()
+    row = connection.execute("SELECT id FROM casty_store").fetchone()
     if row is None:
         raise ConnectionError("somebody has emptied the tables: restore them, or restart all nodes")
     return str(row[0])
@@ -429,5 +429,5 @@ def _prepare(connection: psycopg.Connection, create_tables: bool) -> str:
 
 def _has_rows(connection: psycopg.Connection) -> bool:
     """Whether the tables exist, with the rows that each database needs."""
-    query = "SELECT 1 WHERE to_regclass(quote_ident(current_schema()) || '.head') IS NOT NULL"  # the last table
-    return all(connection.execute(each).fetchone() for each in (query, "SELECT 1 FROM store, head"))
+    query = "SELECT 1 WHERE to_regclass(quote_ident(current_schema()) || '.casty_head') IS NOT NULL"  # the last table
+    return all(connection.execute(each).fetchone() for each in (query, "SELECT 1 FROM casty_store, casty_head"))

@@ -55,48 +55,50 @@ CALL_TIMEOUT: Final = 30.0
 """Seconds after which a call is given up, because the disk hangs."""
 
 TABLES: Final = (
-    "CREATE TABLE IF NOT EXISTS store (id TEXT NOT NULL)",
-    "INSERT INTO store SELECT lower(hex(randomblob(16))) WHERE NOT EXISTS (SELECT 1 FROM store)",
-    """CREATE TABLE IF NOT EXISTS entity (
+    "CREATE TABLE IF NOT EXISTS casty_store (id TEXT NOT NULL)",
+    "INSERT INTO casty_store SELECT lower(hex(randomblob(16))) WHERE NOT EXISTS (SELECT 1 FROM casty_store)",
+    """CREATE TABLE IF NOT EXISTS casty_entity (
         kind TEXT, id TEXT, cluster INTEGER NOT NULL, term INTEGER NOT NULL, number INTEGER NOT NULL, claim INTEGER NOT NULL,
         revision INTEGER NOT NULL DEFAULT 0, last_commit INTEGER NOT NULL DEFAULT 0,
         state BLOB, state_revision INTEGER NOT NULL DEFAULT 0, interrupted INTEGER NOT NULL DEFAULT 0,
         PRIMARY KEY (kind, id)
     ) WITHOUT ROWID""",
-    """CREATE TABLE IF NOT EXISTS event (
+    """CREATE TABLE IF NOT EXISTS casty_event (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL,
         at REAL NOT NULL, event BLOB NOT NULL,
         UNIQUE (kind, id, revision)
     )""",
-    "CREATE TABLE IF NOT EXISTS tag (tag TEXT, position INTEGER, PRIMARY KEY (tag, position)) WITHOUT ROWID",
-    "CREATE INDEX IF NOT EXISTS tag_position ON tag (position)",
-    """CREATE TABLE IF NOT EXISTS message (
+    "CREATE TABLE IF NOT EXISTS casty_tag (tag TEXT, position INTEGER, PRIMARY KEY (tag, position)) WITHOUT ROWID",
+    "CREATE INDEX IF NOT EXISTS casty_tag_position ON casty_tag (position)",
+    """CREATE TABLE IF NOT EXISTS casty_message (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, message BLOB NOT NULL,
         name TEXT NOT NULL, due REAL NOT NULL, failures INTEGER NOT NULL DEFAULT 0, attempts INTEGER NOT NULL DEFAULT 0
     )""",
-    "CREATE INDEX IF NOT EXISTS message_recipient ON message (kind, id, position)",
-    "CREATE INDEX IF NOT EXISTS message_due ON message (due)",
-    "CREATE INDEX IF NOT EXISTS message_timer ON message (kind, id, due) WHERE name <> ''",
-    "CREATE TABLE IF NOT EXISTS answer (ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at REAL NOT NULL) WITHOUT ROWID",
-    "CREATE INDEX IF NOT EXISTS answer_at ON answer (at)",
+    "CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, position)",
+    "CREATE INDEX IF NOT EXISTS casty_message_due ON casty_message (due)",
+    "CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, due) WHERE name <> ''",
+    "CREATE TABLE IF NOT EXISTS casty_answer (ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at REAL NOT NULL) WITHOUT ROWID",
+    "CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at)",
     # The ids of remembered entities:
-    "CREATE TABLE IF NOT EXISTS running (kind TEXT, id TEXT, hash INTEGER NOT NULL, PRIMARY KEY (kind, id)) WITHOUT ROWID",
+    """CREATE TABLE IF NOT EXISTS casty_running (
+        kind TEXT, id TEXT, hash INTEGER NOT NULL, PRIMARY KEY (kind, id)
+    ) WITHOUT ROWID""",
 )
 
 CLAIM: Final = """
-INSERT INTO entity (kind, id, cluster, term, number, claim) VALUES (?, ?, ?, ?, ?, ?)
+INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim) VALUES (?, ?, ?, ?, ?, ?)
 ON CONFLICT (kind, id) DO UPDATE
 SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, claim = excluded.claim,
-    interrupted = entity.claim <> 0
-WHERE (entity.cluster <> excluded.cluster OR (entity.term, entity.number) <= (excluded.term, excluded.number))
-    AND (? IN (0, entity.claim) OR entity.claim = excluded.claim)
+    interrupted = e.claim <> 0
+WHERE (e.cluster <> excluded.cluster OR (e.term, e.number) <= (excluded.term, excluded.number))
+    AND (? IN (0, e.claim) OR e.claim = excluded.claim)
 RETURNING revision, last_commit, state, state_revision, interrupted,
-    EXISTS (SELECT 1 FROM message WHERE message.kind = entity.kind AND message.id = entity.id)
+    EXISTS (SELECT 1 FROM casty_message m WHERE m.kind = casty_entity.kind AND m.id = casty_entity.id)
 """
 
 OWN_MESSAGES: Final = f"""
 SELECT kind, id, message, name, max(0.0, round(due - :now, 6)) AS delay, position, failures, attempts
-FROM message WHERE kind = :kind AND id = :id AND failures < {MOST_FAILURES}
+FROM casty_message WHERE kind = :kind AND id = :id AND failures < {MOST_FAILURES}
 """
 
 MESSAGES: Final = f"""
@@ -133,7 +135,7 @@ class SqliteTables(SqlStore):
         return [StoredMessage(*row) for row in await self._run(select)]
 
     async def forget_answers(self, age: float) -> None:
-        await self._execute("DELETE FROM answer WHERE at < now() - ?", age)
+        await self._execute("DELETE FROM casty_answer WHERE at < now() - ?", age)
 
     async def delete(self, kind: str, entity_id: str) -> bool:
         return await self._transaction(lambda database: _delete(database, kind, entity_id))
@@ -207,7 +209,7 @@ class MemoryStore(SqliteTables):
         weakref.finalize(self, self._database.close)
 
     def __repr__(self) -> str:
-        [(actors,)] = self._database.connection.execute("SELECT count(*) FROM entity")
+        [(actors,)] = self._database.connection.execute("SELECT count(*) FROM casty_entity")
         return f"<MemoryStore of {actors} actors>"
 
     async def open(self) -> str:
@@ -284,7 +286,7 @@ class Database:
         def create(connection: sqlite3.Connection) -> str:
             for statement in TABLES:
                 connection.execute(statement)
-            [(identity,)] = connection.execute("SELECT id FROM store")
+            [(identity,)] = connection.execute("SELECT id FROM casty_store")
             return str(identity)
 
         return self.transact(create)
@@ -319,38 +321,38 @@ def _claim(database: sqlite3.Connection, claim: StateClaim) -> StoredState | Non
 def _release(database: sqlite3.Connection, claims: Sequence[StateClaim]) -> None:
     rows = [(claim.kind, claim.entity_id, claim.number) for claim in claims]
     is_claimed = "kind = ? AND id = ? AND claim = ?"
-    database.executemany(f"DELETE FROM entity WHERE {is_claimed} AND revision = 0 AND last_commit = 0", rows)
-    database.executemany(f"UPDATE entity SET claim = 0 WHERE {is_claimed}", rows)
+    database.executemany(f"DELETE FROM casty_entity WHERE {is_claimed} AND revision = 0 AND last_commit = 0", rows)
+    database.executemany(f"UPDATE casty_entity SET claim = 0 WHERE {is_claimed}", rows)
 
 
 def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
     claim = commit.claim
     key = (claim.kind, claim.entity_id)
     for ask_id, _ in commit.answers:
-        if database.execute("SELECT 1 FROM answer WHERE ask = ?", (ask_id,)).fetchone():
+        if database.execute("SELECT 1 FROM casty_answer WHERE ask = ?", (ask_id,)).fetchone():
             return False
     changes = "revision = ?, last_commit = ?"
     values: list[object] = [commit.revision, commit.number]
     if commit.state_revision != UNCHANGED:
         changes += ", state = ?, state_revision = ?"
         values += [commit.state, commit.state_revision]
-    update = f"UPDATE entity SET {changes} WHERE kind = ? AND id = ? AND claim = ? AND ? IN (-1, last_commit)"
+    update = f"UPDATE casty_entity SET {changes} WHERE kind = ? AND id = ? AND claim = ? AND ? IN (-1, last_commit)"
     if not database.execute(update, (*values, *key, claim.number, commit.last_commit)).rowcount:
         return False
     first = commit.revision - len(commit.events) + 1
     for revision, (event, tags) in enumerate(zip(commit.events, commit.tags, strict=True), first):
-        insert = "INSERT INTO event (kind, id, revision, at, event) VALUES (?, ?, ?, ?, ?)"
+        insert = "INSERT INTO casty_event (kind, id, revision, at, event) VALUES (?, ?, ?, ?, ?)"
         position = database.execute(insert, (*key, revision, commit.at, event)).lastrowid
-        database.executemany("INSERT OR IGNORE INTO tag VALUES (?, ?)", [(tag, position) for tag in tags])
+        database.executemany("INSERT OR IGNORE INTO casty_tag VALUES (?, ?)", [(tag, position) for tag in tags])
     if commit.answers:
-        database.executemany("INSERT INTO answer VALUES (?, ?, now())", commit.answers)
+        database.executemany("INSERT INTO casty_answer VALUES (?, ?, now())", commit.answers)
     _commit_messages(database, commit)
     if commit.started:
         started = [(claim.kind, each, hash_of(each)) for each in commit.started]
-        database.executemany("INSERT OR IGNORE INTO running VALUES (?, ?, ?)", started)
+        database.executemany("INSERT OR IGNORE INTO casty_running VALUES (?, ?, ?)", started)
     if commit.stopped:
         database.executemany(
-            "DELETE FROM running WHERE kind = ? AND id = ?", [(claim.kind, each) for each in commit.stopped]
+            "DELETE FROM casty_running WHERE kind = ? AND id = ?", [(claim.kind, each) for each in commit.stopped]
         )
     return True
 
@@ -358,27 +360,31 @@ def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
 def _commit_messages(database: sqlite3.Connection, commit: StateCommit) -> None:
     key = (commit.claim.kind, commit.claim.entity_id)
     if commit.handled:
-        delete = "DELETE FROM message WHERE position = ? AND kind = ? AND id = ?"
+        delete = "DELETE FROM casty_message WHERE position = ? AND kind = ? AND id = ?"
         database.executemany(delete, [(position, *key) for position in commit.handled])
     if commit.failed:
-        update = "UPDATE message SET failures = failures + 1, due = now() + ? WHERE position = ? AND kind = ? AND id = ?"
+        update = (
+            "UPDATE casty_message SET failures = failures + 1, due = now() + ? WHERE position = ? AND kind = ? AND id = ?"
+        )
         database.executemany(update, [(RETRY_DELAY, position, *key) for position in commit.failed])
     if commit.cancelled:
-        delete = "DELETE FROM message WHERE kind = ? AND id = ? AND name = ?"
+        delete = "DELETE FROM casty_message WHERE kind = ? AND id = ? AND name = ?"
         database.executemany(delete, [(*key, name) for name in commit.cancelled])
     if commit.messages:
-        insert = "INSERT INTO message (kind, id, message, name, due) VALUES (?, ?, ?, ?, now() + ?)"
+        insert = "INSERT INTO casty_message (kind, id, message, name, due) VALUES (?, ?, ?, ?, now() + ?)"
         database.executemany(insert, [(m.kind, m.entity_id, m.message, m.name, m.delay) for m in commit.messages])
 
 
 def _delete(database: sqlite3.Connection, kind: str, entity_id: str) -> bool:
     key = (kind, entity_id)
-    database.execute("DELETE FROM message WHERE kind = ? AND id = ? AND name <> ''", key)
-    database.execute("DELETE FROM tag WHERE position IN (SELECT position FROM event WHERE kind = ? AND id = ?)", key)
-    events = database.execute("DELETE FROM event WHERE kind = ? AND id = ?", key).rowcount
+    database.execute("DELETE FROM casty_message WHERE kind = ? AND id = ? AND name <> ''", key)
+    database.execute(
+        "DELETE FROM casty_tag WHERE position IN (SELECT position FROM casty_event WHERE kind = ? AND id = ?)", key
+    )
+    events = database.execute("DELETE FROM casty_event WHERE kind = ? AND id = ?", key).rowcount
     state = database.execute(
-        "UPDATE entity SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, state_revision = revision + 1 "
-        "WHERE kind = ? AND id = ? AND (state IS NOT NULL OR ?)",
+        "UPDATE casty_entity SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, "
+        "state_revision = revision + 1 WHERE kind = ? AND id = ? AND (state IS NOT NULL OR ?)",
         (*key, events > 0),
     ).rowcount
     return state > 0

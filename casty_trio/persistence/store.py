@@ -412,10 +412,12 @@ class StateStore(ABC):
 COLUMNS: Final = "kind, id, message, name, 0 AS delay, position, failures, attempts"
 """The columns of a `StoredMessage` that is due."""
 
-IS_OWNER: Final = "EXISTS (SELECT 1 FROM entity e WHERE e.kind = ? AND e.id = ? AND (cluster, term, number) = (?, ?, ?))"
+IS_OWNER: Final = (
+    "EXISTS (SELECT 1 FROM casty_entity e WHERE e.kind = ? AND e.id = ? AND (cluster, term, number) = (?, ?, ?))"
+)
 
 RECORD_MESSAGE: Final = f"""
-UPDATE message SET attempts = ?, failures = coalesce(CAST(? AS integer), failures)
+UPDATE casty_message SET attempts = ?, failures = coalesce(CAST(? AS integer), failures)
 WHERE position = ? AND kind = ? AND id = ? AND {IS_OWNER} RETURNING 1
 """
 
@@ -423,7 +425,7 @@ ATTEMPTS_OF: Final = "attempts/"
 """The prefix of the rows in the table ``answer`` that contain the attempts of an ask. They expire like its reply."""
 
 RECORD_ASK: Final = f"""
-INSERT INTO answer (ask, reply, at) SELECT ?, ?, now() WHERE {IS_OWNER}
+INSERT INTO casty_answer (ask, reply, at) SELECT ?, ?, now() WHERE {IS_OWNER}
 ON CONFLICT (ask) DO UPDATE SET reply = excluded.reply, at = excluded.at RETURNING 1
 """
 
@@ -443,32 +445,35 @@ class SqlStore(StateStore):
 
     async def replay(self, kind: str, entity_id: str, after: int, limit: int) -> list[StoredEvent]:
         query = (
-            "SELECT position, kind, id, revision, at, event FROM event WHERE kind = ? AND id = ? AND revision > ? "
+            "SELECT position, kind, id, revision, at, event FROM casty_event WHERE kind = ? AND id = ? AND revision > ? "
             "ORDER BY revision LIMIT ?"
         )
         return [StoredEvent(*row) for row in await self._execute(query, kind, entity_id, after, limit)]
 
     async def events(self, tag: str | None, after: int, limit: int) -> list[StoredEvent]:
         if tag is None:
-            query = "SELECT position, kind, id, revision, at, event FROM event WHERE position > ? ORDER BY position LIMIT ?"
+            query = (
+                "SELECT position, kind, id, revision, at, event FROM casty_event "
+                "WHERE position > ? ORDER BY position LIMIT ?"
+            )
             rows = await self._execute(query, after, limit)
         else:
             query = (
-                "SELECT event.position, kind, id, revision, at, event FROM tag JOIN event USING (position) "
-                "WHERE tag.tag = ? AND tag.position > ? ORDER BY tag.position LIMIT ?"
+                "SELECT t.position, kind, id, revision, at, event FROM casty_tag t JOIN casty_event USING (position) "
+                "WHERE t.tag = ? AND t.position > ? ORDER BY t.position LIMIT ?"
             )
             rows = await self._execute(query, tag, after, limit)
         return [StoredEvent(*row) for row in rows]
 
     async def answer(self, ask_id: str) -> bytes | None:
-        rows = await self._execute("SELECT reply FROM answer WHERE ask = ?", ask_id)
+        rows = await self._execute("SELECT reply FROM casty_answer WHERE ask = ?", ask_id)
         return rows[0][0] if rows else None
 
     async def attempts(self, message: MessageId) -> int:
         if isinstance(message, str):
-            rows = await self._execute("SELECT reply FROM answer WHERE ask = ?", ATTEMPTS_OF + message)
+            rows = await self._execute("SELECT reply FROM casty_answer WHERE ask = ?", ATTEMPTS_OF + message)
         else:
-            rows = await self._execute("SELECT attempts FROM message WHERE position = ?", message)
+            rows = await self._execute("SELECT attempts FROM casty_message WHERE position = ?", message)
         return int(rows[0][0]) if rows else 0
 
     async def record_attempts(self, claim: StateClaim, message: MessageId, count: int) -> None:
@@ -483,26 +488,26 @@ class SqlStore(StateStore):
     async def waiting(self, after: DueMessage | None, limit: int) -> list[DueMessage]:
         later, place = ("AND (due, position) > (?, ?)", (after.due, after.position)) if after else ("", ())
         query = (
-            f"SELECT kind, id, due, position FROM message WHERE due <= now() AND failures < ? {later} "
+            f"SELECT kind, id, due, position FROM casty_message WHERE due <= now() AND failures < ? {later} "
             "ORDER BY due, position LIMIT ?"
         )
         return [DueMessage(*row) for row in await self._execute(query, MOST_FAILURES, *place, limit)]
 
     async def take_messages(self, kind: str, entity_id: str, limit: int) -> list[StoredMessage]:
         # With "position IN (SELECT ...)", PostgreSQL may read all rows of a table that was empty when it made its plan.
-        due = "FROM message WHERE kind = ? AND id = ? AND failures < ? AND due <= now()"
+        due = "FROM casty_message WHERE kind = ? AND id = ? AND failures < ? AND due <= now()"
         last = f"SELECT max(position) FROM (SELECT position {due} ORDER BY position LIMIT ?) AS taken"
         given = kind, entity_id, MOST_FAILURES
         rows = await self._execute(f"DELETE {due} AND position <= ({last}) RETURNING {COLUMNS}", *given, *given, limit)
         return sorted((StoredMessage(*row) for row in rows), key=lambda message: message.position)
 
     async def set_aside(self, after: int, limit: int) -> list[StoredMessage]:
-        query = f"SELECT {COLUMNS} FROM message WHERE failures >= ? AND position > ? ORDER BY position LIMIT ?"
+        query = f"SELECT {COLUMNS} FROM casty_message WHERE failures >= ? AND position > ? ORDER BY position LIMIT ?"
         return [StoredMessage(*row) for row in await self._execute(query, MOST_FAILURES, after, limit)]
 
     async def resolve(self, position: int, *, retry: bool) -> bool:
         change: LiteralString = (
-            "UPDATE message SET attempts = 0, failures = 0, due = now()" if retry else "DELETE FROM message"
+            "UPDATE casty_message SET attempts = 0, failures = 0, due = now()" if retry else "DELETE FROM casty_message"
         )
         statement = f"{change} WHERE position = ? AND failures >= ? RETURNING 1"
         return bool(await self._execute(statement, position, MOST_FAILURES))
@@ -511,7 +516,7 @@ class SqlStore(StateStore):
         found: dict[int, list[str]] = {shard: [] for shard in shards}
         marks: list[LiteralString] = ["?"] * len(found)
         query = (
-            f"SELECT hash % ?, id FROM running WHERE kind = ? AND id > ? AND hash % ? IN ({', '.join(marks)}) "
+            f"SELECT hash % ?, id FROM casty_running WHERE kind = ? AND id > ? AND hash % ? IN ({', '.join(marks)}) "
             "ORDER BY id LIMIT ?"
         )
         last, is_complete = "", False
@@ -525,13 +530,16 @@ class SqlStore(StateStore):
     async def states(self, kind: str | None, after: tuple[str, str], limit: int) -> list[StateSummary]:
         place, given = ("(kind, id) > (?, ?)", after) if kind is None else ("kind = ? AND id > ?", (kind, after[1]))
         query = (
-            f"SELECT kind, id, revision, coalesce(length(state), 0) FROM entity WHERE {place} "
+            f"SELECT kind, id, revision, coalesce(length(state), 0) FROM casty_entity WHERE {place} "
             "AND revision > 0 ORDER BY kind, id LIMIT ?"
         )
         return [StateSummary(*row) for row in await self._execute(query, *given, limit)]
 
     async def read(self, kind: str, entity_id: str) -> StoredState | None:
-        query = "SELECT revision, last_commit, state, state_revision FROM entity WHERE kind = ? AND id = ? AND revision > 0"
+        query = (
+            "SELECT revision, last_commit, state, state_revision FROM casty_entity "
+            "WHERE kind = ? AND id = ? AND revision > 0"
+        )
         rows = await self._execute(query, kind, entity_id)
         return StoredState(*rows[0]) if rows else None
 

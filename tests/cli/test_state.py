@@ -264,7 +264,7 @@ def test_wrong_arguments_are_explained(
 def test_database_of_another_program_is_not_changed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "other.db"
     with closing(sqlite3.connect(path)) as database:
-        database.execute("CREATE TABLE entity (name TEXT)")
+        database.execute("CREATE TABLE casty_entity (name TEXT)")
     before = path.read_bytes()
     for command in (("ls",), ("events",), ("show", "/main"), ("delete", "/main")):
         assert main(("state", command[0], str(path), *command[1:])) == 1
@@ -277,13 +277,13 @@ def test_database_of_another_program_is_not_changed(tmp_path: Path, capsys: pyte
 def test_postgres_database_of_another_program_is_not_changed(capsys: pytest.CaptureFixture[str]) -> None:
     database = new_database()
     with psycopg.connect(database, autocommit=True) as connection:
-        connection.execute("CREATE TABLE entity (name TEXT)")
+        connection.execute("CREATE TABLE casty_entity (name TEXT)")
         assert main(("state", "ls", database)) == 1
         assert "contains no durable actors" in capsys.readouterr().err
         columns = connection.execute("SELECT column_name FROM information_schema.columns").fetchall()
         assert ("name",) in columns
         assert ("last_commit",) not in columns
-        connection.execute("DROP TABLE entity")
+        connection.execute("DROP TABLE casty_entity")
     trio.run(create_tables, PostgresStore(database))
     assert main(("state", "ls", database)) == 0
 

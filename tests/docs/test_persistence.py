@@ -157,7 +157,9 @@ async def test_documented_statements_turn_a_singleton_into_an_entity(tmp_path: P
 
 async def test_documented_statement_deletes_only_the_rows_of_deleted_actors(tmp_path: Path) -> None:
     [statement] = re.findall(
-        r"^```sql\n(DELETE FROM entity\n.*?)^```", (ROOT / "docs/persistence.md").read_text(encoding="utf-8"), re.M | re.S
+        r"^```sql\n(DELETE FROM casty_entity\n.*?)^```",
+        (ROOT / "docs/persistence.md").read_text(encoding="utf-8"),
+        re.M | re.S,
     )
     store = SqliteStore(tmp_path / "shop.db")
     deleted, stored, with_events = [StateClaim("cart", each, 1) for each in ("deleted", "stored", "with events")]
@@ -171,7 +173,7 @@ async def test_documented_statement_deletes_only_the_rows_of_deleted_actors(tmp_
     assert all(await store.commit(commits))
     with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
         database.executescript(statement)
-        assert database.execute("SELECT id FROM entity ORDER BY id").fetchall() == [("stored",), ("with events",)]
+        assert database.execute("SELECT id FROM casty_entity ORDER BY id").fetchall() == [("stored",), ("with events",)]
     [state] = await store.claim([StateClaim("cart", "deleted", 2)])
     assert state is not None
     assert state.revision == 0

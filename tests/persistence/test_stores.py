@@ -109,8 +109,8 @@ class RacingStore(MemoryStore):
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         for claim in [commit.claim for commit in commits]:
             key = claim.kind, claim.entity_id
-            if await self._execute("SELECT 1 FROM entity WHERE kind = ? AND id = ? AND claim = ?", *key, claim.number):
-                await self._execute("UPDATE entity SET claim = ? WHERE kind = ? AND id = ?", claim.number, *key)
+            if await self._execute("SELECT 1 FROM casty_entity WHERE kind = ? AND id = ? AND claim = ?", *key, claim.number):
+                await self._execute("UPDATE casty_entity SET claim = ? WHERE kind = ? AND id = ?", claim.number, *key)
         return await super().commit(commits)
 
 
@@ -189,15 +189,15 @@ async def check_wrong_store(right: str, wrong: str) -> None:
     await check_state_store(lambda: store)
 
 
-OWN_TIMER = "DELETE FROM message WHERE kind = ? AND id = ? AND name = ?"
+OWN_TIMER = "DELETE FROM casty_message WHERE kind = ? AND id = ? AND name = ?"
 
 MISTAKES = {
-    "cancels timers of all actors": (OWN_TIMER, "DELETE FROM message WHERE ? <> '' AND ? <> '' AND name = ?"),
-    "cancels timers of other kinds": (OWN_TIMER, "DELETE FROM message WHERE ? <> '' AND id = ? AND name = ?"),
-    "cancels timers of other ids": (OWN_TIMER, "DELETE FROM message WHERE kind = ? AND ? <> '' AND name = ?"),
+    "cancels timers of all actors": (OWN_TIMER, "DELETE FROM casty_message WHERE ? <> '' AND ? <> '' AND name = ?"),
+    "cancels timers of other kinds": (OWN_TIMER, "DELETE FROM casty_message WHERE ? <> '' AND id = ? AND name = ?"),
+    "cancels timers of other ids": (OWN_TIMER, "DELETE FROM casty_message WHERE kind = ? AND ? <> '' AND name = ?"),
     "counts failures of other actors": ("position = ? AND kind = ? AND id = ?", "position = ? AND ? <> '' AND ? <> ''"),
     "replays events of other kinds": ("kind = ? AND id = ? AND revision > ?", "? <> '' AND id = ? AND revision > ?"),
-    "deletes events of other kinds": ("DELETE FROM event WHERE kind = ?", "DELETE FROM event WHERE ? <> ''"),
+    "deletes events of other kinds": ("DELETE FROM casty_event WHERE kind = ?", "DELETE FROM casty_event WHERE ? <> ''"),
     "deletes timers of other ids": ("id = ? AND name <> ''", "? <> '' AND name <> ''"),
     "deletes messages of other actors": ("id = ? AND name <> ''", "id = ?"),
     "releases claims of new owners": ("claim = ? AND revision = 0", "? <> 0 AND revision = 0"),
@@ -206,7 +206,7 @@ MISTAKES = {
     "finds messages without a limit": ("ORDER BY due, position LIMIT ?", "ORDER BY due, position LIMIT 1000 + ?"),
     "repeats failed messages at once": ("failures + 1, due = now() + ?", "failures + 1, due = now() + 0 * ?"),
     "repeats messages late after resolve()": ("failures = 0, due = now()", "failures = 0, due = now() + 1000"),
-    "keeps released claims": ("UPDATE entity SET claim = 0 WHERE", "UPDATE entity SET claim = claim WHERE"),
+    "keeps released claims": ("UPDATE casty_entity SET claim = 0 WHERE", "UPDATE casty_entity SET claim = claim WHERE"),
     "records attempts of former owners": ("(cluster, term, number) = (?", "(cluster, term, number) >= (?"),
     "keeps attempts after resolve()": ("attempts = 0, failures = 0", "failures = 0"),
     "lists actors of other kinds": ("kind = ? AND id > ?", "? <> '' AND id > ?"),
@@ -232,7 +232,7 @@ async def test_error_says_that_deletion_of_nothing_keeps_the_claim(autojump_cloc
     class ForgetfulStore(MemoryStore):
         async def delete(self, kind: str, entity_id: str) -> bool:
             was_found = await super().delete(kind, entity_id)
-            await self._execute("UPDATE entity SET claim = 0 WHERE kind = ? AND id = ?", kind, entity_id)
+            await self._execute("UPDATE casty_entity SET claim = 0 WHERE kind = ? AND id = ?", kind, entity_id)
             return was_found
 
     store = ForgetfulStore()
@@ -266,7 +266,7 @@ async def postgres_store() -> AsyncGenerator[tuple[PostgresStore, psycopg.Connec
 
 async def test_search_of_sqlite_does_not_read_future_timers() -> None:
     store = MemoryStore()
-    assert "INDEX message_due (due<?)" in await plan_of(store.waiting(None, 10), store, "EXPLAIN QUERY PLAN ")
+    assert "INDEX casty_message_due (due<?)" in await plan_of(store.waiting(None, 10), store, "EXPLAIN QUERY PLAN ")
 
 
 async def test_actor_with_many_stored_messages_does_not_read_them_all_at_once() -> None:
@@ -288,7 +288,7 @@ async def test_actor_with_many_stored_messages_does_not_read_them_all_at_once() 
 async def test_search_of_postgres_does_not_read_future_timers() -> None:
     async with postgres_store() as (store, connection):
         connection.execute(
-            "INSERT INTO message (kind, id, message, name, due) "
+            "INSERT INTO casty_message (kind, id, message, name, due) "
             "SELECT 'account', number::text, '', 'timer', now() + interval '1 day' FROM generate_series(1, 30000) number"
         )
         connection.execute("ANALYZE")
@@ -300,7 +300,7 @@ async def test_search_of_postgres_does_not_read_former_pages_again() -> None:
     """All messages of a commit are due at the same time."""
     async with postgres_store() as (store, connection):
         connection.execute(
-            "INSERT INTO message (kind, id, message, name, due) "
+            "INSERT INTO casty_message (kind, id, message, name, due) "
             "SELECT 'account', number::text, '', '', now() FROM generate_series(1, 30000) number"
         )
         connection.execute("ANALYZE")
@@ -312,17 +312,17 @@ async def test_search_of_postgres_does_not_read_former_pages_again() -> None:
 async def test_reader_of_a_tag_in_postgres_does_not_read_all_former_events() -> None:
     async with postgres_store() as (store, connection):
         connection.execute(
-            "INSERT INTO event (position, kind, id, revision, at, event) "
+            "INSERT INTO casty_event (position, kind, id, revision, at, event) "
             "SELECT number, 'ledger', 'ann', number, 0, repeat('x', 100)::bytea FROM generate_series(1, 30000) number"
         )
-        connection.execute("INSERT INTO tag SELECT 'money', position FROM event")
+        connection.execute("INSERT INTO casty_tag SELECT 'money', position FROM casty_event")
         connection.execute("ANALYZE")
         assert [event.position for event in await store.events("money", 29_990, 2)] == [29_991, 29_992]
-        rows = await store._execute("SELECT name FROM pg_prepared_statements WHERE statement LIKE ?", "%FROM tag%")
+        rows = await store._execute("SELECT name FROM pg_prepared_statements WHERE statement LIKE ?", "%FROM casty_tag%")
         name: LiteralString = rows[0][0]
         plan = await store._execute(f"EXPLAIN EXECUTE {name}('money', 29990, 2)")
         assert "Merge Join" not in str(plan)
-        assert "using tag_pkey" in str(plan)  # a scan of another index would also read the other tags
+        assert "using casty_tag_pkey" in str(plan)  # a scan of another index would also read the other tags
 
 
 @pytest.mark.slow
@@ -335,18 +335,18 @@ async def test_deletion_in_postgres_includes_a_commit_that_it_has_waited_for(for
             await store.commit([StateCommit(claim, 1, 1, events=(b"1",), tags=(("money",),))])
         async with trio.open_nursery() as nursery:
             with connection.transaction():
-                connection.execute("UPDATE entity SET revision = revision + 1, last_commit = 2")
-                connection.execute("INSERT INTO event SELECT 1, kind, id, revision, 0, '' FROM entity")
-                connection.execute("INSERT INTO tag VALUES ('money', 1)")
+                connection.execute("UPDATE casty_entity SET revision = revision + 1, last_commit = 2")
+                connection.execute("INSERT INTO casty_event SELECT 1, kind, id, revision, 0, '' FROM casty_entity")
+                connection.execute("INSERT INTO casty_tag VALUES ('money', 1)")
                 connection.execute(
-                    "INSERT INTO message (kind, id, message, name, due) VALUES ('ledger', 'ann', '', 't', now())"
+                    "INSERT INTO casty_message (kind, id, message, name, due) VALUES ('ledger', 'ann', '', 't', now())"
                 )
                 nursery.start_soon(store.delete, "ledger", "ann")
                 while not connection.execute("SELECT FROM pg_locks WHERE NOT granted").fetchall():
                     await trio.lowlevel.checkpoint()
         assert await store.replay("ledger", "ann", 0, 10) == []
         for table in ("tag", "message"):
-            assert connection.execute(f"SELECT * FROM {table}").fetchall() == []
+            assert connection.execute(f"SELECT * FROM casty_{table}").fetchall() == []
 
 
 @pytest.mark.slow
@@ -359,12 +359,12 @@ async def test_postgres_does_not_compile_the_statements_of_a_store() -> None:
 @pytest.mark.slow
 async def test_deletion_in_postgres_does_not_read_the_tags_of_other_events() -> None:
     async with postgres_store() as (_, connection):
-        connection.execute("INSERT INTO tag SELECT 'money', number FROM generate_series(1, 30000) number")
+        connection.execute("INSERT INTO casty_tag SELECT 'money', number FROM generate_series(1, 30000) number")
         connection.execute("ANALYZE")
         connection.execute(OPTIONS)
         explain = "EXPLAIN" + DELETE.partition(";")[2]
         plan = psycopg.ClientCursor(connection).execute(explain, {"kind": "ledger", "id": "ann"}).fetchall()
-        assert "using tag_position" in str(plan)
+        assert "using casty_tag_position" in str(plan)
 
 
 async def test_remembered_ids_are_read_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -408,8 +408,8 @@ async def test_reader_finds_new_events_after_postgres_has_lost_the_last_ones() -
         await store.claim([claim])
         await store.commit([StateCommit(claim, 3, 1, events=(b"1", b"2", b"3"), tags=((), (), ()))])
         last = (await store.events(None, 0, 10))[-1].position
-        connection.execute("DELETE FROM event WHERE revision = 3")
-        connection.execute("UPDATE head SET position = position - 1")
+        connection.execute("DELETE FROM casty_event WHERE revision = 3")
+        connection.execute("UPDATE casty_head SET position = position - 1")
         await store.open()
         await store.commit([StateCommit(claim, 3, 2, events=(b"new",), tags=((),))])
         assert [event.event for event in await store.events(None, last, 10)] == [b"new"]
@@ -420,14 +420,14 @@ async def test_reader_finds_new_events_after_a_backup_of_postgres_was_restored()
     """Nodes have connected several times since the backup."""
     claim = StateClaim("ledger", "ann", 1)
     async with postgres_store() as (store, connection):
-        [(head,)] = connection.execute("SELECT position FROM head")
+        [(head,)] = connection.execute("SELECT position FROM casty_head")
         for _ in range(3):
             await store.open()
         await store.claim([claim])
         await store.commit([StateCommit(claim, 1, 1, events=(b"lost",), tags=((),))])
         last = (await store.events(None, 0, 10))[-1].position
-        connection.execute("DELETE FROM event")
-        connection.execute("UPDATE head SET position = %s", (head,))
+        connection.execute("DELETE FROM casty_event")
+        connection.execute("UPDATE casty_head SET position = %s", (head,))
         await store.open()
         await store.commit([StateCommit(claim, 1, 2, events=(b"new",), tags=((),))])
         assert [event.event for event in await store.events(None, last, 10)] == [b"new"]
@@ -447,7 +447,7 @@ async def test_postgres_takes_commits_while_all_tables_are_published() -> None:
 async def test_postgres_deletes_many_old_answers_in_several_statements() -> None:
     """One statement for millions of answers would exceed its time limit, and be repeated for ever."""
     async with postgres_store() as (store, connection):
-        connection.execute("INSERT INTO answer SELECT number::text, '', now() FROM generate_series(1, 25000) number")
+        connection.execute("INSERT INTO casty_answer SELECT number::text, '', now() FROM generate_series(1, 25000) number")
         execute, deleted = store._execute, list[int]()
 
         async def execute_counted(statement: LiteralString, *arguments: object) -> list[Any]:
@@ -466,7 +466,7 @@ async def test_node_connects_to_postgres_while_others_commit() -> None:
     stores = [PostgresStore(database) for _ in range(2)]
     identity = await stores[0].open()
     with psycopg.connect(database) as connection:
-        connection.execute("LOCK TABLE message IN ROW EXCLUSIVE MODE")
+        connection.execute("LOCK TABLE casty_message IN ROW EXCLUSIVE MODE")
         with trio.fail_after(5):
             assert await stores[1].open() == identity
     for store in stores:
@@ -480,7 +480,7 @@ async def test_postgres_store_does_not_wait_long_for_a_locked_row() -> None:
     async with postgres_store() as (store, connection):
         await store.claim([claim])
         with connection.transaction():
-            connection.execute("SELECT FROM entity FOR UPDATE")
+            connection.execute("SELECT FROM casty_entity FOR UPDATE")
             with pytest.raises(psycopg.errors.LockNotAvailable):
                 await store.commit([StateCommit(claim, 1, 1)])
 
@@ -489,7 +489,10 @@ async def test_postgres_store_does_not_wait_long_for_a_locked_row() -> None:
 async def test_postgres_store_does_not_create_its_tables_again() -> None:
     """Otherwise, somebody who restores a backup could not create them."""
     async with postgres_store() as (store, connection):
-        connection.execute("DROP TABLE store, entity, event, tag, message, answer, running, head")
+        connection.execute(
+            "DROP TABLE casty_store, casty_entity, casty_event, casty_tag, "
+            "casty_message, casty_answer, casty_running, casty_head"
+        )
         with pytest.raises(psycopg.errors.UndefinedTable):
             await store.open()
         assert connection.execute("SELECT FROM pg_tables WHERE schemaname = 'public'").rowcount == 0
@@ -500,7 +503,10 @@ async def test_postgres_store_can_be_used_after_its_tables_were_emptied() -> Non
     claim = StateClaim("ledger", "ann", 1)
     commit = StateCommit(claim, 1, 1, events=(b"1",), tags=((),))
     async with postgres_store() as (store, connection):
-        connection.execute("TRUNCATE store, entity, event, tag, message, answer, running, head")
+        connection.execute(
+            "TRUNCATE casty_store, casty_entity, casty_event, casty_tag, "
+            "casty_message, casty_answer, casty_running, casty_head"
+        )
         await store.claim([claim])
         with pytest.raises(psycopg.errors.NotNullViolation):  # the event would be lost
             await store.commit([commit])
@@ -595,9 +601,9 @@ CALLS: dict[str, Callable[[PostgresStore, list[StateClaim]], Awaitable[object]]]
 }
 
 MANY_ROWS = """
-INSERT INTO entity SELECT 'account', n::text, 0, 0, 0, 1 FROM generate_series(1, 3000) n;
-INSERT INTO running SELECT 'account', n::text, n FROM generate_series(1, 3000) n;
-INSERT INTO message (kind, id, message, name, due)
+INSERT INTO casty_entity SELECT 'account', n::text, 0, 0, 0, 1 FROM generate_series(1, 3000) n;
+INSERT INTO casty_running SELECT 'account', n::text, n FROM generate_series(1, 3000) n;
+INSERT INTO casty_message (kind, id, message, name, due)
 SELECT 'account', n::text, '', 'timer', now() + n % 2 * interval '1 day' FROM generate_series(1, 3000) n;
 """
 

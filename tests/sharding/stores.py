@@ -22,7 +22,7 @@ class FaultyStore(MemoryStore):
     def __init__(self, running: Iterable[str] = ()) -> None:
         super().__init__()
         rows = [("cart/running", entity_id, hash_of(entity_id)) for entity_id in running]
-        self._database.connection.executemany("INSERT INTO running VALUES (?, ?, ?)", rows)
+        self._database.connection.executemany("INSERT INTO casty_running VALUES (?, ?, ?)", rows)
         self.failing = 0.0
         self.delay = 0.01
         self.commits = 0
@@ -41,4 +41,4 @@ class FaultyStore(MemoryStore):
 
     def remembered_ids(self) -> set[str]:
         """The ids of the remembered entities."""
-        return {entity_id for (entity_id,) in self._database.connection.execute("SELECT id FROM running")}
+        return {entity_id for (entity_id,) in self._database.connection.execute("SELECT id FROM casty_running")}

@@ -164,7 +164,7 @@ class SimulatedStore(MemoryStore):
     def account(self, owner: str) -> Account:
         """The stored state of an account."""
         row = self._database.connection.execute(
-            "SELECT state FROM entity WHERE kind = ? AND id = ?", (TYPE, owner)
+            "SELECT state FROM casty_entity WHERE kind = ? AND id = ?", (TYPE, owner)
         ).fetchone()
         if row is None or row[0] is None:
             return Account()

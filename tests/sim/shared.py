@@ -102,7 +102,7 @@ class SharedNumbers(Invariant):
 def stored_entries(store: MemoryStore) -> dict[str, dict[EntryId, Entry]]:
     """The entries in the store, by the names of their values."""
     found: dict[str, dict[EntryId, Entry]] = {}
-    rows = store._database.connection.execute("SELECT id, state FROM entity WHERE kind = ?", (storage.KIND,))
+    rows = store._database.connection.execute("SELECT id, state FROM casty_entity WHERE kind = ?", (storage.KIND,))
     for number, state in rows:
         for entry_id, entry in storage.decode_values(int(number), state).entries if state is not None else ():
             found.setdefault(entry.key, {})[entry_id] = entry

@@ -30,7 +30,7 @@ def test_confirmed_deposits_survive_faults() -> None:
 async def _commit_of_any_owner(self: MemoryStore, commits: Sequence[StateCommit]) -> list[bool]:
     """Check neither the claim nor the last commit: each of them alone prevents that a former owner overwrites changes."""
     claims = [(commit.claim.number, commit.claim.kind, commit.claim.entity_id) for commit in commits]
-    self._database.connection.executemany("UPDATE entity SET claim = ? WHERE kind = ? AND id = ?", claims)
+    self._database.connection.executemany("UPDATE casty_entity SET claim = ? WHERE kind = ? AND id = ?", claims)
     return await _commit(self, [replace(commit, last_commit=-1) for commit in commits])
 
 
@@ -42,7 +42,7 @@ async def _delete_read_messages(self: MemoryStore, keys: Sequence[tuple[str, str
     found = await _messages(self, keys, limit)
     for message in found:
         if not message.name:
-            self._database.connection.execute("DELETE FROM message WHERE position = ?", (message.position,))
+            self._database.connection.execute("DELETE FROM casty_message WHERE position = ?", (message.position,))
     return found
 
 
