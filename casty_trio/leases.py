@@ -19,12 +19,13 @@ from urllib.parse import quote
 
 import msgspec
 
+from casty_trio.connection_strings import parse_dsn
 from casty_trio.discovery import create_from_text
 from casty_trio.discovery.kubernetes import ACCOUNT, ApiResponse, KubernetesApi, create_tls_context, error_text
 from casty_trio.env import Env, RealEnv
 from casty_trio.errors import SettingsError
 from casty_trio.model.lease import Lease
-from casty_trio.validation import check_given, check_instance, check_seconds, import_extra, parse_dsn, refuse
+from casty_trio.validation import check_given, check_instance, check_seconds, import_extra, refuse
 
 TTL: Final = 40.0
 """Seconds until a lease expires, by default. This is longer than `SingletonSettings.lease_lost_after`, so that the actor of
@@ -80,11 +81,11 @@ class PostgresLease(Lease):
     def __init__(self, name: str, dsn: str = "", *, ttl: float = TTL, env: Env | None = None) -> None:
         _check(name, ttl, env)
         check_given("dsn", dsn, str)
-        self._name, self._dsn = name, dsn
+        self._name = name
         self.ttl: float = ttl
         self._env = env if env is not None else RealEnv()
         (self._psycopg,) = import_extra("postgres", "psycopg")
-        parse_dsn(dsn)  # only to check it
+        self._parameters = parse_dsn(dsn)
 
     def __repr__(self) -> str:
         return f"PostgresLease({self._name!r})"  # the connection string may contain a password
@@ -98,12 +99,12 @@ class PostgresLease(Lease):
     def _execute(self, statement: str, *arguments: object) -> bool:
         """Change the row, and return whether it has changed. The thread of a cancelled call ends some seconds later."""
         limits = {
-            "connect_timeout": TIMEOUT // (1 + self._dsn.count(",")),  # each server gets its share
+            "connect_timeout": TIMEOUT // (1 + self._parameters.get("host", "").count(",")),  # each server gets its share
             "tcp_user_timeout": 1000 * TIMEOUT,
             "keepalives_idle": TIMEOUT,  # otherwise, the thread waits two hours for the answer of a failed machine
             "keepalives_interval": 1,
         }
-        with self._psycopg.connect(self._dsn, autocommit=True, **limits) as connection:
+        with self._psycopg.connect(autocommit=True, **self._parameters | limits) as connection:
             connection.execute(f"SET statement_timeout = '{TIMEOUT}s'")
             try:
                 return bool(connection.execute(statement, arguments).fetchall())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager
+from os import PathLike
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
@@ -38,6 +39,7 @@ from casty_trio.model.statistics import (
     SystemStatistics,
 )
 from casty_trio.persistence.event_reader import PersistedEvent
+from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.store import MOST_KEY_BYTES, StateStore, is_storable
 from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.serialization import refs
@@ -67,7 +69,8 @@ class ActorSystem(System):
         name: name of the system in addresses.
         settings: all `Settings`, or one section of them, such as `ActorSettings`.
         env: access to the clock, randomness and sockets; by default, the real ones.
-        store: keeps the state of durable actors; see `Behaviors.durable_state`.
+        store: keeps the state of durable actors; see `Behaviors.durable_state`. It is the path of a SQLite file, a
+            connection string of PostgreSQL, or a `StateStore`.
 
     Examples:
         >>> import trio
@@ -90,16 +93,16 @@ class ActorSystem(System):
         *,
         settings: Settings | SettingsSection | None = None,
         env: Env | None = None,
-        store: StateStore | None = None,
+        store: StateStore | str | PathLike[str] | None = None,
     ) -> None:
         self._runtime = ActorRuntime(self, name, settings, env)
-        check_instance("store", store, StateStore)
         if store is not None:
             from casty_trio.persistence.service import PersistenceService  # only for programs with a store
 
             codec = StateCodec(Codec(), lambda _: None, _refuse_ref, warn=self._runtime.log.warning)
             messages = _message_codec(self._runtime, codec.codec)
-            self._runtime.persistence = PersistenceService(self._runtime, StoreCalls(self._runtime, store), codec, messages)
+            calls = StoreCalls(self._runtime, parse_store(store))
+            self._runtime.persistence = PersistenceService(self._runtime, calls, codec, messages)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name} with {self.statistics().actors} actors>"
@@ -465,7 +468,7 @@ class ClusteredActorSystem(ActorSystem):
         access: AccessSettings | None = None,
         settings: Settings | SettingsSection | None = None,
         env: Env | None = None,
-        store: StateStore | None = None,
+        store: StateStore | str | PathLike[str] | None = None,
     ) -> None:
         # Programs with a local system do not need these, which are a third of the package.
         from casty_trio.cluster_runtime import ClusterRuntime
@@ -494,7 +497,7 @@ class ClusteredActorSystem(ActorSystem):
             on_downed=on_downed,
             check_serialization=runtime.env.check_serialization if check_serialization is None else check_serialization,
             insecure=insecure,
-            store=store,
+            store=None if store is None else parse_store(store),
         )
 
     @delay_ctrl_c

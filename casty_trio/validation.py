@@ -14,6 +14,7 @@ from functools import cache, partial
 from importlib import import_module
 from typing import Annotated, Any, Final, NoReturn, cast, get_origin, get_type_hints
 
+from casty_trio.connection_strings import safe_repr
 from casty_trio.errors import SettingsError, UsageError
 
 ROLES_MOST: Final = 64
@@ -32,7 +33,7 @@ def is_typed_dict(cls: Any) -> bool:
 
 def refuse(what: str, value: object, allowed: str) -> NoReturn:
     """Raise a `SettingsError` for a value that is not allowed."""
-    raise SettingsError(f"{what} must be {allowed}, not {value!r:.200}")
+    raise SettingsError(f"{what} must be {allowed}, not {safe_repr(value):.200}")
 
 
 def check_message(what: str, value: Any) -> Any:
@@ -217,18 +218,3 @@ def import_extra(extra: str, *modules: str) -> tuple[Any, ...]:
     except ImportError as error:
         library = modules[0].partition(".")[0]
         raise SettingsError(f"{library} is missing: pip install 'casty-trio[{extra}]' ({error})") from error
-
-
-def parse_dsn(dsn: str) -> dict[str, Any]:
-    """Return the parameters in a connection string of PostgreSQL. This needs psycopg.
-
-    Raises:
-        SettingsError: it cannot be read. The error does not repeat it, because there may be a password.
-    """
-    import psycopg
-    from psycopg.conninfo import conninfo_to_dict
-
-    try:
-        return conninfo_to_dict(dsn)
-    except psycopg.ProgrammingError:
-        raise SettingsError("dsn must be a connection string such as 'postgresql://user@host/database'") from None

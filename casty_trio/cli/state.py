@@ -20,6 +20,7 @@ import msgspec
 import trio
 
 from casty_trio.cli.imports import import_object, with_traceback
+from casty_trio.connection_strings import parse_dsn
 from casty_trio.data import storage
 from casty_trio.data.storage import decode_values
 from casty_trio.env import Env
@@ -29,8 +30,8 @@ from casty_trio.model.failures import describe_error
 from casty_trio.model.shared_data import RESERVED, Entries, Entry, EntryId, ValueName
 from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.model.snapshots import MapSnapshot, SetSnapshot
+from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.postgres_store import CONNECT_TIMEOUT, PostgresStore
-from casty_trio.persistence.sqlite_store import SqliteStore
 from casty_trio.persistence.store import MOST_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
 from casty_trio.serialization import refs, state_codec
 from casty_trio.validation import check_given
@@ -112,11 +113,7 @@ def create_store(name: str) -> StateStore:
             store = import_object(name)()
         check_given(f"the result of {name}", store, StateStore)
         return cast("StateStore", store)
-    if name.startswith(("postgresql://", "postgres://")):
-        return PostgresStore(name)
-    if "://" in name:
-        raise SettingsError(f"{name} is neither the path of a SQLite file nor begins with postgresql://")
-    return SqliteStore(name)
+    return parse_store(name)
 
 
 def _names_function(name: str) -> bool:
@@ -135,7 +132,8 @@ def _has_actors(store: StateStore, name: str) -> bool:
         import psycopg
 
         query = "SELECT 1 FROM pg_attribute WHERE attrelid = to_regclass('casty_entity') AND attname = 'last_commit'"
-        with psycopg.connect(name, connect_timeout=CONNECT_TIMEOUT) as server:
+        parameters: dict[str, Any] = {**parse_dsn(name), "connect_timeout": CONNECT_TIMEOUT}
+        with psycopg.connect(**parameters) as server:
             return server.execute(query).fetchone() is not None
     if not Path(name).is_file():
         raise SettingsError(f"{name}: there is no such file")

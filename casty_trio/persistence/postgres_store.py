@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, LiteralString
 
+from casty_trio.connection_strings import parse_dsn
 from casty_trio.errors import UsageError
 from casty_trio.model.entity import hash_of
 from casty_trio.persistence.store import (
@@ -25,7 +26,7 @@ from casty_trio.persistence.store import (
     StoredState,
     claimed_state,
 )
-from casty_trio.validation import parse_dsn, refuse
+from casty_trio.validation import refuse
 
 if TYPE_CHECKING:
     import psycopg
@@ -309,7 +310,7 @@ class PostgresStore(SqlStore):
             "application_name": "casty_trio",
         }
         self._connection: DatabaseConnection[psycopg.Connection] = DatabaseConnection(
-            "PostgreSQL", partial(psycopg.connect, dsn, **options), CALL_TIMEOUT
+            "PostgreSQL", partial(psycopg.connect, **parts | options), CALL_TIMEOUT
         )
         self._has_tables = False
 

@@ -5,6 +5,7 @@ memory, for tests and simulations.
 from __future__ import annotations
 
 import os
+import re
 import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
@@ -16,7 +17,9 @@ from typing import IO, TYPE_CHECKING, Any, Final, LiteralString, TypeVar
 
 import trio
 
+from casty_trio.connection_strings import may_contain_password, safe_repr
 from casty_trio.env import RealEnv
+from casty_trio.errors import SettingsError
 from casty_trio.model.entity import hash_of
 from casty_trio.persistence.store import (
     MOST_FAILURES,
@@ -44,6 +47,15 @@ T = TypeVar("T")
 
 MEMORY: Final = ":memory:"
 """The path of a database without a file."""
+
+NO_PATHS: Final = {
+    r"\A(none|null|undefined|)\Z": "is empty, or the name of a missing value",
+    r"\A[\s'\"`]|[\s'\"`]\Z": "has spaces or quotes around it",
+    r"[\x00-\x1f\ufeff]": "contains control characters",
+    r"\$[\w{(]|%[a-z_]\w*%|\{.*\}|\A~": "contains a variable or ~ that was not expanded",
+    r"://|\A[^/\\]*[:=@]|\A(postgres(ql)?(//.*)?|sqlite)\Z": "looks like a connection string",
+}
+"""Patterns of texts that were probably not meant as paths, with the reasons. A new, empty file would hide the mistake."""
 
 BUSY_TIMEOUT: Final = 10.0
 """Seconds that a transaction waits for another process. A process that is stopped inside a transaction blocks the others."""
@@ -161,16 +173,16 @@ class SqliteStore(SqliteTables):
     Parameters:
         path: path of the file; the system creates it. Up to three more files with the same beginning appear beside it.
 
+    Raises:
+        SettingsError: the path looks like a mistake, such as a connection string or ``$DATABASE_URL``.
+
     Examples:
         >>> async with ActorSystem("bank", store=SqliteStore("bank.db")) as system:
         ...     system.spawn(account("ann"), "ann")
     """
 
     def __init__(self, path: str | PathLike[str]) -> None:
-        if not isinstance(path, str | PathLike):
-            refuse("path", path, "a path")
-        if fspath(path) in ("", MEMORY):
-            refuse("path", path, "the path of a file; MemoryStore keeps state in memory")
+        _check_path(path)
         self._path = fspath(path)
         self._connection: DatabaseConnection[Database] = DatabaseConnection(
             self._path, partial(Database, self._path, RealEnv().wall_time), CALL_TIMEOUT
@@ -222,6 +234,21 @@ class MemoryStore(SqliteTables):
     async def _run(self, work: Callable[[Database], T]) -> T:
         await trio.lowlevel.checkpoint()
         return work(self._database)
+
+
+def _check_path(path: str | PathLike[str]) -> None:
+    if not isinstance(path, str | PathLike) or not isinstance(text := fspath(path), str):
+        refuse("path", path, "a path")
+    if text == MEMORY:
+        refuse("path", path, "the path of a file; MemoryStore keeps state in memory")
+    name = text.removeprefix(Path(text).drive)
+    reasons = [reason for pattern, reason in NO_PATHS.items() if re.search(pattern, name, re.IGNORECASE)]
+    if reasons or may_contain_password(name):
+        raise SettingsError(
+            f"the store {safe_repr(text):.200} {reasons[0] if reasons else 'looks like a connection string'}. For SQLite, "
+            "write the path of a file, such as 'shop.db' or './name=unusual.db'. For PostgreSQL, pass store= a text such "
+            "as 'postgresql://user@host/database'."
+        )
 
 
 def _continuous_time() -> Callable[[], float]:

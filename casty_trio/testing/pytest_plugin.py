@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Generator
 from importlib import import_module
 from importlib.util import find_spec
+from os import PathLike
 from typing import Any
 
 import pytest
@@ -53,13 +54,15 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
 
 
 @pytest.fixture
-def actor_store() -> StateStore | None:
+def actor_store() -> StateStore | str | PathLike[str] | None:
     """The store of `actor_system`; None unless a test module or ``conftest.py`` defines a fixture of this name."""
     return None
 
 
 @async_fixture
-async def actor_system(actor_failures: ActorFailures, actor_store: StateStore | None) -> AsyncGenerator[ActorSystem, None]:
+async def actor_system(
+    actor_failures: ActorFailures, actor_store: StateStore | str | PathLike[str] | None
+) -> AsyncGenerator[ActorSystem, None]:
     """An `ActorSystem` for one test. The test fails if any actor fails. This fixture needs pytest-trio.
 
     After the test, actors handle the messages that are still queued, and those that follow from them, so that a failure on

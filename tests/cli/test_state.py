@@ -250,7 +250,7 @@ def test_several_failed_messages_are_resolved_at_once(
         (("show", "STORE", "cart"), "'cart' is not an entity"),
         (("show", "STORE", "cart/eve"), "has no state of cart/eve"),
         (("events", "STORE", "/main", "--tag", "tea"), "leave out TYPE/ID"),
-        (("ls", "mysql://shop"), "mysql://shop is neither the path of a SQLite file nor begins with postgresql://"),
+        (("ls", "mysql://shop"), "the store 'mysql://shop' looks like a connection string"),
         (("ls", "/"), "/: there is no such file"),
     ],
 )
