@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Any, Final, LiteralString
 from casty_trio.connection_strings import parse_dsn
 from casty_trio.errors import UsageError
 from casty_trio.model.entity import hash_of
+from casty_trio.persistence.age import AGE_COUNTER
 from casty_trio.persistence.store import (
     MOST_FAILURES,
+    MOST_FORGOTTEN,
     RETRY_DELAY,
     DatabaseConnection,
     SqlStore,
@@ -71,8 +73,9 @@ CREATE TABLE IF NOT EXISTS casty_message (
 CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, position);
 CREATE INDEX IF NOT EXISTS casty_message_waiting ON casty_message (due, position);
 CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, due) WHERE name <> '';
-CREATE TABLE IF NOT EXISTS casty_answer (ask text PRIMARY KEY, reply bytea NOT NULL, at timestamptz NOT NULL DEFAULT now());
+CREATE TABLE IF NOT EXISTS casty_answer (ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL);
 CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at);
+CREATE TABLE IF NOT EXISTS casty_age (id integer PRIMARY KEY, seconds bigint NOT NULL);
 CREATE TABLE IF NOT EXISTS casty_running ( -- the ids of remembered entities
     kind text, id text, hash bigint NOT NULL, PRIMARY KEY (kind, id)
 );
@@ -160,9 +163,10 @@ CHANGE_ONE_ROW: Final = f"""
 """
 """For a single actor, which is usual on a node that is not busy. It takes a fifth less time than `CHANGE_ROWS`."""
 
-ADD_ANSWERS: Final = """
+ADD_ANSWERS: Final = f"""
 , stored_answers AS (
-    INSERT INTO casty_answer (ask, reply) SELECT ask, reply FROM answered JOIN accepted USING (n)
+    INSERT INTO casty_answer (ask, reply, at)
+    SELECT ask, reply, {AGE_COUNTER} FROM answered JOIN accepted USING (n)
 )
 """
 
@@ -240,9 +244,11 @@ ORDER BY position
 """
 """For a join, the planner would read all events from the first one."""
 
-FORGET: Final = """
+FORGET: Final = f"""
 DELETE FROM casty_answer
-WHERE ask = ANY(ARRAY(SELECT ask FROM casty_answer WHERE at < now() - ? * interval '1 second' ORDER BY at LIMIT ?))
+WHERE ask = ANY(ARRAY(
+    SELECT ask FROM casty_answer WHERE at < {AGE_COUNTER} - ?::bigint ORDER BY at LIMIT ?
+))
 RETURNING 1
 """
 
@@ -251,9 +257,6 @@ UPDATE casty_head SET position = greatest(position, (extract(epoch FROM clock_ti
 """
 """Raises the position to the time in microseconds. After a failover or a restored backup, the database may lack the last
 events, but readers continue after the positions that they have seen. So new events need higher positions."""
-
-MOST_FORGOTTEN: Final = 10_000
-"""Old answers that one statement deletes. Millions of them would exceed its time limit."""
 
 MESSAGE_COLUMNS: Final = (
     "kind, id, message, name, greatest(0, extract(epoch FROM due - now())::float8), position, failures, attempts"

@@ -40,6 +40,7 @@ from casty_trio.model.entity import EntityInfo
 from casty_trio.model.events import StateRecovered, StateRecoveryFailed
 from casty_trio.model.failures import UnstorableIdError
 from casty_trio.model.statistics import StoreStatistics
+from casty_trio.persistence.age import count_age
 from casty_trio.persistence.attempts import Attempts
 from casty_trio.persistence.durable_actor import MOST_MESSAGES, Change, ChangeQueue, DurableActor, DurableState, Key
 from casty_trio.persistence.event_reader import EventReader
@@ -70,8 +71,8 @@ DEADLINE_INTERVAL: Final = 0.05
 """Seconds between two checks of the deadlines of asks."""
 
 ANSWER_AGE: Final = 600.0
-"""Seconds for which the replies to asks are kept, in case they are repeated. Longer than `REPEAT_FOR`, because the last
-repetition may arrive late."""
+"""Seconds of the age counter for which the replies to asks are kept, in case they are repeated. Longer than `REPEAT_FOR`,
+because the last repetition may arrive late, and the counter may be one `AGE_STEP` ahead."""
 
 SEARCH_INTERVAL: Final = 1.0
 """Seconds between two searches for messages that nobody has read. A search ends when it has woken `BATCH` actors, because
@@ -79,9 +80,6 @@ all of them load their state then."""
 
 FULL_SEARCH_INTERVAL: Final = 60.0
 """Seconds after which the searches begin with the oldest message again."""
-
-FORGET_INTERVAL: Final = 30.0
-"""Seconds between two deletions of old answers."""
 
 RELEASE_INTERVAL: Final = 1.0
 """Seconds between two releases of the claims of stopped actors. One call takes many, so that it hardly delays commits."""
@@ -382,11 +380,12 @@ class PersistenceService:
                 woken = 0
                 await trio.sleep(SEARCH_INTERVAL)
 
-    async def _forget_answers(self) -> None:
-        """Delete old answers regularly. After a stop of the cluster, this may take a minute, and the searches continue."""
-        while True:
-            await trio.sleep(FORGET_INTERVAL)
-            await self._calls.retry(partial(self._store.forget_answers, ANSWER_AGE))
+    async def _advance_age(self, seen: int, seconds: int) -> int:
+        return await self._calls.retry(partial(self._store.advance_age, seen, seconds))
+
+    async def _remove_old(self) -> None:
+        """Delete the rows that have expired. Millions of them may take a minute, and the searches continue meanwhile."""
+        await self._calls.retry(partial(self._store.forget_answers, ANSWER_AGE))
 
     # --- The store ----------------------------------------------------------------------------------------------------
 
@@ -395,7 +394,7 @@ class PersistenceService:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_asks, name="slow store")
             nursery.start_soon(self._search, name="stored messages")
-            nursery.start_soon(self._forget_answers, name="old answers")
+            nursery.start_soon(count_age, self._advance_age, self._remove_old, name="old rows")
             nursery.start_soon(self._release_regularly, name="ended claims")
             try:
                 await self._calls.retry(trio.lowlevel.checkpoint)  # opens the store, so that the other nodes learn its id

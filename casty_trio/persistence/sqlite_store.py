@@ -21,8 +21,10 @@ from casty_trio.connection_strings import may_contain_password, safe_repr
 from casty_trio.env import RealEnv
 from casty_trio.errors import SettingsError
 from casty_trio.model.entity import hash_of
+from casty_trio.persistence.age import AGE_COUNTER
 from casty_trio.persistence.store import (
     MOST_FAILURES,
+    MOST_FORGOTTEN,
     RETRY_DELAY,
     UNCHANGED,
     DatabaseConnection,
@@ -89,8 +91,9 @@ TABLES: Final = (
     "CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, position)",
     "CREATE INDEX IF NOT EXISTS casty_message_due ON casty_message (due)",
     "CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, due) WHERE name <> ''",
-    "CREATE TABLE IF NOT EXISTS casty_answer (ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at REAL NOT NULL) WITHOUT ROWID",
+    "CREATE TABLE IF NOT EXISTS casty_answer (ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL) WITHOUT ROWID",
     "CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at)",
+    "CREATE TABLE IF NOT EXISTS casty_age (id INTEGER PRIMARY KEY, seconds INTEGER NOT NULL)",
     # The ids of remembered entities:
     """CREATE TABLE IF NOT EXISTS casty_running (
         kind TEXT, id TEXT, hash INTEGER NOT NULL, PRIMARY KEY (kind, id)
@@ -147,7 +150,10 @@ class SqliteTables(SqlStore):
         return [StoredMessage(*row) for row in await self._run(select)]
 
     async def forget_answers(self, age: float) -> None:
-        await self._execute("DELETE FROM casty_answer WHERE at < now() - ?", age)
+        old = f"SELECT ask FROM casty_answer WHERE at < {AGE_COUNTER} - ? LIMIT ?"
+        forget = f"DELETE FROM casty_answer WHERE ask IN ({old}) RETURNING 1"
+        while len(await self._execute(forget, age, MOST_FORGOTTEN)) == MOST_FORGOTTEN:
+            pass
 
     async def delete(self, kind: str, entity_id: str) -> bool:
         return await self._transaction(lambda database: _delete(database, kind, entity_id))
@@ -372,7 +378,7 @@ def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
         position = database.execute(insert, (*key, revision, commit.at, event)).lastrowid
         database.executemany("INSERT OR IGNORE INTO casty_tag VALUES (?, ?)", [(tag, position) for tag in tags])
     if commit.answers:
-        database.executemany("INSERT INTO casty_answer VALUES (?, ?, now())", commit.answers)
+        database.executemany(f"INSERT INTO casty_answer VALUES (?, ?, {AGE_COUNTER})", commit.answers)
     _commit_messages(database, commit)
     if commit.started:
         started = [(claim.kind, each, hash_of(each)) for each in commit.started]

@@ -32,6 +32,7 @@ from outcome import Outcome, capture
 
 from casty_trio.env import RealEnv, default_env
 from casty_trio.errors import UsageError
+from casty_trio.persistence.age import AGE_COUNTER
 
 T = TypeVar("T")
 
@@ -330,7 +331,19 @@ class StateStore(ABC):
 
     @abstractmethod
     async def forget_answers(self, age: float) -> None:
-        """Delete the answers, and the attempts of asks, that were stored more than so many seconds ago."""
+        """Delete the answers, and the attempts of asks, that are more than ``age`` seconds old by the age counter."""
+
+    @abstractmethod
+    async def advance_age(self, seen: int, seconds: int) -> int:
+        """Raise the age counter to ``seen + seconds``, and return its present value. It starts at 0.
+
+        Rows expire by this counter, because a wall clock may jump. The call changes nothing if the counter is higher
+        already, or if it is lower than ``seen``, as after a restored backup.
+
+        Parameters:
+            seen: the value that an earlier call has returned.
+            seconds: the time that has passed at least since that call; 0 only reads the counter.
+        """
 
     @abstractmethod
     async def attempts(self, message: MessageId) -> int:
@@ -425,9 +438,17 @@ ATTEMPTS_OF: Final = "attempts/"
 """The prefix of the rows in the table ``answer`` that contain the attempts of an ask. They expire like its reply."""
 
 RECORD_ASK: Final = f"""
-INSERT INTO casty_answer (ask, reply, at) SELECT ?, ?, now() WHERE {IS_OWNER}
+INSERT INTO casty_answer (ask, reply, at) SELECT ?, ?, {AGE_COUNTER} WHERE {IS_OWNER}
 ON CONFLICT (ask) DO UPDATE SET reply = excluded.reply, at = excluded.at RETURNING 1
 """
+
+ADVANCE_AGE: Final = """
+INSERT INTO casty_age AS age (id, seconds) VALUES (1, ?)
+ON CONFLICT (id) DO UPDATE SET seconds = ? WHERE age.seconds >= ? AND age.seconds < ? RETURNING 1
+"""
+
+MOST_FORGOTTEN: Final = 10_000
+"""Old answers that one statement deletes. Millions of them would exceed its time limit."""
 
 
 def claimed_state(*columns: Any) -> StoredState:
@@ -468,6 +489,12 @@ class SqlStore(StateStore):
     async def answer(self, ask_id: str) -> bytes | None:
         rows = await self._execute("SELECT reply FROM casty_answer WHERE ask = ?", ask_id)
         return rows[0][0] if rows else None
+
+    async def advance_age(self, seen: int, seconds: int) -> int:
+        if seconds:
+            await self._execute(ADVANCE_AGE, seconds, seen + seconds, seen, seen + seconds)
+        [(present,)] = await self._execute(f"SELECT {AGE_COUNTER}")
+        return int(present)
 
     async def attempts(self, message: MessageId) -> int:
         if isinstance(message, str):

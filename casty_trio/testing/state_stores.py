@@ -283,6 +283,22 @@ async def _check_answers(one: StateStore, other: StateStore) -> None:
     _require(await other.answer("a.0.1") is None, "forget_answers() deletes old answers")
 
 
+async def _check_age(one: StateStore, other: StateStore) -> None:
+    claim, seen = _claim("ann", 1, kind="aging"), await one.advance_age(0, 0)
+    _expect(await one.advance_age(seen, 30), seen + 30, "advance_age() raises the counter")
+    _expect(await other.advance_age(seen, 30), seen + 30, "two nodes do not count the same time twice")
+    _expect(await other.advance_age(seen, 10), seen + 30, "advance_age() never lowers the counter")
+    _expect(await other.advance_age(seen + 100, 10), seen + 30, "advance_age() ignores a value that the counter has not had")
+    await one.claim([claim])
+    await _commit(one, StateCommit(claim, 1, 1, answers=(("d.0.1", b"yes"),)))
+    await one.record_attempts(claim, "d.0.2", 1)
+    await other.advance_age(seen + 30, 20)
+    for age, expected in ((20, (b"yes", 1)), (19, (None, 0))):
+        await one.forget_answers(age)
+        found = await other.answer("d.0.1"), await other.attempts("d.0.2")
+        _expect(found, expected, "answers and attempts age by the counter, from its value at their commit")
+
+
 async def _check_refusals(one: StateStore, other: StateStore) -> None:
     """Each reason to refuse a change, alone and in a batch: a store may have different statements for the two."""
     claim, beside = _claim("refused", 1, kind="refusing"), _claim("beside", 2, kind="refusing")
@@ -488,6 +504,7 @@ CHECKS: Final = (
     _check_events,
     _check_lists,
     _check_answers,
+    _check_age,
     _check_messages,
     _check_due_messages,
     _check_failed_messages,

@@ -41,7 +41,7 @@ from casty_trio import (
 )
 from casty_trio.actors.mailbox import MESSAGES_WAITING
 from casty_trio.persistence import sqlite_store
-from casty_trio.persistence.service import FORGET_INTERVAL
+from casty_trio.persistence.age import FIRST_STEP
 from casty_trio.persistence.store import DatabaseConnection, StateClaim, StateCommit, StoredState
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import Panic
@@ -587,7 +587,7 @@ async def test_system_ends_without_an_error_during_a_call_that_cannot_be_cancell
 
     store = SlowStore()
     async with ActorSystem(store=store):
-        await trio.sleep(FORGET_INTERVAL + 1)
+        await trio.sleep(FIRST_STEP + 1)
         assert not store.ended
     assert store.ended
 
