@@ -19,7 +19,7 @@ SCHEME: Final = re.compile(r"\Apostgres(ql)?(\+\w+)?://", re.IGNORECASE)
 KEYWORD: Final = re.compile(r"\w+\s*=")
 """The start of libpq's other form, ``host=db dbname=shop``."""
 
-PASSWORD_KEYWORD: Final = re.compile(r"(pass(word|wd)?|pwd|secret)['\"]?\s*(=|:|%3D)", re.IGNORECASE)
+PASSWORD_KEYWORD: Final = re.compile(r"(password|passwd|pwd|(?<![a-z])pass|secret)['\"]?\s*(=|:|%3D)", re.IGNORECASE)
 
 PASSWORD_IN_URL: Final = re.compile(r":.*(@|%40)|:/+[^/]*:(?!\d*([/?,]|\Z))", re.DOTALL)
 """A colon before an ``@``, or before something that is not a port."""

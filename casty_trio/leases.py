@@ -19,7 +19,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from casty_trio.connection_strings import parse_dsn
+from casty_trio.connection_strings import may_contain_password, parse_dsn
 from casty_trio.discovery import create_from_text
 from casty_trio.discovery.kubernetes import ACCOUNT, ApiResponse, KubernetesApi, create_tls_context, error_text
 from casty_trio.env import Env, RealEnv
@@ -53,7 +53,7 @@ RELEASE: Final = "DELETE FROM lease WHERE name = %s AND holder = %s RETURNING ho
 
 
 def _check(name: str, ttl: float, env: Env | None) -> None:
-    if not isinstance(name, str) or not name:
+    if not isinstance(name, str) or not name or may_contain_password(name):
         refuse("name", name, "the name of a lease")
     check_seconds("ttl", ttl, positive=True, finite=True)
     check_instance("env", env, Env)

@@ -14,7 +14,7 @@ from functools import cache, partial
 from importlib import import_module
 from typing import Annotated, Any, Final, NoReturn, cast, get_origin, get_type_hints
 
-from casty_trio.connection_strings import safe_repr
+from casty_trio.connection_strings import may_contain_password, safe_repr
 from casty_trio.errors import SettingsError, UsageError
 
 ROLES_MOST: Final = 64
@@ -141,6 +141,8 @@ def check_host(what: str, value: object) -> None:
     """Check for a host name or IP address, without looking it up."""
     if not isinstance(value, str) or len(value) > LONGEST_HOST:
         refuse(what, value, f"a text of at most {LONGEST_HOST} characters")
+    if may_contain_password(value):
+        refuse(what, value, "a host name or IP address")
     if value.startswith("["):  # as in a URL; resolvers would take it for an unknown name
         refuse(what, value, f"an address without brackets, such as {value.strip('[]') or '::1'!r}")
 

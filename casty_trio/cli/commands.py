@@ -28,9 +28,11 @@ from casty_trio import leases
 from casty_trio.actors.system_shutdown import SIGNAL_RECEIVED, termination_signals
 from casty_trio.cli.freeze_monitor import BEAT, open_monitor
 from casty_trio.cli.imports import import_object, with_traceback
+from casty_trio.cli.passwords import check_passwords, hide_arguments
 from casty_trio.cli.state import STORE, add_state_commands, create_store, write_json, write_rows
 from casty_trio.client.client import ClusterClient
 from casty_trio.cluster.downing import DowningStrategy, KeepLease, KeepMajority, KeepOldest
+from casty_trio.connection_strings import may_contain_password, safe_repr
 from casty_trio.discovery import DISCOVERIES, from_text
 from casty_trio.discovery.lookups import DEFAULT_PORT, ask_once, parse_address
 from casty_trio.env import Env, RealEnv
@@ -80,8 +82,10 @@ def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
         Zm9ydHktdHdvIGFuZCBub3QgYSBieXRlIGxlc3MgMTIzNDU
         0
     """
+    replacements = dict(OPTIONS)
     try:
         options = _parser().parse_args(arguments)
+        replacements = check_passwords(options) | OPTIONS
         code: int = options.run(options, env if env is not None else RealEnv()) or 0
         sys.stdout.flush()
         return code
@@ -90,19 +94,19 @@ def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
         return 1
     except (CastyError, OSError) as error:
         text = "".join(f"{line}\n" for line in (error, *getattr(error, "__notes__", ())))
-        for argument, option in OPTIONS.items():
-            text = text.replace(argument, option)
+        for original, replacement in replacements.items():
+            text = text.replace(original, replacement)
         sys.stderr.write(text)
         return 1
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = OptionParser(
         prog="python -m casty_trio",
         description="Run nodes, inspect clusters, and create secrets and certificates. Options may also come from "
         "environment variables, such as CASTY_NODE_ID for --node-id.",
     )
-    commands = parser.add_subparsers(required=True, metavar="COMMAND", parser_class=OptionParser)
+    commands = parser.add_subparsers(required=True, metavar="COMMAND")
 
     def client_command(name: str, run: ClientCommand, help_text: str, *, has_json: bool = True) -> argparse.ArgumentParser:
         command = commands.add_parser(name, help=help_text)
@@ -436,7 +440,7 @@ def _read_message(options: argparse.Namespace) -> tuple[type, dict[str, Any], st
     except KeyError as error:
         raise SettingsError(f"{cls.__name__} has no field {error}") from error
     except (ValueError, TypeError, msgspec.MsgspecError) as error:  # in older releases, MsgspecError is not a ValueError
-        raise SettingsError(f"{cls.__name__} cannot hold {options.fields!r:.100}: {error}") from error
+        raise SettingsError(f"{cls.__name__} cannot hold {safe_repr(options.fields):.100}: {error}") from error
     refs = [name for name, hint in hints.items() if name not in fields and runtime_class(hint) is ActorRef]
     return cls, fields, input_name(cls, refs[0]) if refs else None
 
@@ -619,6 +623,7 @@ class OptionParser(argparse.ArgumentParser):
         self.allow_abbrev = False  # an abbreviated option would not replace its variable
         self._variables: dict[str, str] = {}
         """The variables from which options were read, by the names of the options."""
+        self._has_password = False
 
     def parse_known_args(  # pyright: ignore[reportIncompatibleMethodOverride] # typeshed has overloads
         self, args: Iterable[str] | None = None, namespace: Any = None
@@ -633,10 +638,14 @@ class OptionParser(argparse.ArgumentParser):
                 if value := RealEnv().variable(variable):
                     self._variables[name] = variable
                     from_variables += _arguments(name, action, value, variable)
+        quotable = given + [each for each in from_variables if not each.startswith("--store=")]
+        self._has_password = any(map(may_contain_password, quotable))
         return super().parse_known_args([*from_variables, *given], namespace)
 
     def error(self, message: str) -> NoReturn:
         """Print an error and the usage, and exit. The error names the variable with a wrong value."""
+        if self._has_password:
+            message = hide_arguments(message)
         name, _, reason = message.removeprefix("argument ").partition(": ")
         super().error(f"{self._variables[name]}: {reason}" if name in self._variables else message)
 
@@ -655,5 +664,5 @@ def _arguments(name: str, action: argparse.Action, value: str, variable: str) ->
     if action.nargs != 0:
         return [f"{name}={part}" for part in (_split(value) if isinstance(action.default, list) else [value])]
     if value.lower() not in ("true", "1", "false", "0"):
-        raise SettingsError(f"{variable} is on or off: write true or false, not {value!r:.50}")
+        raise SettingsError(f"{variable} is on or off: write true or false, not {safe_repr(value):.50}")
     return [name] if value.lower() in ("true", "1") else []

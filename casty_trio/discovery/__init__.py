@@ -12,6 +12,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from casty_trio.connection_strings import HIDDEN, may_contain_password
 from casty_trio.discovery.aws import Ec2Discovery as Ec2Discovery, EcsDiscovery as EcsDiscovery
 from casty_trio.discovery.azure import AzureTableDiscovery as AzureTableDiscovery
 from casty_trio.discovery.kubernetes import Kubernetes as Kubernetes
@@ -76,14 +77,15 @@ def create_from_text(text: str, kinds: Mapping[str, Callable[..., T]], what: str
     kind, _, rest = text.partition(":")
     name, _, query = rest.partition("?")
     make = kinds.get(kind)
-    if make is None or not name:
-        raise SettingsError(f"{kind!r:.50} is no {what}: write KIND:NAME?OPTION=VALUE, with a kind of {', '.join(kinds)}")
+    if make is None or not name or name.startswith("//") or may_contain_password(f"{kind}:{name}"):
+        shown = HIDDEN if may_contain_password(text) else repr(kind if make is None else text)
+        raise SettingsError(f"{shown:.50} is no {what}: write KIND:NAME?OPTION=VALUE, with a kind of {', '.join(kinds)}")
     hints = get_type_hints(getattr(make, "__init__") if isinstance(make, type) else make)  # noqa: B009 - mypy refuses `make.__init__`
     options: dict[str, Any] = {}
     for part in filter(None, query.split("&")):
         option, _, value = part.partition("=")
         if option not in hints:
-            raise SettingsError(f"{kind}:{name} has no option {option!r}")
+            raise SettingsError(f"{kind}:{name} has no option {HIDDEN if may_contain_password(text) else repr(option)}")
         try:
             options[option] = _convert(unquote(value), hints[option])
         except msgspec.ValidationError as error:

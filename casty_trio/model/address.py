@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
+from casty_trio.connection_strings import safe_repr
 from casty_trio.errors import InvalidNameError
 from casty_trio.validation import refuse
 
@@ -37,7 +38,8 @@ def check_name(name: str, what: str = "actor") -> str:
             a control character.
     """
     if not isinstance(name, str) or not _NAME.fullmatch(name) or name in (".", ".."):
-        raise InvalidNameError(f"{name!r} is not a valid {what} name: use 1 to 255 of A-Z a-z 0-9 _.~:@$+=,;!*'()&%-")
+        allowed = "1 to 255 of A-Z a-z 0-9 _.~:@$+=,;!*'()&%-"
+        raise InvalidNameError(f"{safe_repr(name)} is not a valid {what} name: use {allowed}")
     return name
 
 

@@ -1,0 +1,51 @@
+"""Keeps the passwords of connection strings out of the errors of all commands.
+
+A command may quote any argument in an error, whole or in pieces. So a connection string in a wrong place never reaches it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from typing import Final, cast
+
+from casty_trio.connection_strings import HIDDEN, may_contain_password
+from casty_trio.errors import SettingsError
+from casty_trio.persistence.locations import parse_store
+
+STORES: Final = frozenset({"store", "source", "target"})
+"""The arguments that name a store."""
+
+SELF_CHECKING: Final = frozenset({"discovery", "downing", "fields", "run"})
+"""Further arguments that may contain a password. Their own errors hide it."""
+
+
+def check_passwords(options: argparse.Namespace) -> dict[str, str]:
+    """Return the connection strings with passwords in a command line, each with the text that errors show instead.
+
+    Raises:
+        SettingsError: one is malformed, or in a place that takes no store.
+    """
+    values: dict[str, object] = vars(options)
+    texts = {name: _as_text(value) for name, value in values.items() if name not in SELF_CHECKING}
+    suspects = {name: text for name, text in texts.items() if may_contain_password(text)}
+    shown = {text: repr(parse_store(text)) for name, text in suspects.items() if name in STORES}
+    for name, text in suspects.items():
+        if name not in STORES and re.match(r"[^/]*[:=]|\W*postgres", text):  # user/mailto:ann@example.com is an entity
+            raise SettingsError(
+                f"the argument '{name}' looks like a connection string with a password: check the order of the arguments, "
+                "and put the connection string in quotes"
+            )
+    return shown
+
+
+def _as_text(value: object) -> str:
+    return ",".join(map(str, cast("list[object]", value))) if isinstance(value, list) else str(value)
+
+
+def hide_arguments(message: str) -> str:
+    """Cut an error of argparse before the first argument that it repeats.
+
+    The shell splits a password at its spaces, so any argument may be a piece of it.
+    """
+    return re.sub(r"(['\"]|(?<=unrecognized arguments: )).*", HIDDEN, message, count=1, flags=re.DOTALL)
