@@ -155,6 +155,7 @@ from casty_trio.model.lease import (
     LeaseLost as LeaseLost,
 )
 from casty_trio.model.member import Member as Member, MemberStatus as MemberStatus
+from casty_trio.model.member_table import MemberChange as MemberChange, MemberRow as MemberRow, MemberTable as MemberTable
 from casty_trio.model.pubsub import (
     ClientReceptionist as ClientReceptionist,
     Delivery as Delivery,

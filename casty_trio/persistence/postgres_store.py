@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, LiteralString
 from casty_trio.connection_strings import parse_dsn
 from casty_trio.errors import UsageError
 from casty_trio.model.entity import hash_of
+from casty_trio.model.member_table import MemberChange
 from casty_trio.persistence.age import AGE_COUNTER
 from casty_trio.persistence.store import (
     MOST_FAILURES,
@@ -27,6 +28,8 @@ from casty_trio.persistence.store import (
     StoredMessage,
     StoredState,
     claimed_state,
+    cluster_values,
+    member_values,
 )
 from casty_trio.validation import refuse
 
@@ -76,6 +79,13 @@ CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, due) 
 CREATE TABLE IF NOT EXISTS casty_answer (ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL);
 CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at);
 CREATE TABLE IF NOT EXISTS casty_age (id integer PRIMARY KEY, seconds bigint NOT NULL);
+CREATE TABLE IF NOT EXISTS casty_cluster (
+    system text PRIMARY KEY, version bigint NOT NULL, id bigint NOT NULL, secrets text NOT NULL
+);
+CREATE TABLE IF NOT EXISTS casty_member (
+    uid bigint PRIMARY KEY, system text NOT NULL, host text NOT NULL, port integer NOT NULL, node_id text NOT NULL,
+    roles text NOT NULL, joined bigint NOT NULL, counter bigint NOT NULL
+);
 CREATE TABLE IF NOT EXISTS casty_running ( -- the ids of remembered entities
     kind text, id text, hash bigint NOT NULL, PRIMARY KEY (kind, id)
 );
@@ -86,10 +96,37 @@ INSERT INTO casty_head SELECT 0 WHERE NOT EXISTS (SELECT FROM casty_head);
 """``head`` contains the position of the last event or a later one. A commit with events locks it until its end, so positions
 appear in the order of the commits."""
 
-CLAIM: Final = """
+CHANGE_MEMBERS: Final = """
+WITH raised AS (
+    INSERT INTO casty_cluster AS c VALUES (?::text, ?::bigint, ?::bigint, ?::text)
+    ON CONFLICT (system) DO UPDATE SET version = excluded.version, id = excluded.id, secrets = excluded.secrets
+    WHERE c.version + 1 = excluded.version AND ?::int = (
+        SELECT count(*) FROM (
+            SELECT FROM unnest(?::bigint[], ?::bigint[]) AS w(uid, counter)
+            JOIN casty_member m USING (uid, counter) FOR UPDATE OF m
+        ) AS unchanged
+    )
+    RETURNING 1
+), removed AS (
+    DELETE FROM casty_member WHERE uid = ANY(?::bigint[]) AND EXISTS (SELECT FROM raised)
+), added AS (
+    INSERT INTO casty_member
+    SELECT * FROM unnest(?::bigint[], ?::text[], ?::text[], ?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[])
+    WHERE EXISTS (SELECT FROM raised)
+    ON CONFLICT (uid) DO UPDATE SET joined = excluded.joined
+)
+SELECT 1 FROM raised
+"""
+"""Locks the row of the cluster first, so that two changes cannot wait for each other."""
+
+IS_NOT_DOWN: Final = "(w.member = 0 OR (SELECT true FROM casty_member WHERE uid = w.member))"
+"""Whether the node of the claim ``w`` is in the table of members, if it has to be."""
+
+CLAIM: Final = f"""
 WITH w AS MATERIALIZED (
-    SELECT * FROM unnest(?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[])
-        AS w(kind, id, cluster, term, number, claim, former)
+    SELECT * FROM unnest(?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[])
+        AS w(kind, id, cluster, term, number, claim, former, member)
+    WHERE {IS_NOT_DOWN}
 )
 INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim)
 SELECT kind, id, cluster, term, number, claim FROM w ORDER BY kind, id
@@ -124,10 +161,10 @@ WITH answered AS MATERIALIZED (
 `CHANGE_ONE_ROW` or `CHANGE_ROWS`, which returns the actors that are ``accepted``. Further parts store something only for
 these actors."""
 
-ROW_COLUMNS: Final = "n, kind, id, claim, revision, number, state, state_revision, last_commit"
+ROW_COLUMNS: Final = "n, kind, id, claim, revision, number, state, state_revision, last_commit, member"
 
-MAY_COMMIT: Final = """
-(e.kind, e.id, e.claim) = (w.kind, w.id, w.claim) AND w.last_commit IN (-1, e.last_commit)
+MAY_COMMIT: Final = f"""
+(e.kind, e.id, e.claim) = (w.kind, w.id, w.claim) AND w.last_commit IN (-1, e.last_commit) AND {IS_NOT_DOWN}
 AND NOT EXISTS (SELECT FROM answered a WHERE a.n = w.n AND (SELECT true FROM casty_answer x WHERE x.ask = a.ask))
 """
 """Whether the change ``w`` of the row ``e`` is accepted. The subquery is three times as fast as a join with ``answer``."""
@@ -142,8 +179,8 @@ SET revision = w.revision, last_commit = w.number,
 CHANGE_ROWS: Final = f"""
 , locked AS MATERIALIZED (
     SELECT w.*
-    FROM unnest(?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bytea[], ?::bigint[], ?::bigint[])
-        AS w({ROW_COLUMNS})
+    FROM unnest(?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bytea[], ?::bigint[], ?::bigint[],
+        ?::bigint[]) AS w({ROW_COLUMNS})
     JOIN casty_entity e ON {MAY_COMMIT}
     ORDER BY e.kind, e.id
     FOR UPDATE OF e
@@ -156,7 +193,7 @@ CHANGE_ROWS: Final = f"""
 CHANGE_ONE_ROW: Final = f"""
 , accepted AS (
     {UPDATE_ROW}
-    FROM (VALUES (?::int, ?::text, ?::text, ?::bigint, ?::bigint, ?::bigint, ?::bytea, ?::bigint, ?::bigint))
+    FROM (VALUES (?::int, ?::text, ?::text, ?::bigint, ?::bigint, ?::bigint, ?::bytea, ?::bigint, ?::bigint, ?::bigint))
         AS w({ROW_COLUMNS})
     WHERE {MAY_COMMIT} RETURNING w.n, e.kind, e.id
 )
@@ -333,15 +370,15 @@ class PostgresStore(SqlStore):
         return PostgresStore(self._dsn)
 
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
-        given = [(claim.kind, claim.entity_id, claim.cluster, *claim.token, claim.number, claim.former) for claim in claims]
-        rows = await self._execute(CLAIM, *_columns(7, given))
+        given = [(c.kind, c.entity_id, c.cluster, *c.token, c.number, c.former, c.member) for c in claims]
+        rows = await self._execute(CLAIM, *_columns(8, given))
         found = {(kind, entity_id): claimed_state(*stored) for kind, entity_id, *stored in rows}
         return [found.get((claim.kind, claim.entity_id)) for claim in claims]
 
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         changes = [(n, *_row_change(commit)) for n, commit in enumerate(commits)]
         answers = [(n, ask_id, reply) for n, c in enumerate(commits) for ask_id, reply in c.answers]
-        change_rows, values = (CHANGE_ONE_ROW, changes[0]) if len(commits) == 1 else (CHANGE_ROWS, _columns(9, changes))
+        change_rows, values = (CHANGE_ONE_ROW, changes[0]) if len(commits) == 1 else (CHANGE_ROWS, _columns(10, changes))
         statement = LIST_ANSWERS + change_rows + (ADD_ANSWERS if answers else "")
         arguments: list[Any] = [*_columns(3, answers), *values]
         events = [
@@ -384,6 +421,13 @@ class PostgresStore(SqlStore):
             return await super().events(tag, after, limit)
         return [StoredEvent(*row) for row in await self._execute(TAGGED_EVENTS, tag, after, limit)]
 
+    async def change_members(self, system: str, change: MemberChange) -> bool:
+        counters = len(change.counters), *_columns(2, change.counters)
+        added = _columns(8, [member_values(system, change.row)] if change.row is not None else [])
+        return bool(
+            await self._execute(CHANGE_MEMBERS, *cluster_values(system, change), *counters, [*change.removed], *added)
+        )
+
     async def forget_answers(self, age: float) -> None:
         while len(await self._execute(FORGET, age, MOST_FORGOTTEN)) == MOST_FORGOTTEN:
             pass
@@ -412,7 +456,7 @@ def _row_change(commit: StateCommit) -> tuple[Any, ...]:
     """The values of a commit for `ROW_COLUMNS`, from ``kind`` on."""
     claim = commit.claim
     state = commit.revision, commit.number, commit.state, commit.state_revision, commit.last_commit
-    return claim.kind, claim.entity_id, claim.number, *state
+    return claim.kind, claim.entity_id, claim.number, *state, claim.member
 
 
 def _prepare(connection: psycopg.Connection, create_tables: bool) -> str:

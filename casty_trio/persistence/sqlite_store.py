@@ -21,6 +21,7 @@ from casty_trio.connection_strings import may_contain_password, safe_repr
 from casty_trio.env import RealEnv
 from casty_trio.errors import SettingsError
 from casty_trio.model.entity import hash_of
+from casty_trio.model.member_table import MemberChange
 from casty_trio.persistence.age import AGE_COUNTER
 from casty_trio.persistence.store import (
     MOST_FAILURES,
@@ -34,6 +35,8 @@ from casty_trio.persistence.store import (
     StoredMessage,
     StoredState,
     claimed_state,
+    cluster_values,
+    member_values,
 )
 from casty_trio.validation import refuse
 
@@ -94,6 +97,13 @@ TABLES: Final = (
     "CREATE TABLE IF NOT EXISTS casty_answer (ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL) WITHOUT ROWID",
     "CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at)",
     "CREATE TABLE IF NOT EXISTS casty_age (id INTEGER PRIMARY KEY, seconds INTEGER NOT NULL)",
+    """CREATE TABLE IF NOT EXISTS casty_cluster (
+        system TEXT PRIMARY KEY, version INTEGER NOT NULL, id INTEGER NOT NULL, secrets TEXT NOT NULL
+    ) WITHOUT ROWID""",
+    """CREATE TABLE IF NOT EXISTS casty_member (
+        uid INTEGER PRIMARY KEY, system TEXT NOT NULL, host TEXT NOT NULL, port INTEGER NOT NULL, node_id TEXT NOT NULL,
+        roles TEXT NOT NULL, joined INTEGER NOT NULL, counter INTEGER NOT NULL
+    )""",
     # The ids of remembered entities:
     """CREATE TABLE IF NOT EXISTS casty_running (
         kind TEXT, id TEXT, hash INTEGER NOT NULL, PRIMARY KEY (kind, id)
@@ -157,6 +167,9 @@ class SqliteTables(SqlStore):
 
     async def delete(self, kind: str, entity_id: str) -> bool:
         return await self._transaction(lambda database: _delete(database, kind, entity_id))
+
+    async def change_members(self, system: str, change: MemberChange) -> bool:
+        return await self._transaction(lambda database: _change_members(database, system, change))
 
     async def _transaction(self, work: Callable[[sqlite3.Connection], T]) -> T:
         return await self._run(lambda database: database.transact(work))
@@ -345,7 +358,26 @@ class Database:
         return result
 
 
+def _change_members(database: sqlite3.Connection, system: str, change: MemberChange) -> bool:
+    [(version,)] = database.execute("SELECT coalesce(max(version), 0) FROM casty_cluster WHERE system = ?", (system,))
+    counters = set(database.execute("SELECT uid, counter FROM casty_member WHERE system = ?", (system,)))
+    if version != change.version or not counters.issuperset(change.counters):
+        return False
+    database.execute("INSERT OR REPLACE INTO casty_cluster VALUES (?, ?, ?, ?)", cluster_values(system, change))
+    database.executemany("DELETE FROM casty_member WHERE uid = ?", [(uid,) for uid in change.removed])
+    if change.row is not None:
+        insert = "INSERT INTO casty_member VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+        database.execute(f"{insert} ON CONFLICT DO UPDATE SET joined = excluded.joined", member_values(system, change.row))
+    return True
+
+
+def _is_down(database: sqlite3.Connection, member: int) -> bool:
+    return member != 0 and database.execute("SELECT 1 FROM casty_member WHERE uid = ?", (member,)).fetchone() is None
+
+
 def _claim(database: sqlite3.Connection, claim: StateClaim) -> StoredState | None:
+    if _is_down(database, claim.member):
+        return None
     values = (claim.kind, claim.entity_id, claim.cluster, *claim.token, claim.number, claim.former)
     rows = database.execute(CLAIM, values).fetchall()
     return claimed_state(*rows[0]) if rows else None
@@ -361,6 +393,8 @@ def _release(database: sqlite3.Connection, claims: Sequence[StateClaim]) -> None
 def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
     claim = commit.claim
     key = (claim.kind, claim.entity_id)
+    if _is_down(database, claim.member):
+        return False
     for ask_id, _ in commit.answers:
         if database.execute("SELECT 1 FROM casty_answer WHERE ask = ?", (ask_id,)).fetchone():
             return False

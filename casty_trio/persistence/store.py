@@ -17,7 +17,7 @@ The libraries of both databases block, so `DatabaseConnection` calls them in a t
 from __future__ import annotations
 
 import weakref
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
@@ -32,6 +32,7 @@ from outcome import Outcome, capture
 
 from casty_trio.env import RealEnv, default_env
 from casty_trio.errors import UsageError
+from casty_trio.model.member_table import MemberChange, MemberRow, MemberStore, MemberTable
 from casty_trio.persistence.age import AGE_COUNTER
 
 T = TypeVar("T")
@@ -85,6 +86,7 @@ class StateClaim(msgspec.Struct, frozen=True):
         cluster: id of the cluster; 0 without one.
         token: fencing token of the owner, two numbers of 64 bits. In the same cluster, an earlier owner cannot claim again.
         former: number of the claim that this one renews; 0 if the owner is new. See `StateStore.claim`.
+        member: uid of the node that needs a row in the `MemberTable` for this claim and its commits; 0 if none does.
     """
 
     kind: str
@@ -93,6 +95,7 @@ class StateClaim(msgspec.Struct, frozen=True):
     cluster: int = 0
     token: tuple[int, int] = (0, 0)
     former: int = 0
+    member: int = 0
 
 
 class StoredState(msgspec.Struct, frozen=True):
@@ -235,7 +238,7 @@ class StateSummary(msgspec.Struct, frozen=True):
     size: int
 
 
-class StateStore(ABC):
+class StateStore(MemberStore):
     """A database for the state of durable actors.
 
     Pass it to a system as ``store=``. `SqliteStore` needs no server and serves all nodes of one machine; `PostgresStore`
@@ -287,6 +290,8 @@ class StateStore(ABC):
 
         A claim with a ``former`` number is also refused if the row has neither this number nor the new one: then another
         owner has claimed it. The row has the new number if the system repeats a call that has taken effect.
+
+        A claim with a ``member`` is refused if this node has no row in a `MemberTable`. So are the commits with this claim.
         """
 
     @abstractmethod
@@ -457,6 +462,22 @@ def claimed_state(*columns: Any) -> StoredState:
     return replace(StoredState(*row), has_messages=bool(has_messages), interrupted=bool(has_messages and was_claimed))
 
 
+MEMBERS: Final = """
+SELECT c.version, c.id, c.secrets, m.uid, m.host, m.port, m.node_id, m.roles, m.joined, m.counter
+FROM casty_cluster c LEFT JOIN casty_member m ON m.system = c.system WHERE c.system = ? ORDER BY m.uid
+"""
+
+
+def cluster_values(system: str, change: MemberChange) -> tuple[str, int, int, str]:
+    """The columns of ``casty_cluster`` after a change."""
+    return system, change.version + 1, change.cluster, " ".join(change.secrets)
+
+
+def member_values(system: str, row: MemberRow) -> tuple[int, str, str, int, str, str, int, int]:
+    """The columns of ``casty_member``."""
+    return row.uid, system, row.host, row.port, row.node_id, msgspec.json.encode(row.roles).decode(), row.joined, row.counter
+
+
 class SqlStore(StateStore):
     """The queries that SQLite and PostgreSQL have in common."""
 
@@ -485,6 +506,21 @@ class SqlStore(StateStore):
             )
             rows = await self._execute(query, tag, after, limit)
         return [StoredEvent(*row) for row in rows]
+
+    async def members(self, system: str) -> MemberTable:
+        found = await self._execute(MEMBERS, system)
+        if not found:
+            return MemberTable()
+        version, cluster, secrets, *_ = found[0]
+        rows = [
+            MemberRow(uid, host, port, node_id, msgspec.json.decode(roles, type=tuple[str, ...]), joined, counter)
+            for *_, uid, host, port, node_id, roles, joined, counter in found
+            if uid is not None
+        ]
+        return MemberTable(version, cluster, tuple(secrets.split()), tuple(rows))
+
+    async def increase_counter(self, uid: int) -> None:
+        await self._execute("UPDATE casty_member SET counter = counter + 1 WHERE uid = ? RETURNING 1", uid)
 
     async def answer(self, ask_id: str) -> bytes | None:
         rows = await self._execute("SELECT reply FROM casty_answer WHERE ask = ?", ask_id)

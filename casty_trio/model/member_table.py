@@ -1,0 +1,102 @@
+"""The table of members in a store, through which nodes find each other and agree on who is down.
+
+`casty_trio.cluster.table_watcher` has the rules for changing it. The design follows the membership table of Orleans.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+import msgspec
+
+
+class MemberRow(msgspec.Struct, frozen=True):
+    """One start of a node in the table. A node whose row is missing is down.
+
+    Attributes:
+        uid: see `Member`. It is unique among the rows of all systems.
+        host: see `Member`.
+        port: see `Member`.
+        node_id: see `Member`.
+        roles: see `Member`.
+        joined: the version of the table in which the node has become a member; 0 while it waits to be admitted.
+        counter: the node increases it every second.
+    """
+
+    uid: int
+    host: str
+    port: int
+    node_id: str
+    roles: tuple[str, ...] = ()
+    joined: int = 0
+    counter: int = 0
+
+    @property
+    def address(self) -> tuple[str, int]:
+        """Host and port of the node."""
+        return self.host, self.port
+
+    def __str__(self) -> str:
+        return f"{self.node_id} at {self.host}:{self.port}"
+
+
+class MemberTable(msgspec.Struct, frozen=True):
+    """The members of one system, as a store has them at one moment.
+
+    Attributes:
+        version: the number of `MemberChange`s so far.
+        cluster: id of the cluster that was founded last; 0 if there was none.
+        secrets: the secrets that nodes accept.
+        rows: sorted by uid.
+    """
+
+    version: int = 0
+    cluster: int = 0
+    secrets: tuple[str, ...] = ()
+    rows: tuple[MemberRow, ...] = ()
+
+    def __repr__(self) -> str:
+        return f"<MemberTable version={self.version} cluster={self.cluster} rows={self.rows}>"  # without the secrets
+
+    def row(self, uid: int) -> MemberRow | None:
+        """Return the row of a node; None if it has none."""
+        return next((row for row in self.rows if row.uid == uid), None)
+
+
+class MemberChange(msgspec.Struct, frozen=True):
+    """A change of a `MemberTable`. It takes effect as a whole or not at all, and raises the version by one.
+
+    Attributes:
+        version: the version that the table must still have.
+        cluster: the new `MemberTable.cluster`.
+        secrets: the new `MemberTable.secrets`. They contain no white space.
+        row: a row to add. If the table has a row with its uid, only ``joined`` changes.
+        removed: uids of the rows to delete.
+        counters: uid and counter of rows that must still have these counters.
+    """
+
+    version: int
+    cluster: int
+    secrets: tuple[str, ...] = ()
+    row: MemberRow | None = None
+    removed: tuple[int, ...] = ()
+    counters: tuple[tuple[int, int], ...] = ()
+
+    def __repr__(self) -> str:
+        return f"<MemberChange version={self.version} row={self.row!r} removed={self.removed}>"  # without the secrets
+
+
+class MemberStore(ABC):
+    """The part of a `StateStore` that keeps the members of clusters. Each name of a system has a table of its own."""
+
+    @abstractmethod
+    async def members(self, system: str) -> MemberTable:
+        """Return the table of a system, from one snapshot of the database; an empty one if it was never changed."""
+
+    @abstractmethod
+    async def change_members(self, system: str, change: MemberChange) -> bool:
+        """Change the table of a system in one transaction. Returns False if its version or a counter has changed."""
+
+    @abstractmethod
+    async def increase_counter(self, uid: int) -> None:
+        """Increase the counter of a row by one, if the row exists. The version of the table stays the same."""
