@@ -64,6 +64,7 @@ from casty_trio.errors import (
     StaleOwnerError as StaleOwnerError,
     StashFullError as StashFullError,
     StateVersionError as StateVersionError,
+    StoreLayoutError as StoreLayoutError,
     StoreUnavailableError as StoreUnavailableError,
     SystemClosedError as SystemClosedError,
     UnknownActorError as UnknownActorError,

@@ -26,6 +26,11 @@ PASSWORD_IN_URL: Final = re.compile(r":.*(@|%40)|:/+[^/]*:(?!\d*([/?,]|\Z))", re
 
 SECRET_KEYS: Final = frozenset({"password", "sslpassword", "oauth_client_secret"})
 
+SCHEMA_KEY: Final = re.compile(r"(?:\A|(?<=[?&\s]))schema(?=\s*=)")
+
+UNUSED_KEY: Final = "fallback_application_name"
+"""A parameter of libpq that has no effect, because a store sets ``application_name``."""
+
 HIDDEN: Final = "<hidden: it may contain a password>"
 
 DSN_FORMS: Final = (
@@ -66,6 +71,32 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
         if _is_unambiguous(dsn) and not any(_is_misplaced(key, value) for key, value in parts.items()):
             return parts
     raise SettingsError(DSN_FORMS)
+
+
+def split_schema(dsn: str, schema: str | None) -> tuple[str, str | None]:
+    """Return a connection string that libpq can read, and the schema from its parameter ``schema`` or from the argument.
+
+    Raises:
+        SettingsError: the two schemas differ, or the name is not allowed.
+    """
+    for key in SCHEMA_KEY.finditer(dsn):  # a match may also be part of a value, but then libpq does not report it
+        renamed = dsn[: key.start()] + UNUSED_KEY + dsn[key.end() :]
+        with suppress(SettingsError):
+            parts = parse_dsn(renamed)
+            if UNUSED_KEY in parts and not any(UNUSED_KEY in value for value in parts.values()):
+                break
+    else:
+        return dsn, _checked_schema(schema)
+    if schema not in (None, parts[UNUSED_KEY]):
+        raise SettingsError("schema= and the connection string name different schemas: leave one of them out")
+    return renamed, _checked_schema(parts[UNUSED_KEY])
+
+
+def _checked_schema(schema: object) -> str | None:
+    """The server would truncate a longer name. The other characters would need quotes inside the texts of statements."""
+    if schema is None or (isinstance(schema, str) and re.fullmatch(r"[\w@. -]+", schema) and len(schema.encode()) <= 63):
+        return schema
+    raise SettingsError("schema must be a name of 1 to 63 bytes, with letters, digits, spaces and the characters _-.@")
 
 
 def _is_unambiguous(dsn: str) -> bool:

@@ -208,6 +208,10 @@ class StaleOwnerError(CastyError):
     """
 
 
+class StoreLayoutError(CastyError):
+    """The tables of a store are missing, have another version, or may be in another schema. The text says what to do."""
+
+
 class StateVersionError(CastyError):
     """A newer version of the program has stored a state or an event. This node does not overwrite it; update the node."""
 

@@ -9,18 +9,16 @@ import argparse
 import json
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import closing
+from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
-from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
 import trio
 
 from casty_trio.cli.imports import import_object, with_traceback
-from casty_trio.connection_strings import parse_dsn
 from casty_trio.data import storage
 from casty_trio.data.storage import decode_values
 from casty_trio.env import Env
@@ -31,7 +29,8 @@ from casty_trio.model.shared_data import RESERVED, Entries, Entry, EntryId, Valu
 from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.model.snapshots import MapSnapshot, SetSnapshot
 from casty_trio.persistence.locations import parse_store
-from casty_trio.persistence.postgres_store import CONNECT_TIMEOUT, PostgresStore
+from casty_trio.persistence.postgres_store import PostgresStore
+from casty_trio.persistence.sqlite_store import SqliteStore
 from casty_trio.persistence.store import MOST_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
 from casty_trio.serialization import refs, state_codec
 from casty_trio.validation import check_given
@@ -57,6 +56,7 @@ def add_state_commands(commands: Any) -> None:
         ("show", show_state, "print the state of an actor"),
         ("events", show_events, "print the events of an actor, or of all, in the order of their commits"),
         ("delete", delete_state, "delete the state and the events of an actor"),
+        ("migrate", migrate_tables, "create the tables, or bring them to the layout of this version"),
         ("retry", partial(resolve_messages, retry=True), "let actors try again to handle messages that were set aside"),
         ("discard", partial(resolve_messages, retry=False), "delete messages that were set aside"),
     ):
@@ -72,6 +72,7 @@ def add_state_commands(commands: Any) -> None:
         parsers[name].add_argument(
             "positions", type=int, nargs="+", metavar="NUMBER", help="numbers of the messages, as 'state ls' prints them"
         )
+    parsers["migrate"].add_argument("--sql", action="store_true", help="only print the statements, for an administrator")
     events = parsers["events"]
     events.add_argument("entity", nargs="?", metavar="TYPE/ID", help="the actor; without it, all")
     events.add_argument("--tag", help="only events with this tag")
@@ -120,29 +121,20 @@ def _names_function(name: str) -> bool:
     return re.fullmatch(r"[\w.]+:\w+", name) is not None
 
 
-def _has_actors(store: StateStore, name: str) -> bool:
-    """Whether a database has the table of durable actors. `StateStore.open` would create it.
-
-    Raises:
-        SettingsError: there is no such file. SQLite would create it.
-    """
-    if _names_function(name):
-        return True  # only the program knows its own store
-    if isinstance(store, PostgresStore):
-        import psycopg
-
-        query = "SELECT 1 FROM pg_attribute WHERE attrelid = to_regclass('casty_entity') AND attname = 'last_commit'"
-        parameters: dict[str, Any] = {**parse_dsn(name), "connect_timeout": CONNECT_TIMEOUT}
-        with psycopg.connect(**parameters) as server:
-            return server.execute(query).fetchone() is not None
-    if not Path(name).is_file():
-        raise SettingsError(f"{name}: there is no such file")
-    import sqlite3
-
-    with closing(sqlite3.connect(f"{Path(name).absolute().as_uri()}?mode=ro", uri=True)) as file:
-        return (
-            file.execute("SELECT 1 FROM pragma_table_info('casty_entity') WHERE name = 'last_commit'").fetchone() is not None
-        )
+def migrate_tables(options: argparse.Namespace, env: Env) -> None:
+    """Create the tables of a store or bring them to the latest layout, or print the statements for that."""
+    store = create_store(options.store)
+    if not isinstance(store, SqliteStore | PostgresStore):
+        raise SettingsError(f"{store!r} has no migrations: only stores in SQLite and PostgreSQL have them")
+    with _explained_errors(store):
+        script = store.migration_script()
+        if not script:
+            sys.stdout.write(f"{'-- ' if options.sql else ''}the tables already have the latest layout\n")
+        elif options.sql:
+            sys.stdout.write(script)
+        else:
+            store.migrate()
+            sys.stdout.write("the tables now have the latest layout\n")
 
 
 def list_states(options: argparse.Namespace, env: Env) -> None:
@@ -234,7 +226,7 @@ def show_events(options: argparse.Namespace, env: Env) -> None:
 def delete_state(options: argparse.Namespace, env: Env) -> None:
     """Delete the state and the events of one actor."""
     key = _parse_entity(options.entity)
-    if not _run(options, lambda store: store.delete(*key)):
+    if not _run(options, lambda store: store.delete(*key), writes=True):
         raise SettingsError(f"{options.store} has no state of {options.entity}")
 
 
@@ -244,7 +236,7 @@ def resolve_messages(options: argparse.Namespace, env: Env, *, retry: bool) -> N
     async def resolve(store: StateStore) -> list[str]:
         return [str(each) for each in dict.fromkeys(options.positions) if not await store.resolve(each, retry=retry)]
 
-    if missing := _run(options, resolve):
+    if missing := _run(options, resolve, writes=True):
         raise SettingsError(f"{options.store} has no message {' or '.join(missing)} that was set aside")
 
 
@@ -266,24 +258,32 @@ def plain_value(stored: bytes) -> dict[str, Any]:
     return {"class": name, "version": version, "value": _as_json(value)}
 
 
-def _run(options: argparse.Namespace, use: Callable[[StateStore], Awaitable[T]]) -> T:
-    """Open the store of a command line, use it, and close it."""
+def _run(options: argparse.Namespace, use: Callable[[StateStore], Awaitable[T]], *, writes: bool = False) -> T:
+    """Open the store of a command line, use it, and close it. This neither creates nor migrates tables."""
     store = create_store(options.store)
 
     async def main() -> T:
         try:
-            if not _has_actors(store, options.store):
-                raise SettingsError(f"{options.store} contains no durable actors")
-            await store.open()
+            await store.open_read_only()
+            if writes:
+                await store.open()
             return await use(store)
-        except (CastyError, OSError):
-            raise
-        except Exception as error:  # the database has its own exceptions
-            raise SettingsError(f"{store!r} cannot be used: {describe_error(error)}") from error
         finally:
             await store.close()
 
-    return trio.run(main)
+    with _explained_errors(store):
+        return trio.run(main)
+
+
+@contextmanager
+def _explained_errors(store: StateStore) -> Generator[None]:
+    """Turn the exceptions of a database into errors that the command line prints without a traceback."""
+    try:
+        yield
+    except (CastyError, OSError):
+        raise
+    except Exception as error:
+        raise SettingsError(f"{store!r} cannot be used: {describe_error(error)}") from error
 
 
 async def _list(

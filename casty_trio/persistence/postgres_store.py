@@ -1,21 +1,22 @@
 """Keeps the state of durable actors in PostgreSQL, for clusters. Needs the extra ``postgres``.
 
 psycopg has no support for Trio, so its blocking functions run in threads. Each batch is one statement that commits by
-itself: a node that pauses between two statements of a transaction would keep row locks, and lock out the next owner.
+itself; `persistence.postgres_connection` has the reason, and the rules for statements.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, LiteralString
 
-from casty_trio.connection_strings import parse_dsn
+from casty_trio.connection_strings import parse_dsn, split_schema
 from casty_trio.errors import UsageError
 from casty_trio.model.entity import hash_of
 from casty_trio.model.member_table import MemberChange
 from casty_trio.persistence.age import AGE_COUNTER
+from casty_trio.persistence.layout import check_layout
 from casty_trio.persistence.store import (
     MOST_FAILURES,
     MOST_FORGOTTEN,
@@ -34,7 +35,7 @@ from casty_trio.persistence.store import (
 from casty_trio.validation import refuse
 
 if TYPE_CHECKING:
-    import psycopg
+    from casty_trio.persistence.postgres_connection import PostgresConnection
 
 CONNECT_TIMEOUT: Final = 5
 """Seconds to wait for a connection."""
@@ -42,19 +43,7 @@ CONNECT_TIMEOUT: Final = 5
 CALL_TIMEOUT: Final = 15.0
 """Seconds after which a call is given up. Otherwise, a thread in a dead connection could keep a system's block open."""
 
-OPTIONS: Final = """
-SET enable_seqscan = off; SET jit = off; SET plan_cache_mode = force_generic_plan; SET statement_timeout = '10s';
-SET lock_timeout = '2s'; SET standard_conforming_strings = on; SET DateStyle = 'ISO'
-"""
-"""The planner does not know how few rows the arrays contain, and would read whole tables. Without ``enable_seqscan``, it
-expects a very high cost for ``head``, which has no index. So the server would compile each commit with events, for a second.
-A row that somebody has locked in another program delays all actors of the node at each attempt, so these attempts are short.
-The last two are usual, but a database may have others, and psycopg would store wrong bytes, or could not read times."""
-
 TABLES: Final = """
-SELECT pg_advisory_xact_lock(7215110331);
-CREATE TABLE IF NOT EXISTS casty_store (id text NOT NULL);
-INSERT INTO casty_store SELECT md5(random()::text || clock_timestamp()::text) WHERE NOT EXISTS (SELECT FROM casty_store);
 CREATE TABLE IF NOT EXISTS casty_entity (
     kind text, id text, cluster bigint NOT NULL, term bigint NOT NULL, number bigint NOT NULL, claim bigint NOT NULL,
     revision bigint NOT NULL DEFAULT 0, last_commit bigint NOT NULL DEFAULT 0,
@@ -89,12 +78,13 @@ CREATE TABLE IF NOT EXISTS casty_member (
 CREATE TABLE IF NOT EXISTS casty_running ( -- the ids of remembered entities
     kind text, id text, hash bigint NOT NULL, PRIMARY KEY (kind, id)
 );
-CREATE TABLE IF NOT EXISTS casty_head (position bigint NOT NULL);
-ALTER TABLE casty_head REPLICA IDENTITY FULL; -- it has no key, and a publication for all tables would stop its updates
-INSERT INTO casty_head SELECT 0 WHERE NOT EXISTS (SELECT FROM casty_head);
+CREATE TABLE IF NOT EXISTS casty_head (one boolean PRIMARY KEY DEFAULT true CHECK (one));
+CREATE SEQUENCE IF NOT EXISTS casty_event_position;
+INSERT INTO casty_head DEFAULT VALUES ON CONFLICT DO NOTHING;
 """
-"""``head`` contains the position of the last event or a later one. A commit with events locks it until its end, so positions
-appear in the order of the commits."""
+
+MIGRATIONS: Final = (TABLES,)
+"""See `persistence.layout`. They run again if somebody has emptied the tables, so each must do no harm the second time."""
 
 CHANGE_MEMBERS: Final = """
 WITH raised AS (
@@ -212,8 +202,12 @@ ADD_EVENTS: Final = """
     SELECT row_number() OVER (ORDER BY w.m) AS place, count(*) OVER () AS total, w.*, accepted.kind, accepted.id
     FROM unnest(?::int[], ?::int[], ?::bigint[], ?::float8[], ?::bytea[]) AS w(m, n, revision, at, event)
     JOIN accepted USING (n)
-), last AS (
-    UPDATE casty_head SET position = position + (SELECT count(*) FROM new) RETURNING position
+), last AS MATERIALIZED (
+    SELECT setval('casty_event_position', (SELECT count(*) FROM new) - 1 + greatest(
+        nextval('casty_event_position'), (extract(epoch FROM clock_timestamp()) * 1000000)::bigint,
+        (SELECT max(position) + 1 FROM casty_event)
+    )) AS position
+    FROM (SELECT FROM casty_head WHERE EXISTS (SELECT FROM new) FOR UPDATE) AS head
 ), placed AS MATERIALIZED (
     SELECT last.position - new.total + new.place AS position, new.* FROM new LEFT JOIN last ON true -- fails if head is empty
 ), added AS (
@@ -224,6 +218,12 @@ ADD_EVENTS: Final = """
     SELECT DISTINCT w.tag, placed.position FROM unnest(?::int[], ?::text[]) AS w(m, tag) JOIN placed USING (m)
 )
 """
+"""Locks the row of ``casty_head`` until the end of the commit, so positions appear in the order of the commits. The counter
+is a sequence: an updated row would keep all its versions while another transaction is open, and each commit would read them.
+
+A position is at least the time in microseconds. After a failover or a restored backup, the database may lack the last
+events, but readers continue after the positions that they have seen. It is also above all stored positions, because logical
+replication does not copy sequences."""
 
 CHANGE_MESSAGES: Final = """
 , own AS MATERIALIZED ( -- the handled and failed messages, if they belong to the committing actor
@@ -270,6 +270,7 @@ timers AS (DELETE FROM casty_message WHERE (kind, id) = (%(kind)s, %(id)s) AND n
 untagged AS (DELETE FROM casty_tag t USING removed WHERE t.position = removed.position)
 UPDATE casty_entity SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, state_revision = revision + 1
 WHERE (kind, id) = (%(kind)s, %(id)s) AND (state IS NOT NULL OR EXISTS (SELECT FROM removed))
+RETURNING 1
 """
 """Waits for a commit of the actor first: a statement does not see what is committed after its start. Both statements are one
 transaction, which the server gets in one message, so a node cannot pause between them."""
@@ -289,11 +290,12 @@ WHERE ask = ANY(ARRAY(
 RETURNING 1
 """
 
-SKIP_POSITIONS: Final = """
-UPDATE casty_head SET position = greatest(position, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint)
+SKIP_MESSAGES: Final = """
+SELECT setval('casty_message_position_seq', last) FROM (SELECT max(position) AS last FROM casty_message) AS stored
+WHERE CASE WHEN last IS NOT NULL AND has_sequence_privilege('casty_message_position_seq', 'UPDATE')
+    THEN last > coalesce(pg_sequence_last_value('casty_message_position_seq'), 0) END
 """
-"""Raises the position to the time in microseconds. After a failover or a restored backup, the database may lack the last
-events, but readers continue after the positions that they have seen. So new events need higher positions."""
+"""Raises the sequence above the stored messages, because logical replication does not copy sequences."""
 
 MESSAGE_COLUMNS: Final = (
     "kind, id, message, name, greatest(0, extract(epoch FROM due - now())::float8), position, failures, attempts"
@@ -316,32 +318,36 @@ SELECT m.* FROM unnest(?::text[], ?::text[]) AS w(kind, id) CROSS JOIN LATERAL (
 class PostgresStore(SqlStore):
     """Keeps state in PostgreSQL.
 
-    The system creates its tables in the first schema of the search path. To use another schema, name it in the connection
-    string (``options='-c search_path=bank'``).
+    The first node creates the schema and the tables, whose names start with ``casty_``. Connect directly, or through a
+    pooler such as PgBouncer in session or transaction mode.
 
     Parameters:
-        dsn: connection string of libpq, such as ``postgresql://bank@db.internal/bank``. If a password is needed, put it into
-            ``PGPASSWORD`` or a password file rather than here.
+        dsn: connection string of libpq, such as ``postgresql://bank@db.internal/bank``. If it names several hosts, the store
+            uses the primary. It may also name the schema: ``?schema=bank`` in a URL, or else ``schema=bank``. If a password
+            is needed, put it into ``PGPASSWORD`` or a password file rather than here.
+        schema: schema of the tables. Without it, the store uses the schema on the search path that has the tables, or the
+            first one if the database has none. In other cases, it reports a `StoreLayoutError`.
 
     Raises:
-        SettingsError: the connection string cannot be read.
+        SettingsError: the connection string cannot be read, or it names another schema than ``schema``.
         UsageError: psycopg is not installed.
 
     Examples:
-        >>> store = PostgresStore("postgresql://bank@db.internal/bank")
+        >>> store = PostgresStore("postgresql://bank@db.internal/bank", schema="actors")
         >>> async with ClusteredActorSystem("bank", "10.0.0.1", 25520, "node-1", store=store) as system: ...
     """
 
-    def __init__(self, dsn: str) -> None:
+    def __init__(self, dsn: str, *, schema: str | None = None) -> None:
         try:
-            import psycopg
+            from casty_trio.persistence.postgres_connection import PostgresConnection
         except ImportError as error:
             raise UsageError("PostgresStore needs psycopg: pip install 'casty_trio[postgres]'") from error
         if not isinstance(dsn, str) or not dsn:
             refuse("dsn", dsn, "a connection string such as 'postgresql://user@host/database'")
-        self._dsn = dsn
-        parts = parse_dsn(dsn)
+        self._dsn, self._schema = split_schema(dsn, schema)
+        parts = parse_dsn(self._dsn)
         self._place: str = " ".join(f"{key}={parts[key]}" for key in ("host", "port", "dbname", "service") if key in parts)
+        self._place += f" schema={self._schema}" if self._schema else ""
         options: dict[str, Any] = {
             "autocommit": True,
             "client_encoding": "UTF8",
@@ -349,8 +355,9 @@ class PostgresStore(SqlStore):
             "tcp_user_timeout": 1000 * int(CALL_TIMEOUT),
             "application_name": "casty_trio",
         }
-        self._connection: DatabaseConnection[psycopg.Connection] = DatabaseConnection(
-            "PostgreSQL", partial(psycopg.connect, **parts | options), CALL_TIMEOUT
+        self._connect: Callable[[bool], PostgresConnection] = partial(PostgresConnection, parts | options)
+        self._connection: DatabaseConnection[PostgresConnection] = DatabaseConnection(
+            "PostgreSQL", self._connect, CALL_TIMEOUT
         )
         self._has_tables = False
 
@@ -358,16 +365,71 @@ class PostgresStore(SqlStore):
         return f"<PostgresStore {self._place}>"
 
     async def open(self) -> str:
-        store_id = await self._connection.open(partial(_prepare, create_tables=not self._has_tables))
+        store_id = await self._connection.open(self._prepare)
         self._has_tables = True  # a node that created them again would disturb somebody who restores a backup
         return store_id
+
+    async def open_read_only(self) -> str:
+        return await self._connection.open(self._check_tables, read_only=True)
+
+    def migrate(self) -> None:
+        """Create the tables, or bring them to the latest layout, as a node does at its start. This blocks.
+
+        Raises:
+            StoreLayoutError: the layout is newer, or the role may not change the tables.
+        """
+        from casty_trio.persistence.postgres_layout import migrate
+
+        with closing(self._connect(False)) as connection:
+            self._set_schema(connection)
+            migrate(connection, MIGRATIONS)
+
+    def migration_script(self) -> str:
+        """Return the SQL of `migrate` for an administrator; empty if the layout is the latest. This blocks.
+
+        The script also grants the role of the connection string the rights that a node needs.
+
+        Raises:
+            StoreLayoutError: the layout is newer.
+        """
+        from casty_trio.persistence.postgres_layout import migration_script
+
+        with closing(self._connect(True)) as connection:
+            self._set_schema(connection)
+            return migration_script(connection, MIGRATIONS)
+
+    def _set_schema(self, connection: PostgresConnection) -> None:
+        from casty_trio.persistence.postgres_layout import find_schema
+
+        connection.schema = self._schema or find_schema(connection)
+
+    def _prepare(self, connection: PostgresConnection) -> str:
+        """Prepare the database for a node, and return the id of the store."""
+        from casty_trio.persistence.postgres_layout import migrate
+
+        if not self._has_tables:
+            self._set_schema(connection)
+            migrate(connection, MIGRATIONS)
+        store_id = self._check_tables(connection)
+        connection.execute(SKIP_MESSAGES)
+        return store_id
+
+    def _check_tables(self, connection: PostgresConnection) -> str:
+        """Check the layout, and return the id of the store. From now on, the schema does not change."""
+        from casty_trio.persistence.postgres_layout import read_layout
+
+        self._set_schema(connection)
+        check_layout(read_layout(connection), len(MIGRATIONS))
+        self._schema = connection.schema
+        [(store_id,)] = connection.execute("SELECT id FROM casty_store")
+        return str(store_id)
 
     async def close(self) -> None:
         self._has_tables = False  # another system may use this store, with new tables
         await self._connection.close()
 
     def duplicate(self) -> PostgresStore:
-        return PostgresStore(self._dsn)
+        return PostgresStore(self._dsn, schema=self._schema)
 
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         given = [(c.kind, c.entity_id, c.cluster, *c.token, c.number, c.former, c.member) for c in claims]
@@ -433,18 +495,14 @@ class PostgresStore(SqlStore):
             pass
 
     async def delete(self, kind: str, entity_id: str) -> bool:
-        from psycopg import ClientCursor  # other cursors cannot send two statements with arguments
-
-        def run(connection: psycopg.Connection) -> bool:
-            cursor = ClientCursor(connection).execute(DELETE, {"kind": kind, "id": entity_id})
-            cursor.nextset()
-            return cursor.rowcount > 0
-
-        return await self._connection.run(run)
+        return bool(await self._execute_script(DELETE, kind=kind, id=entity_id))
 
     async def _execute(self, statement: LiteralString, *arguments: object) -> list[tuple[Any, ...]]:
-        query = statement.replace("%", "%%").replace("?", "%b")  # %b is binary: text takes twice as long for arrays
-        return await self._connection.run(lambda connection: connection.execute(query, arguments, prepare=True).fetchall())
+        return await self._connection.run(lambda connection: connection.execute(statement, arguments))
+
+    async def _execute_script(self, script: LiteralString, **arguments: object) -> list[tuple[Any, ...]]:
+        """Run statements with ``%(name)s`` for their arguments in one transaction, and return the rows of the last one."""
+        return await self._connection.run(lambda connection: connection.execute_script(script, arguments))
 
 
 def _columns(count: int, rows: Sequence[tuple[Any, ...]]) -> list[list[Any]]:
@@ -457,25 +515,3 @@ def _row_change(commit: StateCommit) -> tuple[Any, ...]:
     claim = commit.claim
     state = commit.revision, commit.number, commit.state, commit.state_revision, commit.last_commit
     return claim.kind, claim.entity_id, claim.number, *state, claim.member
-
-
-def _prepare(connection: psycopg.Connection, create_tables: bool) -> str:
-    """Create missing tables if wanted, skip the positions of lost events, and return the id of the store."""
-    from psycopg.errors import InsufficientPrivilege, ReadOnlySqlTransaction
-
-    connection.execute(OPTIONS)
-    if create_tables and not _has_rows(connection):  # CREATE INDEX would wait for all commits, even if the index exists
-        with connection.transaction():
-            connection.execute(TABLES)
-    with suppress(InsufficientPrivilege, ReadOnlySqlTransaction):  # a connection that only reads adds no events
-        connection.execute(SKIP_POSITIONS)
-    row = connection.execute("SELECT id FROM casty_store").fetchone()
-    if row is None:
-        raise ConnectionError("somebody has emptied the tables: restore them, or restart all nodes")
-    return str(row[0])
-
-
-def _has_rows(connection: psycopg.Connection) -> bool:
-    """Whether the tables exist, with the rows that each database needs."""
-    query = "SELECT 1 WHERE to_regclass(quote_ident(current_schema()) || '.casty_head') IS NOT NULL"  # the last table
-    return all(connection.execute(each).fetchone() for each in (query, "SELECT 1 FROM casty_store, casty_head"))

@@ -9,7 +9,7 @@ import re
 import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from os import PathLike, fspath
 from pathlib import Path
@@ -19,10 +19,11 @@ import trio
 
 from casty_trio.connection_strings import may_contain_password, safe_repr
 from casty_trio.env import RealEnv
-from casty_trio.errors import SettingsError
+from casty_trio.errors import SettingsError, StoreLayoutError
 from casty_trio.model.entity import hash_of
 from casty_trio.model.member_table import MemberChange
 from casty_trio.persistence.age import AGE_COUNTER
+from casty_trio.persistence.layout import check_layout, refuse_newer_layout
 from casty_trio.persistence.store import (
     MOST_FAILURES,
     MOST_FORGOTTEN,
@@ -71,9 +72,14 @@ LOG_PAGES: Final = 200
 CALL_TIMEOUT: Final = 30.0
 """Seconds after which a call is given up, because the disk hangs."""
 
+STORE_TABLE: Final = (
+    """CREATE TABLE IF NOT EXISTS casty_store (
+        one INTEGER PRIMARY KEY CHECK (one = 1), id TEXT NOT NULL, layout INTEGER NOT NULL
+    )""",
+    "INSERT OR IGNORE INTO casty_store (one, id, layout) VALUES (1, lower(hex(randomblob(16))), 0)",
+)
+
 TABLES: Final = (
-    "CREATE TABLE IF NOT EXISTS casty_store (id TEXT NOT NULL)",
-    "INSERT INTO casty_store SELECT lower(hex(randomblob(16))) WHERE NOT EXISTS (SELECT 1 FROM casty_store)",
     """CREATE TABLE IF NOT EXISTS casty_entity (
         kind TEXT, id TEXT, cluster INTEGER NOT NULL, term INTEGER NOT NULL, number INTEGER NOT NULL, claim INTEGER NOT NULL,
         revision INTEGER NOT NULL DEFAULT 0, last_commit INTEGER NOT NULL DEFAULT 0,
@@ -109,6 +115,9 @@ TABLES: Final = (
         kind TEXT, id TEXT, hash INTEGER NOT NULL, PRIMARY KEY (kind, id)
     ) WITHOUT ROWID""",
 )
+
+MIGRATIONS: Final[Sequence[Sequence[str]]] = (TABLES,)
+"""See `persistence.layout`."""
 
 CLAIM: Final = """
 INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim) VALUES (?, ?, ?, ?, ?, ?)
@@ -213,6 +222,31 @@ class SqliteStore(SqliteTables):
     async def open(self) -> str:
         return await self._connection.open(Database.create_tables)
 
+    async def open_read_only(self) -> str:
+        return await self._connection.open(Database.check_tables, read_only=True)
+
+    def migrate(self) -> None:
+        """Create the tables, or bring them to the latest layout, as a node does at its start. This blocks.
+
+        Raises:
+            StoreLayoutError: the layout is newer.
+        """
+        with closing(Database(self._path, RealEnv().wall_time)) as database:
+            database.create_tables()
+
+    def migration_script(self) -> str:
+        """Return the SQL of `migrate`; empty if the layout is the latest. This blocks.
+
+        Raises:
+            StoreLayoutError: the layout is newer.
+        """
+        found = 0
+        if Path(self._path).exists():
+            with closing(Database(self._path, RealEnv().wall_time, read_only=True)) as database:
+                found = _read_layout(database.connection)
+        statements = _missing_migrations(found)
+        return "".join(f"{each};\n" for each in ("BEGIN IMMEDIATE", *statements, "COMMIT")) if statements else ""
+
     async def close(self) -> None:
         await self._connection.close()
 
@@ -294,14 +328,18 @@ class Database:
     Parameters:
         path: path of the file, or `MEMORY`.
         now: returns the time in seconds. Statements can call it, too.
+        read_only: whether to refuse all changes, and to create no file.
     """
 
-    def __init__(self, path: str, now: Callable[[], float]) -> None:
+    def __init__(self, path: str, now: Callable[[], float], read_only: bool = False) -> None:
         import sqlite3  # only for programs that use this store
 
         self.now: Callable[[], float] = now
         self._lock_file: IO[bytes] | None = None
-        if path != MEMORY:
+        if read_only:
+            if not Path(path).is_file():
+                raise StoreLayoutError(f"{path}: there is no such file")
+        elif path != MEMORY:
             # Create the file for its owner alone. SQLite gives its other files the same permissions.
             with suppress(OSError), open(path, "xb", opener=partial(os.open, mode=0o600)):
                 pass  # an error means that the file exists, or SQLite reports the reason
@@ -310,6 +348,9 @@ class Database:
         )
         self.connection.create_function("now", 0, now)
         try:
+            if read_only:  # with mode=ro, SQLite would leave the files of its log behind
+                self.connection.execute("PRAGMA query_only = ON")
+                return
             self.connection.execute("PRAGMA journal_mode = WAL")
             self.connection.execute("PRAGMA synchronous = FULL")
             self.connection.execute("PRAGMA fullfsync = ON")  # macOS otherwise leaves the data in the cache of the disk
@@ -327,15 +368,20 @@ class Database:
             self._lock_file.close()
 
     def create_tables(self) -> str:
-        """Create the tables if they are missing, and return the id of the store."""
+        """Apply the missing migrations, and return the id of the store."""
 
-        def create(connection: sqlite3.Connection) -> str:
-            for statement in TABLES:
+        def migrate(connection: sqlite3.Connection) -> None:
+            for statement in _missing_migrations(_read_layout(connection)):
                 connection.execute(statement)
-            [(identity,)] = connection.execute("SELECT id FROM casty_store")
-            return str(identity)
 
-        return self.transact(create)
+        self.transact(migrate)
+        return self.check_tables()
+
+    def check_tables(self) -> str:
+        """Check the layout, and return the id of the store."""
+        check_layout(_read_layout(self.connection), len(MIGRATIONS))
+        [(identity,)] = self.connection.execute("SELECT id FROM casty_store")
+        return str(identity)
 
     def transact(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run a function in one transaction. Only one runs at a time, so events get positions in the order of the commits.
@@ -373,6 +419,23 @@ def _change_members(database: sqlite3.Connection, system: str, change: MemberCha
 
 def _is_down(database: sqlite3.Connection, member: int) -> bool:
     return member != 0 and database.execute("SELECT 1 FROM casty_member WHERE uid = ?", (member,)).fetchone() is None
+
+
+def _read_layout(database: sqlite3.Connection) -> int:
+    """The layout of the tables; 0 if they are missing or emptied."""
+    if not database.execute("SELECT 1 FROM sqlite_master WHERE name = 'casty_store'").fetchall():
+        return 0
+    [(layout,)] = database.execute("SELECT coalesce(max(layout), 0) FROM casty_store")
+    return int(layout)
+
+
+def _missing_migrations(found: int) -> list[str]:
+    """The statements that bring tables from a layout to the latest one."""
+    refuse_newer_layout(found, len(MIGRATIONS))
+    statements = [*STORE_TABLE] if found == 0 else []
+    for layout, migration in enumerate(MIGRATIONS[found:], found + 1):
+        statements += [*migration, f"UPDATE casty_store SET layout = {layout}"]
+    return statements
 
 
 def _claim(database: sqlite3.Connection, claim: StateClaim) -> StoredState | None:

@@ -269,6 +269,14 @@ class StateStore(MemberStore):
         waits until the former database is back.
         """
 
+    async def open_read_only(self) -> str:
+        """Like `open`, for a program that only reads. It creates and changes nothing; by default, it calls `open`.
+
+        Raises:
+            StoreLayoutError: the tables are missing, or have another layout.
+        """
+        return await self.open()
+
     @abstractmethod
     async def close(self) -> None:
         """Disconnect. `open` may be called again."""
@@ -621,11 +629,11 @@ class DatabaseConnection(Generic[C]):
 
     Parameters:
         name: name of the database, for errors.
-        connect: opens a connection; called in the thread.
+        connect: opens a connection; called in the thread, with whether it only reads.
         timeout: seconds after which a call is given up, because the database or its disk hangs.
     """
 
-    def __init__(self, name: str, connect: Callable[[], C], timeout: float) -> None:
+    def __init__(self, name: str, connect: Callable[[bool], C], timeout: float) -> None:
         self._name = name
         self._connect = connect
         self._timeout = timeout
@@ -634,7 +642,7 @@ class DatabaseConnection(Generic[C]):
         self._connection: C | None = None
         self._problem = "is not open"  # the reason why there is no connection
 
-    async def open(self, prepare: Callable[[C], T]) -> T:
+    async def open(self, prepare: Callable[[C], T], *, read_only: bool = False) -> T:
         """Connect again, and call a function with the new connection. If it fails, the connection is closed."""
         if default_env.get() is not RealEnv:
             raise UsageError("a virtual clock does not wait for the threads of a database: simulate with a MemoryStore")
@@ -642,7 +650,9 @@ class DatabaseConnection(Generic[C]):
             await self._disconnect()
             thread = self._thread = DatabaseThread()
             try:
-                self._connection = await self._call(lambda: thread.resources.enter_context(closing(self._connect())))
+                self._connection = await self._call(
+                    lambda: thread.resources.enter_context(closing(self._connect(read_only)))
+                )
                 return await self._call(partial(prepare, self._connection))
             except BaseException:
                 await self._disconnect()

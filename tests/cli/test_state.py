@@ -268,7 +268,7 @@ def test_database_of_another_program_is_not_changed(tmp_path: Path, capsys: pyte
     before = path.read_bytes()
     for command in (("ls",), ("events",), ("show", "/main"), ("delete", "/main")):
         assert main(("state", command[0], str(path), *command[1:])) == 1
-        assert "other.db contains no durable actors" in capsys.readouterr().err
+        assert "the database contains no durable actors" in capsys.readouterr().err
     assert path.read_bytes() == before
     assert list(tmp_path.iterdir()) == [path]
 

@@ -23,9 +23,10 @@ from casty_trio import (
     StateClaim,
     StateCommit,
     StoredState,
+    StoreLayoutError,
 )
 from casty_trio.persistence import sqlite_store, store as store_module
-from casty_trio.persistence.postgres_store import DELETE, OPTIONS
+from casty_trio.persistence.postgres_store import DELETE
 from casty_trio.persistence.sqlite_store import Database
 from casty_trio.persistence.store import SqlStore, StoredEvent, StoredMessage
 from casty_trio.testing import check_state_store
@@ -62,7 +63,7 @@ def test_sqlite_also_empties_the_cache_of_the_disk_on_macos(tmp_path: Path) -> N
 async def test_postgres_store_fulfils_the_contract() -> None:
     database = new_database()
     await check_state_store(lambda: PostgresStore(database))
-    with pytest.raises(psycopg.Error, match="no schema"):  # and no connection stays open
+    with pytest.raises(StoreLayoutError, match="no schema"):  # and no connection stays open
         await PostgresStore(f"{database}&options=-csearch_path%3Dmissing").open()
 
 
@@ -159,7 +160,7 @@ async def test_store_that_ignores_case_violates_the_contract(
     column: str, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tables = [statement.replace(column, f"{column[:-1]} COLLATE NOCASE,") for statement in sqlite_store.TABLES]
-    monkeypatch.setattr(sqlite_store, "TABLES", tables)
+    monkeypatch.setattr(sqlite_store, "MIGRATIONS", [tables])
     store = MemoryStore()
     with pytest.raises(AssertionError, match=rule):
         await check_state_store(lambda: store)
@@ -318,7 +319,7 @@ async def test_reader_of_a_tag_in_postgres_does_not_read_all_former_events() -> 
         connection.execute("INSERT INTO casty_tag SELECT 'money', position FROM casty_event")
         connection.execute("ANALYZE")
         assert [event.position for event in await store.events("money", 29_990, 2)] == [29_991, 29_992]
-        rows = await store._execute("SELECT name FROM pg_prepared_statements WHERE statement LIKE ?", "%FROM casty_tag%")
+        rows = await store._execute("SELECT name FROM pg_prepared_statements WHERE statement LIKE ?", "%.casty_tag %")
         name: LiteralString = rows[0][0]
         plan = await store._execute(f"EXPLAIN EXECUTE {name}('money', 29990, 2)")
         assert "Merge Join" not in str(plan)
@@ -358,12 +359,11 @@ async def test_postgres_does_not_compile_the_statements_of_a_store() -> None:
 
 @pytest.mark.slow
 async def test_deletion_in_postgres_does_not_read_the_tags_of_other_events() -> None:
-    async with postgres_store() as (_, connection):
+    async with postgres_store() as (store, connection):
         connection.execute("INSERT INTO casty_tag SELECT 'money', number FROM generate_series(1, 30000) number")
         connection.execute("ANALYZE")
-        connection.execute(OPTIONS)
         explain = "EXPLAIN" + DELETE.partition(";")[2]
-        plan = psycopg.ClientCursor(connection).execute(explain, {"kind": "ledger", "id": "ann"}).fetchall()
+        plan = await store._execute_script(explain, kind="ledger", id="ann")
         assert "using casty_tag_position" in str(plan)
 
 
@@ -402,15 +402,14 @@ async def test_postgres_lists_actors_in_the_order_of_their_key() -> None:
 
 @pytest.mark.slow
 async def test_reader_finds_new_events_after_postgres_has_lost_the_last_ones() -> None:
-    """A replica without the last commits has taken over."""
+    """A replica without the last commits has taken over. Behind a pooler, the node does not even connect again."""
     claim = StateClaim("ledger", "ann", 1)
     async with postgres_store() as (store, connection):
         await store.claim([claim])
         await store.commit([StateCommit(claim, 3, 1, events=(b"1", b"2", b"3"), tags=((), (), ()))])
         last = (await store.events(None, 0, 10))[-1].position
         connection.execute("DELETE FROM casty_event WHERE revision = 3")
-        connection.execute("UPDATE casty_head SET position = position - 1")
-        await store.open()
+        connection.execute("SELECT setval('casty_event_position', %s)", (last - 1,))
         await store.commit([StateCommit(claim, 3, 2, events=(b"new",), tags=((),))])
         assert [event.event for event in await store.events(None, last, 10)] == [b"new"]
 
@@ -420,14 +419,14 @@ async def test_reader_finds_new_events_after_a_backup_of_postgres_was_restored()
     """Nodes have connected several times since the backup."""
     claim = StateClaim("ledger", "ann", 1)
     async with postgres_store() as (store, connection):
-        [(head,)] = connection.execute("SELECT position FROM casty_head")
+        [(head,)] = connection.execute("SELECT last_value FROM casty_event_position")
         for _ in range(3):
             await store.open()
         await store.claim([claim])
         await store.commit([StateCommit(claim, 1, 1, events=(b"lost",), tags=((),))])
         last = (await store.events(None, 0, 10))[-1].position
         connection.execute("DELETE FROM casty_event")
-        connection.execute("UPDATE casty_head SET position = %s", (head,))
+        connection.execute("SELECT setval('casty_event_position', %s)", (head,))
         await store.open()
         await store.commit([StateCommit(claim, 1, 2, events=(b"new",), tags=((),))])
         assert [event.event for event in await store.events(None, last, 10)] == [b"new"]
@@ -493,7 +492,7 @@ async def test_postgres_store_does_not_create_its_tables_again() -> None:
             "DROP TABLE casty_cluster, casty_member, casty_store, casty_entity, casty_event, casty_tag, "
             "casty_message, casty_answer, casty_age, casty_running, casty_head"
         )
-        with pytest.raises(psycopg.errors.UndefinedTable):
+        with pytest.raises(StoreLayoutError, match="tables are missing or empty"):
             await store.open()
         assert connection.execute("SELECT FROM pg_tables WHERE schemaname = 'public'").rowcount == 0
 
@@ -510,7 +509,7 @@ async def test_postgres_store_can_be_used_after_its_tables_were_emptied() -> Non
         await store.claim([claim])
         with pytest.raises(psycopg.errors.NotNullViolation):  # the event would be lost
             await store.commit([commit])
-        with pytest.raises(ConnectionError, match="somebody has emptied the tables"):
+        with pytest.raises(StoreLayoutError, match="tables are missing or empty"):
             await store.open()
         await store.close()
         await store.open()
@@ -621,7 +620,9 @@ async def test_postgres_reads_few_rows_of_tables_that_were_empty_before(call: st
         await store.claim(claims)
         await CALLS[call](store, claims)
         connection.execute(MANY_ROWS)
-        await store._connection.run(lambda own: own.execute("BEGIN"))  # the server resets the counters after a transaction
+        await store._connection.run(
+            lambda own: own.driver.execute("BEGIN")
+        )  # the server resets the counters after a transaction
         [(before,)] = await store._execute(READ_ROWS)
         await CALLS[call](store, claims)
         [(after,)] = await store._execute(READ_ROWS)

@@ -1,0 +1,35 @@
+"""The version of the tables of a store, which the column ``casty_store.layout`` contains.
+
+Each store with SQL has a list of migrations. The first one creates the tables, and the layout is the number of migrations
+that were applied. A node applies the missing ones in one transaction, under a lock, when it opens the store.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from casty_trio.errors import StoreLayoutError
+
+MIGRATE: Final = "python -m casty_trio state migrate"
+
+
+def refuse_newer_layout(found: int, latest: int) -> None:
+    """Raise a `StoreLayoutError` if this program may misread or damage the tables."""
+    if found > latest:
+        raise StoreLayoutError(
+            f"the tables have layout {found}, and this version of casty_trio supports layout {latest}: update casty_trio"
+        )
+
+
+def check_layout(found: int, latest: int) -> None:
+    """Raise a `StoreLayoutError` unless the tables have the latest layout. 0 stands for missing or emptied tables."""
+    refuse_newer_layout(found, latest)
+    if found == 0:
+        raise StoreLayoutError(
+            "the database contains no durable actors: its tables are missing or empty. Check the name of the store, restore "
+            "a backup, or start a node to create them"
+        )
+    if found < latest:
+        raise StoreLayoutError(
+            f"the tables have layout {found}, and this version of casty_trio needs layout {latest}: run `{MIGRATE} STORE`"
+        )

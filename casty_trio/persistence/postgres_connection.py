@@ -1,0 +1,157 @@
+"""A connection to PostgreSQL on which statements depend neither on the defaults of the database nor on a pooler.
+
+Each transaction is one message, and commits by itself. A node that paused between two messages would keep its row locks,
+and lock out the next owner. For the same reason, a statement that locks rows must return little: the server sends the
+result before it commits, and waits if the node does not read it.
+
+A pooler such as PgBouncer lends each transaction another session. So the message starts with settings that end with the
+transaction, and nothing is prepared. That doubles the time of a commit. A connection that has a session of its own therefore
+sends the settings once, and prepares its statements.
+
+Only this module imports psycopg at its top, so import it when a `PostgresStore` is used.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime
+from functools import lru_cache
+from typing import Any, Final
+
+import psycopg
+from psycopg.abc import Buffer
+from psycopg.adapt import Dumper, Loader
+
+SETTINGS: Final = """
+SELECT set_config(name, value, {is_local}) FROM (VALUES
+    ('enable_seqscan', 'off'), ('jit', 'off'), ('plan_cache_mode', 'force_generic_plan'),
+    ('statement_timeout', '10s'), ('lock_timeout', '2s'),
+    ('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on')),
+    ('DateStyle', 'ISO'), ('extra_float_digits', '3'), ('array_nulls', 'on')
+) AS setting(name, value);
+"""
+"""The lines have these reasons:
+
+1. The planner does not know how few rows the arrays contain, and would read whole tables. A scan that it cannot avoid then
+   seems so expensive that the server would compile the statement, for a second.
+2. A row that another program has locked delays all actors of the node at each attempt, so these attempts are short.
+3. A crash of the server must not lose a confirmed change.
+4. These are the usual values. With others, values would change on their way."""
+
+TABLE_NAME: Final = re.compile(r"(?<!INDEX )(?<!INDEX IF NOT EXISTS )(?<!CONSTRAINT )\bcasty_\w+")
+"""A name that gets the schema. A new index or constraint always belongs to the schema of its table."""
+
+
+class PostgresConnection:
+    """An open connection to a server that is not a standby. Its methods block.
+
+    Statements name tables without a schema, and run with the isolation level READ COMMITTED: they wait for a locked row, and
+    then check their conditions again.
+
+    Parameters:
+        parameters: arguments for ``psycopg.connect``.
+        read_only: whether the server refuses all changes. Then a standby is accepted if there is no primary.
+
+    Attributes:
+        driver: the connection of psycopg.
+        schema: the schema of the tables. Set it before the first statement that names one.
+    """
+
+    def __init__(self, parameters: Mapping[str, Any], read_only: bool) -> None:
+        self.schema: str = ""
+        mode = "TRANSACTION ISOLATION LEVEL READ COMMITTED" + (", READ ONLY" if read_only else "")
+        self._begin = f"SET {mode};" + SETTINGS.format(is_local=True)
+        self.driver: psycopg.Connection = _connect(parameters)
+        try:
+            self._move_to_primary(parameters, read_only)
+            # A pooler invents the process id that it reports at the start, because it needs it to forward cancellations.
+            self._has_session = self._send("SELECT pg_backend_pid()") == [(self.driver.info.backend_pid,)]
+            if self._has_session:
+                self._send(f"SET SESSION CHARACTERISTICS AS {mode};" + SETTINGS.format(is_local=False))
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        self.driver.close()
+
+    def execute(self, statement: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
+        """Run one statement with ``?`` for its arguments, and return its rows."""
+        if self._has_session:  # %b is binary: text takes twice as long for arrays
+            return _rows(self.driver.execute(_query(statement, self.schema, "%b").encode(), arguments, prepare=True))
+        return self._send(_query(statement, self.schema, "%s"), arguments)
+
+    def execute_script(self, script: str, arguments: Mapping[str, object] | None = None) -> list[tuple[Any, ...]]:
+        """Run statements with ``%(name)s`` for their arguments in one transaction, and return the rows of the last one."""
+        return self._send(qualify(script, self.schema if arguments is None else self.schema.replace("%", "%%")), arguments)
+
+    def _send(self, script: str, arguments: Any = None) -> list[tuple[Any, ...]]:
+        cursor = psycopg.ClientCursor(self.driver)  # other cursors cannot send several statements with arguments
+        cursor.execute((self._begin + script).encode(), arguments)
+        while cursor.nextset():
+            pass
+        return _rows(cursor)
+
+    def _move_to_primary(self, parameters: Mapping[str, Any], read_only: bool) -> None:
+        """If the server is a standby, try the other hosts and addresses.
+
+        The first attempt does not ask libpq for a primary: PgBouncer still reports a standby after its promotion.
+        """
+        if self._is_standby():
+            with suppress(psycopg.OperationalError):  # there is no primary
+                standby, self.driver = self.driver, _connect({**parameters, "target_session_attrs": "read-write"})
+                standby.close()
+            if not read_only and self._is_standby():
+                raise ConnectionError("the server is a standby: promote it, or add the primary to the connection string")
+
+    def _is_standby(self) -> bool:
+        return self._send("SELECT pg_is_in_recovery()") == [(True,)]
+
+
+def quote(name: str) -> str:
+    """A name as an identifier of SQL."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def qualify(statement: str, schema: str) -> str:
+    """Put a schema before the names of the tables, indexes and sequences of the store.
+
+    Examples:
+        >>> qualify("CREATE INDEX casty_tag_position ON casty_tag (position)", "bank")
+        'CREATE INDEX casty_tag_position ON "bank".casty_tag (position)'
+    """
+    return TABLE_NAME.sub(lambda name: f"{quote(schema)}.{name[0]}", statement)
+
+
+@lru_cache(maxsize=256)
+def _query(statement: str, schema: str, placeholder: str) -> str:
+    return placeholder.join(qualify(part, schema).replace("%", "%%") for part in statement.split("?"))
+
+
+def _rows(cursor: psycopg.Cursor) -> list[tuple[Any, ...]]:
+    return [] if cursor.rownumber is None else cursor.fetchall()
+
+
+def _connect(parameters: Mapping[str, Any]) -> psycopg.Connection:
+    driver = psycopg.connect(**parameters)
+    driver.adapters.register_dumper(bytes, _BytesDumper)
+    driver.adapters.register_loader("timestamptz", _TimeLoader)
+    return driver
+
+
+class _BytesDumper(Dumper):
+    """Writes bytes as text. The dumper of psycopg damages arrays of them if ``standard_conforming_strings`` is off."""
+
+    oid = psycopg.adapters.types["bytea"].oid
+
+    def dump(self, obj: bytes) -> bytes:
+        return b"\\x" + obj.hex().encode()
+
+
+class _TimeLoader(Loader):
+    """Reads times in ISO format. The loader of psycopg expects the ``DateStyle`` of the session, not of the transaction."""
+
+    def load(self, data: Buffer) -> datetime:
+        return datetime.fromisoformat(str(data, "ascii"))
