@@ -113,6 +113,12 @@ class Attempts:
                     self._ending.append((actor, message_id))
                     self._end_later(actor, message_id, goes_on, turn.pop_all() if count == MOST_ATTEMPTS else ExitStack())
 
+    async def set_aside(self, actor: AttemptingActor, position: int) -> None:
+        """Set a stored message aside now. It may raise a `StoreUnavailableError`, see `StoreCalls.attempt`."""
+        record = partial(self._calls.store.record_attempts, actor.changes.claim, position, MOST_ATTEMPTS + 1)
+        await self._calls.attempt("record_attempts", record)
+        self.poison_messages += 1
+
     async def _count_crashes(self, message_id: MessageId) -> int:
         if any(message_id == each for _, each in self._ending):  # this node has survived the recorded attempt
             return 0

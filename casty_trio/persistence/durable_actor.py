@@ -13,6 +13,7 @@
 
 If the call of the store fails, the commit may have taken effect nevertheless. Then `PersistenceService` renews the claim of
 the actor. The claimed row shows whether the changes are stored, have to be committed again, or are lost to another owner.
+If the store refuses a commit, its changes are committed one by one, to find the message that is the cause.
 
 `ActorInbox` reads messages from the store. A message is deleted there in the same commit that stores its change.
 
@@ -96,6 +97,8 @@ MOST_STARTED: Final = 1_000
 """Messages of one handler after which entities do not start at once. Thousands would block the event loop for seconds, so
 `PersistenceService` starts them step by step."""
 
+HARMED_NODE: Final = "its handler has blocked or ended a node"
+
 RETRY_ADVICE: Final = "After a correction, send it again with 'python -m casty_trio state retry STORE %d'"
 
 Key: TypeAlias = tuple[str, str]
@@ -121,6 +124,7 @@ class Change(msgspec.Struct, eq=False):
         answers: ids of asks of other nodes and clients, with their replies.
         held: calls that wait until the change is stored, such as replies.
         asks: the asks whose handlers have seen this state. They fail if the change is lost.
+        cause: the stored message whose handler has made the change. It is set aside if the store refuses the change.
     """
 
     revision: int
@@ -135,6 +139,7 @@ class Change(msgspec.Struct, eq=False):
     answers: list[tuple[str, bytes]] = []
     held: list[Any] = []
     asks: list[Any] = []
+    cause: StoredItem | None = None
 
     @property
     def deletes_state(self) -> bool:
@@ -273,15 +278,30 @@ class DurableActor:
                 self.inbox.forget_unhandled()
             raise
         self.inbox.skip(item)
-        name = f"the timer {stored.name!r}" if stored.name else "a stored message"
-        self._report_poison(item.message, f"{name} ({name_of(type(item.message))})", RETRY_ADVICE % stored.position)
+        self._report_stored(item, HARMED_NODE)
         return None
 
-    def _report_poison(self, message: object, name: str, advice: str) -> str:
+    async def set_cause_aside(self, reason: str) -> None:
+        """The store refuses the oldest change. If a stored message has caused it, the actor does not get this one again.
+
+        Raises:
+            StoreUnavailableError: the message is not set aside.
+        """
+        item = self.changes[0].cause
+        if item is not None:
+            await self.attempts.set_aside(self, item.stored.position)
+            self._report_stored(item, reason)
+
+    def _report_stored(self, item: StoredItem, reason: str) -> None:
+        stored: StoredMessage = item.stored
+        name = f"the timer {stored.name!r}" if stored.name else "a stored message"
+        self._report_poison(item.message, f"{name} ({name_of(type(item.message))})", RETRY_ADVICE % stored.position, reason)
+
+    def _report_poison(self, message: object, name: str, advice: str, reason: str = HARMED_NODE) -> str:
         """Log a poison message, and turn it into a dead letter. Returns the text in the log."""
-        text = f"{self.cell.path}: {name} is set aside, because its handler has blocked or ended a node. {advice}"
+        text = f"{self.cell.path}: {name} is set aside, because {reason}. {advice}"
         self.cell.runtime.log.error("%s", text)
-        self.cell.runtime.dead_letter(message, self.cell.ref, "set aside, because its handler has blocked or ended a node")
+        self.cell.runtime.dead_letter(message, self.cell.ref, f"set aside, because {reason}")
         return text
 
     def _handle(self, ctx: Any, message: Any, slot: ReplySlot | None, ask_id: AskId | None) -> Result:
@@ -339,12 +359,14 @@ class DurableActor:
             if self.cell.extras.stash.stored is not None:  # the handler has not stashed it
                 change = change or Change(self.changes.revision)
                 self.inbox.succeeded(item, change)
+            if change is not None:
+                change.cause = item
             return change, result, calls
         except BaseException as error:
             failure = as_failure(error)
             if failure is None:  # the task is cancelled
                 raise
-            change = Change(self.changes.revision)
+            change = Change(self.changes.revision, cause=item)
             self.inbox.failed(item, change)  # if it is in the stash, it is skipped there
             self._add(change)
             self.cell.put_next([MESSAGES_WAITING])
@@ -735,6 +757,7 @@ class ChangeQueue(list[Change]):
         self._last_commit = stored.last_commit
         self._number = 0  # of the present commit
         self._sent = 0  # the number of changes in the present commit
+        self._singles = 0  # the number of changes that get a commit of their own; see `refused`
 
     def add(self, change: Change) -> None:
         """Add a change."""
@@ -748,11 +771,11 @@ class ChangeQueue(list[Change]):
             at: time in seconds since 1970.
             number: random number of the commit.
         """
-        self._number, self._sent, self.is_unclear = number, len(self), True
+        self._number, self._sent, self.is_unclear = number, 1 if self._singles else len(self), True
         change = self[0] if self._sent == 1 else combine(self)
         return StateCommit(
             self.claim,
-            self.revision,
+            change.revision,
             number,
             change.state,
             change.state_revision,
@@ -772,7 +795,14 @@ class ChangeQueue(list[Change]):
         changes = self[: self._sent]
         del self[: self._sent]
         self._last_commit, self.is_unclear = self._number, False
+        self._singles = max(0, self._singles - 1)
         return changes
+
+    def refused(self, *, was_alone: bool) -> None:
+        """The commit has had no effect. If it had no other actors, its changes are committed one by one from now on."""
+        self.is_unclear = False
+        if was_alone:
+            self._singles = max(self._singles, self._sent)
 
     def renewed_claim(self) -> StateClaim:
         """The claim that finds out whether a failed commit has taken effect. It is the same for each attempt."""

@@ -297,6 +297,10 @@ WHERE CASE WHEN last IS NOT NULL AND has_sequence_privilege('casty_message_posit
 """
 """Raises the sequence above the stored messages, because logical replication does not copy sequences."""
 
+REFUSALS: Final = ("22", "23", "54", "P0", "XX001", "XX002")
+"""The beginnings of the SQLSTATE codes about data: invalid values, violated constraints, exceeded limits, exceptions of
+triggers, and damaged rows or indexes."""
+
 MESSAGE_COLUMNS: Final = (
     "kind, id, message, name, greatest(0, extract(epoch FROM due - now())::float8), position, failures, attempts"
 )
@@ -430,6 +434,12 @@ class PostgresStore(SqlStore):
 
     def duplicate(self) -> PostgresStore:
         return PostgresStore(self._dsn, schema=self._schema)
+
+    def is_refusal(self, error: Exception) -> bool:
+        from psycopg import DataError
+
+        code = getattr(error, "sqlstate", None) or ""  # psycopg's own errors have none
+        return isinstance(error, DataError | UnicodeError) or code.startswith(REFUSALS)
 
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         given = [(c.kind, c.entity_id, c.cluster, *c.token, c.number, c.former, c.member) for c in claims]

@@ -2,7 +2,7 @@
 
 Actors load their state in their own tasks. One task commits the changes of all actors, up to `BATCH` actors in one
 transaction. If the store fails, the task tries again with growing delays, and changes and their replies wait. If the store
-keeps refusing the changes of one actor, and accepts others, this actor stops; see `BatchQueue`.
+keeps refusing the data of one actor, this actor stops; see `persistence.store_calls`.
 
 Messages from durable actors to entities, and those of fired timers, wait in the store. After the commit, the sender's node
 sends the request `MessagesWaiting` to the recipient. The recipient reads its stored messages before it handles later ones.
@@ -54,7 +54,15 @@ from casty_trio.persistence.store import (
     check_key,
     is_storable,
 )
-from casty_trio.persistence.store_calls import BATCH, EVENT_BATCH, BatchedCalls, BatchQueue, StoreCalls, checked_list
+from casty_trio.persistence.store_calls import (
+    BATCH,
+    EVENT_BATCH,
+    BatchedCalls,
+    BatchQueue,
+    RefusalError,
+    StoreCalls,
+    checked_list,
+)
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import ActorView
@@ -148,7 +156,7 @@ class PersistenceService:
         Raises:
             StaleOwnerError: a later owner has loaded the state.
             StateVersionError: a newer version of the program has stored it.
-            StoreUnavailableError: the store keeps refusing the row of this actor, and accepts others.
+            StoreUnavailableError: the store keeps refusing the row of this actor.
             UsageError: the actor has no id, or the cluster uses another database for its entities.
         """
         key, cluster, token = self._identity(cell, behavior)
@@ -417,7 +425,7 @@ class PersistenceService:
         try:
             await (self._renew_claims(called) if unclear else self._commit(called, commits))
         except StoreUnavailableError as error:
-            if self._changed.failed(called):
+            if self._changed.failed(called, error):
                 await self._stop_refused(called[0], str(error))
 
     def _next_commits(self, actors: list[DurableActor]) -> list[StateCommit]:
@@ -436,7 +444,12 @@ class PersistenceService:
     async def _commit(self, actors: list[DurableActor], commits: list[StateCommit]) -> None:
         """Try one commit, and pass the results to the actors."""
         began = trio.current_time()
-        accepted = await self._calls.attempt_commit(commits)
+        try:
+            accepted = await self._calls.attempt_commit(commits)
+        except RefusalError:
+            for actor in actors:
+                actor.changes.refused(was_alone=len(actors) == 1)
+            raise
         self._changed.succeeded(actors)
         self._commits += 1
         self._commit_time += trio.current_time() - began
@@ -467,6 +480,8 @@ class PersistenceService:
         claims = [replace(actor.changes.claim, former=actor.changes.claim.number) for actor in actors]
         try:
             rows = await self._calls.attempt_claims(claims) if claims else []
+        except RefusalError:
+            return  # these actors notice another owner at their next change
         except StoreUnavailableError:
             self._unchecked += actors
             return
@@ -478,15 +493,19 @@ class PersistenceService:
         return self._actors.get(actor.key) is actor and actor not in self._changed
 
     async def _stop_refused(self, actor: DurableActor, reason: str) -> None:
-        """The store keeps refusing the changes of an actor. Stop it, unless the last attempt has taken effect."""
-        with suppress(StoreUnavailableError):
-            await self._renew_claims([actor])
-        if self._changed.get(actor):
-            reason = f"the store refuses its change: {reason}"
-            if self._runtime.repeat_log.allows(f"refused changes of {family_of(actor.cell.path)}"):
-                self._runtime.log.error("%s stops, because %s", actor.cell.path, reason)
-            error = OutcomeUnknownError if actor.changes.is_unclear else ActorFailedError
-            self._drop(actor, error(f"{actor.cell.path}: {reason}"))
+        """The store keeps refusing the oldest change of an actor, or its claim. Stop the actor."""
+        reason = f"the store refuses its change: {reason}"
+        try:
+            if not actor.changes.is_unclear:
+                await actor.set_cause_aside(reason)
+        except RefusalError:
+            pass  # the row of the message is damaged, too
+        except StoreUnavailableError:
+            return  # the next refusal leads here again
+        if self._runtime.repeat_log.allows(f"refused changes of {family_of(actor.cell.path)}"):
+            self._runtime.log.error("%s stops, because %s", actor.cell.path, reason)
+        error = OutcomeUnknownError if actor.changes.is_unclear else ActorFailedError
+        self._drop(actor, error(f"{actor.cell.path}: {reason}"))
 
     def _after_commit(self, actor: DurableActor, changes: list[Change]) -> None:
         del self._changed[actor]

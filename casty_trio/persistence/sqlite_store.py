@@ -151,6 +151,13 @@ class SqliteTables(SqlStore):
     async def _run(self, work: Callable[[Database], T]) -> T:
         """Call a function with the open database."""
 
+    def is_refusal(self, error: Exception) -> bool:
+        import sqlite3
+
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the higher bits contain details
+        is_too_large = code == sqlite3.SQLITE_TOOBIG or isinstance(error, OverflowError)
+        return is_too_large or code in (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_CORRUPT)
+
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         return await self._transaction(lambda database: [_claim(database, claim) for claim in claims])
 

@@ -245,8 +245,9 @@ class StateStore(MemberStore):
     serves a cluster. Implement this class for another database, and test it with
     `casty_trio.testing.check_state_store`.
 
-    A method that fails raises an exception. The system then repeats the call with growing delays, and the actors wait. After
-    a failed `commit`, nobody knows whether it took effect: the system renews the claims of the actors, and finds out.
+    A method that fails raises an exception. The store is then *unavailable*: the system repeats the call with growing
+    delays, and the actors wait for as long as it takes. After a failed `commit`, nobody knows whether it took effect: the
+    system renews the claims of the actors, and finds out. Only errors about the data are different; see `is_refusal`.
 
     Several tasks call the methods at the same time, also `open` and `close` while other calls run. Any call may be
     cancelled, for example because it takes a minute. `claim` and `commit` get at most 1 000 entries; those of a commit
@@ -265,7 +266,7 @@ class StateStore(MemberStore):
     async def open(self) -> str:
         """Connect, create missing tables, and return the id of the database: a random text that was stored with them.
 
-        The system calls this first, and again after each failure of another method. If the id has changed since, the system
+        The system calls this first, and again whenever the store was unavailable. If the id has changed since, the system
         waits until the former database is back.
         """
 
@@ -288,6 +289,17 @@ class StateStore(MemberStore):
         of its own, to record the message. Without it, such a message blocks three nodes instead of one.
         """
         return None
+
+    def is_refusal(self, error: Exception) -> bool:
+        """Whether an exception of a method means that the database refuses the data of the call; by default False.
+
+        Examples are a value that is too large, a violated constraint, and a damaged row. The call must have had no effect.
+        The system finds the actor that is concerned, and stops it after three attempts.
+
+        Return False if waiting may help: for lock timeouts, deadlocks, serialization failures, statement timeouts, full
+        disks, read-only servers, lost connections, and all unknown errors.
+        """
+        return False
 
     @abstractmethod
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:

@@ -2,7 +2,10 @@
 
 `StoreCalls` connects, retries failed calls, reports when the store is unavailable, and claims rows for actors and shards.
 `BatchedCalls` combines the calls that many actors make at the same time. `BatchQueue` chooses the actors of each call, so
-that one whose row is damaged does not stop the others.
+that one whose row is locked or damaged does not stop the others.
+
+A call fails in one of two ways. If the store is *unavailable*, the caller waits without a limit. If the store *refuses* the
+data (`StateStore.is_refusal`), the caller gives up after `MOST_REFUSALS` attempts.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import trio
 from outcome import Error, Outcome, Value
 
 from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError, UsageError
+from casty_trio.logs import ThrottledLogger
 from casty_trio.model.events import StoreAvailable, StoreUnavailable
 from casty_trio.model.failures import describe_error
 from casty_trio.model.restart_strategies import Backoff
@@ -33,8 +37,8 @@ A = TypeVar("A")
 R = TypeVar("R")
 
 RETRY: Final = Backoff(0.02, 0.25)
-"""The delays before another attempt to reach the store. They are short, because all actors wait while the store refuses the
-change of one."""
+"""The delays before another attempt to reach the store. They are short, because all actors wait while the change of
+one fails."""
 
 QUIET_TIME: Final = 5.0
 """Seconds without a failure after which the store is reported as available again. One successful call is not enough, because
@@ -57,8 +61,12 @@ CLAIM_BATCH: Final = 50
 EVENT_BATCH: Final = 100
 """The largest number of events in one call of the store. It is lower than `BATCH`, because events may be large."""
 
-MOST_REFUSALS: Final = 16
-"""Refusals of an actor's row after which the actor stops. A refusal counts if the store accepts the rows of others."""
+MOST_REFUSALS: Final = 3
+"""Refusals of an actor's row after which the actor stops. One is not enough: two transactions may collide in an index."""
+
+
+class RefusalError(StoreUnavailableError):
+    """The store refuses the data of a call, which has had no effect. The text is the reason."""
 
 
 async def checked_list(
@@ -81,11 +89,11 @@ async def checked_list(
 
 
 class BatchQueue(dict[T, int]):
-    """Items that wait for calls of the store, each with the number of its refusals. A refused item does not stop the others.
+    """Items that wait for calls of the store, each with the number of its failures. A failing item does not stop the others.
 
     A call takes many items. If it fails, one of them may be the reason. So the next call takes only the first item, and each
-    further one twice as many. An item that fails alone counts as refused. From then on, it is called alone: once after each
-    success of others, or at once if no others wait.
+    further one twice as many. An item that fails alone is called alone from then on: once after each success of others, or
+    at once if no others wait. While the store is unavailable, all failures of an item count as one.
 
     Parameters:
         row_of: returns the row of the store that an item concerns. A call takes at most one item for a row.
@@ -96,15 +104,15 @@ class BatchQueue(dict[T, int]):
         super().__init__()
         self._row_of = row_of
         self._largest = self._most = largest
-        self._has_succeeded = False  # whether a call for others has succeeded since the last call for a refused item
+        self._has_succeeded = False  # whether a call for others has succeeded since the last call for a failed item
 
     def next_batch(self) -> list[T]:
         """The items for the next call."""
         batch: dict[Hashable, T] = {}
-        for item, refusals in self.items():
-            if refusals and self._has_succeeded:
+        for item, failures in self.items():
+            if failures and self._has_succeeded:
                 return [item]
-            if not refusals:
+            if not failures:
                 batch.setdefault(self._row_of(item), item)
                 if len(batch) == self._most:
                     break
@@ -115,13 +123,13 @@ class BatchQueue(dict[T, int]):
         self._most = min(2 * self._most, self._largest)
         self._has_succeeded = not self.get(batch[0])
 
-    def failed(self, batch: list[T]) -> bool:
+    def failed(self, batch: list[T], error: StoreUnavailableError) -> bool:
         """A call has failed. Returns whether it was the last attempt of its only item; see `MOST_REFUSALS`."""
         if len(batch) > 1:
             self._most = 1
         elif batch[0] in self:
-            refusals = self.pop(batch[0])
-            self[batch[0]] = refusals + 1 if self._has_succeeded else max(1, refusals)  # it is the last one now
+            failures = self.pop(batch[0])
+            self[batch[0]] = failures + 1 if isinstance(error, RefusalError) else 1  # it is the last one now
             self._has_succeeded = False
             return self[batch[0]] >= MOST_REFUSALS
         return False
@@ -161,7 +169,7 @@ class BatchedCalls(Generic[A, R]):
         """Wait for the result of one argument.
 
         Raises:
-            StoreUnavailableError: the store keeps refusing this argument, and accepts others.
+            StoreUnavailableError: the store keeps refusing this argument.
         """
         request = _Request[A, R](argument, trio.CancelScope())
         self._waiting[request] = 0
@@ -180,7 +188,7 @@ class BatchedCalls(Generic[A, R]):
         try:
             results = await self._call([request.argument for request in batch])
         except StoreUnavailableError as error:
-            if self._waiting.failed(batch):
+            if self._waiting.failed(batch, error):
                 row = self._row_of(batch[0].argument)
                 batch[0].finish(Error(StoreUnavailableError(f"the store refuses the row {row}: {error}")))
                 del self._waiting[batch[0]]
@@ -214,6 +222,7 @@ class StoreCalls:
         self.store: StateStore = store
         self.store_id: str = ""
         self._runtime = runtime
+        self._throttled_log = ThrottledLogger(runtime.log, runtime.env.now)
         self._agree_on_store = agree_on_store
         self._claims = BatchedCalls[StateClaim, StoredState | None](
             self.attempt_claims, lambda claim: (claim.kind, claim.entity_id), CLAIM_BATCH
@@ -247,10 +256,11 @@ class StoreCalls:
             call: the call.
 
         Raises:
-            StoreUnavailableError: the call has failed. The text is the reason.
+            RefusalError: the store refuses the data of the call.
+            StoreUnavailableError: the call has failed for another reason, which is the text.
         """
         try:
-            result = await self._call(call)
+            result = await self._call(call, may_refuse=True)
         except StoreUnavailableError:
             self._failures[method] += 1
             await self._pause(self._failures[method])
@@ -262,8 +272,8 @@ class StoreCalls:
         """Call `StateStore.commit` once.
 
         Raises:
-            StoreUnavailableError: see `attempt`. The commit may still take effect later, until the caller renews the claims
-                of its rows.
+            StoreUnavailableError: see `attempt`. Unless it is a `RefusalError`, the commit may still take effect later,
+                until the caller renews the claims of its rows.
         """
         return await self.attempt("commit", partial(checked_list, self.store.commit, commits, rows=commits))
 
@@ -271,10 +281,11 @@ class StoreCalls:
         """Call `StateStore.claim` once. It may raise a `StoreUnavailableError`, see `attempt`."""
         return await self.attempt("claim", self._claim_call(claims))
 
-    async def _call(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _call(self, call: Callable[[], Awaitable[T]], *, may_refuse: bool = False) -> T:
         """Call the store once, and connect first if necessary.
 
         Raises:
+            RefusalError: only with ``may_refuse``. Other callers cannot give up, so the store is unavailable for them.
             StoreUnavailableError: the call has failed. The text is the reason.
         """
         if self._closed:
@@ -293,6 +304,11 @@ class StoreCalls:
         finally:
             del self._calls[call]
         error = failures[0] if failures else TimeoutError(f"it has not answered for {CALL_TIMEOUT:g} s")
+        self._connected = self._connected and self.store.is_refusal(error)
+        if self._connected and may_refuse:
+            reason = describe_error(error)
+            self._throttled_log.warning(type(error), "%r refuses some data: %s", self.store, reason)
+            raise RefusalError(reason) from error
         self._failed(error, start)
         raise StoreUnavailableError(self._problem) from error
 
@@ -321,7 +337,6 @@ class StoreCalls:
 
     def _failed(self, error: Exception, start: float) -> None:
         """Report the first of several failures, and later ones at growing intervals if they have another reason."""
-        self._connected = False
         self._works_since = math.inf
         is_first, self._problem = not self._problem, describe_error(error)
         if is_first:
@@ -371,7 +386,7 @@ class StoreCalls:
 
         Raises:
             StaleOwnerError: a later owner has claimed it.
-            StoreUnavailableError: the store keeps refusing this row, and accepts others.
+            StoreUnavailableError: the store keeps refusing this row.
             UsageError: the cluster uses another database for its entities.
         """
         stored = await self._claims.get(claim)

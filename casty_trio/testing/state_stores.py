@@ -322,6 +322,11 @@ async def _check_refusals(one: StateStore, other: StateStore) -> None:
     _expect(await other.answer("b.0.2"), None, "a refused change stores no answer")
 
 
+async def _check_errors(one: StateStore, other: StateStore) -> None:
+    for error in (ConnectionError(), TimeoutError(), OSError(), RuntimeError()):
+        _require(not one.is_refusal(error), f"is_refusal() returns False for errors that are not about data, as {error!r}")
+
+
 async def _check_due_messages(one: StateStore, other: StateStore) -> None:
     bob, key = _claim("bob", 1, kind="due"), ("due", "bob")
     timers = StoredMessage(*key, b"soon", "soon", 0.1), StoredMessage(*key, b"late", "late", 1e6)
@@ -565,6 +570,7 @@ CHECKS: Final = (
     _check_members,
     _check_claims_of_members,
     _check_concurrent_members,
+    _check_errors,
     _check_concurrent_claims,
     _check_concurrent_events,
 )

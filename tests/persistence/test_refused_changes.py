@@ -17,7 +17,6 @@ from casty_trio import (
     Behavior,
     Behaviors,
     MemoryStore,
-    OutcomeUnknownError,
     StateClaim,
     StateCommit,
     StoredState,
@@ -38,12 +37,17 @@ class RefusingStore(MemoryStore):
     Attributes:
         refused: the ids of these actors.
         damaged: the ids of actors whose rows can be neither read nor written.
+        is_temporary: whether the errors only mean that the store is unavailable, as with locks.
     """
 
     def __init__(self, *refused: str) -> None:
         super().__init__()
         self.refused: set[str] = set(refused)
         self.damaged: set[str] = set()
+        self.is_temporary = False
+
+    def is_refusal(self, error: Exception) -> bool:
+        return not self.is_temporary
 
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         ids = [commit.claim.entity_id for commit in commits]
@@ -116,9 +120,10 @@ async def test_actor_whose_change_is_always_refused_stops(
     assert caplog.text.count("/bad stops, because the store refuses its change: ValueError: the row is too large") == 1
 
 
-async def test_store_that_refuses_all_changes_stops_no_actor(autojump_clock: MockClock) -> None:
+async def test_store_that_fails_for_all_changes_stops_no_actor(autojump_clock: MockClock) -> None:
     names = [f"account-{number}" for number in range(50)]
     store, replies = RefusingStore(*names), list[int]()
+    store.is_temporary = True
 
     async def ask(name: str) -> None:
         replies.append(await system.ask(system.spawn(account(name)), deposit(1), timeout=1_000))
@@ -132,8 +137,41 @@ async def test_store_that_refuses_all_changes_stops_no_actor(autojump_clock: Moc
         assert replies == [1] * 50
 
 
-async def test_refused_change_delays_the_shutdown_only_until_its_limit(autojump_clock: MockClock) -> None:
-    async with ActorSystem(store=RefusingStore("bad")) as system:
+@pytest.mark.parametrize("is_running", [True, False], ids=["commit", "claim"])
+async def test_actor_whose_row_is_locked_waits_while_others_work(autojump_clock: MockClock, *, is_running: bool) -> None:
+    """D5."""
+    store = RefusingStore()
+    store.is_temporary = True
+    async with ActorSystem(store=store) as system:
+        locked = system.spawn(account("locked"))
+        if is_running:
+            await system.ask(locked, Balance)
+        store.damaged = {"locked"}
+        locked.tell(deposit(7)(system.dead_letters))
+        await start_accounts(system, 100)
+        store.damaged = set()
+        assert await system.ask(locked, Balance) == 7
+
+
+async def test_changes_before_a_refused_one_are_stored(autojump_clock: MockClock) -> None:
+    class SmallStore(RefusingStore):
+        async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
+            if any(commit.revision >= 3 for commit in commits):
+                raise ValueError("the row is too large")
+            return await super().commit(commits)
+
+    async with ActorSystem(store=SmallStore()) as system:
+        ann = system.spawn(account("ann"))
+        for amount in (1, 2, 4):
+            ann.tell(deposit(amount)(system.dead_letters))
+        await system.wait_stopped(ann)
+        assert await system.ask(system.spawn(account("ann")), Balance) == 3
+
+
+async def test_failing_change_delays_the_shutdown_only_until_its_limit(autojump_clock: MockClock) -> None:
+    store = RefusingStore("bad")
+    store.is_temporary = True
+    async with ActorSystem(store=store) as system:
         system.spawn(account("bad")).tell(deposit(1)(system.dead_letters))
         await trio.sleep(5)
         started = trio.current_time()
@@ -158,7 +196,7 @@ async def test_actor_whose_row_is_damaged_does_not_stop_others(autojump_clock: M
     store = RefusingStore()
     store.damaged = {"bad"}
     async with ActorSystem(store=store) as system:
-        with pytest.raises(StoreUnavailableError, match="the row is damaged"):
+        with pytest.raises(ActorFailedError, match="the row is damaged"):
             await system.ask(system.spawn(account("bad")), Balance, timeout=20)
         assert await start_accounts(system, 100) < 0.5
 
@@ -221,21 +259,22 @@ async def test_actors_whose_events_are_damaged_fail_and_do_not_stop_others(autoj
 
 
 async def test_running_actor_whose_row_is_damaged_stops_alone(autojump_clock: MockClock) -> None:
-    """D4: the last commit before the damage may have taken effect."""
+    """D4: a refused commit has had no effect."""
     store = RefusingStore()
     async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
         good, bad = system.spawn(account("good")), system.spawn(account("bad"), "bad")
         await system.ask(bad, deposit(1))
         store.damaged = {"bad"}
         nursery.start_soon(deposit_often, system, good, 60)
-        with pytest.raises(OutcomeUnknownError, match="/bad: the store refuses its change: OSError: the row is damaged"):
+        with pytest.raises(ActorFailedError, match="/bad: the store refuses its change: OSError: the row is damaged"):
             await system.ask(bad, deposit(1), timeout=60)
         nursery.cancel_scope.cancel()
 
 
-async def test_store_that_refuses_all_claims_fails_no_actor(autojump_clock: MockClock) -> None:
+async def test_store_that_fails_for_all_claims_fails_no_actor(autojump_clock: MockClock) -> None:
     names = [f"account-{number}" for number in range(100)]
     store, replies = RefusingStore(), list[int]()
+    store.is_temporary = True
 
     async def ask(name: str) -> None:
         replies.append(await system.ask(system.spawn(account(name)), deposit(1), timeout=1_000))
