@@ -175,17 +175,27 @@ class Singleton(Behavior[M], frozen=True, eq=False):
 class SnapshotEvery:
     """Stores the state of an event-sourced actor after a number of events, so that fewer events are replayed.
 
+    A snapshot is a cache. If the names or types of the state's fields have changed, an actor computes its state from its
+    events again, as long as the store has them all. A snapshot that cannot be stored is left out, with a warning.
+
     Attributes:
         n_events: the number of events.
+        version: change it when you change the results of ``on_event``. Then the states are computed again, too.
 
     Raises:
-        SettingsError: it is no number from 1.
+        SettingsError: a value is no number from 1.
+
+    Examples:
+        >>> SnapshotEvery(100, version=2)
+        SnapshotEvery(n_events=100, version=2)
     """
 
     n_events: int
+    version: int = 1
 
     def __post_init__(self) -> None:
         check_count("SnapshotEvery.n_events", self.n_events, 1)
+        check_count("SnapshotEvery.version", self.version, 1, 2**31)
 
 
 class StateHandler(Protocol[M, S]):
@@ -412,7 +422,8 @@ class Behaviors:
             on_command: called with the context, the state and a message. It returns `persisted` with the new events,
                 `same()`, `stopped()`, `deleted()` or `unhandled()`.
             on_event: returns the state after an event. It is called for new events, and for stored ones when the actor
-                starts, so it must depend on nothing else.
+                starts, so it must depend on nothing else. It also gets a new event as it is read from the store. For
+                example, a datetime with a time zone is in UTC.
             entity_id: see `durable_state`.
             snapshot_policy: when to store the state itself, so that fewer events are replayed; never by default.
             tags: returns the tags of an event, under which readers find it. They are stored with the event, so a new or

@@ -63,6 +63,7 @@ from casty_trio.model.behavior import ASYNC_HANDLER, DELETED, SAME, STOPPED, UNH
 from casty_trio.model.context import Behavior
 from casty_trio.model.failures import unhandled_error
 from casty_trio.persistence.attempts import Attempts, current_attempt
+from casty_trio.persistence.snapshot_cache import encode_snapshot, is_outdated, origin_of
 from casty_trio.persistence.store import (
     MOST_FAILURES,
     UNCHANGED,
@@ -125,6 +126,7 @@ class Change(msgspec.Struct, eq=False):
         held: calls that wait until the change is stored, such as replies.
         asks: the asks whose handlers have seen this state. They fail if the change is lost.
         cause: the stored message whose handler has made the change. It is set aside if the store refuses the change.
+        has_snapshot: whether ``state`` is a snapshot, which may be left out.
     """
 
     revision: int
@@ -140,6 +142,7 @@ class Change(msgspec.Struct, eq=False):
     held: list[Any] = []
     asks: list[Any] = []
     cause: StoredItem | None = None
+    has_snapshot: bool = False
 
     @property
     def deletes_state(self) -> bool:
@@ -451,6 +454,12 @@ class DurableActor:
                 return self._codec.encode(reply.args[0], check=False)  # `_answer_again` reports what cannot be read
         return b""
 
+    def renew_snapshot(self) -> None:
+        """Store the present state as a snapshot, in place of an outdated one."""
+        change = self.state.renew_snapshot(self.changes.revision)
+        if change is not None:
+            self._add(change)
+
     def has_timer(self, name: str) -> bool:
         """Whether a timer waits in the store, or will wait there after the commit."""
         return name in self.inbox.timers
@@ -521,12 +530,15 @@ class DurableState:
         path: path of the actor, for errors.
         behavior: the durable behaviour.
         codec: encodes states and events.
+        on_snapshot_failed: called with the path and the reason if a snapshot is left out.
 
     Attributes:
-        value: the state after the last message.
+        value: the state after the last message, as a later start would read it.
     """
 
-    def __init__(self, path: str, behavior: Durable[Any], codec: StateCodec) -> None:
+    def __init__(
+        self, path: str, behavior: Durable[Any], codec: StateCodec, on_snapshot_failed: Callable[[str, str], None]
+    ) -> None:
         codec.declare(*behavior.stored_types())
         self.value: Any = None
         self._path = path
@@ -537,6 +549,8 @@ class DurableState:
         self._events: list[bytes] = []  # the events after the encoded state
         self._event_bytes = 0
         self._snapshot_revision = 0
+        self._failed_snapshot = 0  # the revision at which the last snapshot was left out
+        self._on_snapshot_failed = on_snapshot_failed
 
     @property
     def is_event_sourced(self) -> bool:
@@ -558,6 +572,19 @@ class DurableState:
                 "allow both classes, and convert the state in the handler"
             )
         self.value = state
+
+    def is_outdated(self, encoded: bytes | None) -> bool:
+        """Whether a stored state is a snapshot that has to be built again."""
+        return is_outdated(self._codec, self._behavior, encoded)
+
+    def renew_snapshot(self, revision: int) -> Change | None:
+        """Return the change that stores the present state as a snapshot; None if it cannot be stored."""
+        change = Change(revision)
+        self.value = self._add_snapshot(change, self.value)
+        if change.state is None:
+            return None
+        self._keep(change.state, revision)
+        return change
 
     def replay(self, event: bytes) -> None:
         """Apply a stored event to the state."""
@@ -624,8 +651,9 @@ class DurableState:
             return self._initial_state(), Change(revision, None, revision)
         if not self._is_state(result):
             raise self._refuse(result)
-        encoded = self._encode(result)
-        return result, None if encoded == self._encoded else Change(revision, encoded, revision)
+        self._check_class(result)
+        encoded, state = self._codec.encode_with_copy(result)
+        return state, None if encoded == self._encoded else Change(revision, encoded, revision)
 
     def _is_state(self, result: object) -> bool:
         if self.is_event_sourced or result is None:
@@ -643,17 +671,33 @@ class DurableState:
             if result.reply is not None:
                 result.reply()
             return self.value, None, then
-        state, encoded = self.value, tuple(map(self._codec.encode, result.events))
-        for event in result.events:
+        state = self.value
+        encoded, copies = zip(*map(self._codec.encode_with_copy, result.events), strict=True)
+        for event in copies:  # a replay must lead to the same state
             state = self._apply(state, event)
         tags = tuple(map(self._tags, result.events))
         if result.reply is not None:
             result.reply()  # what it sends waits for the commit
-        revision += len(encoded)
+        change = Change(revision + len(encoded), events=encoded, tags=tags)
         policy = self._behavior.snapshot_policy
-        if policy is not None and revision - self._snapshot_revision >= policy.n_events:
-            return state, Change(revision, self._encode(state), revision, encoded, tags), then
-        return state, Change(revision, None, UNCHANGED, encoded, tags), then
+        if policy is not None and change.revision - max(self._snapshot_revision, self._failed_snapshot) >= policy.n_events:
+            state = self._add_snapshot(change, state)
+        return state, change, then
+
+    def _add_snapshot(self, change: Change, state: Any) -> Any:
+        """Add a snapshot to a change if possible. Returns the state as a later start reads it."""
+        try:
+            change.state, state = self._encode_snapshot(state)
+        except EncodeError as error:
+            self._failed_snapshot = change.revision
+            self._on_snapshot_failed(self._path, str(error))
+        else:
+            change.state_revision, change.has_snapshot = change.revision, True
+        return state
+
+    def _encode_snapshot(self, state: Any) -> tuple[bytes, Any]:
+        self._check_class(state)
+        return encode_snapshot(self._codec, self._behavior, state, origin_of(self._encoded, self._snapshot_revision))
 
     def _apply(self, state: Any, event: Any) -> Any:
         """Return the state after an event."""
@@ -664,11 +708,10 @@ class DurableState:
             raise UsageError(f"{self._path}: on_event returned None for {event!r:.200}: return the new state")
         return state
 
-    def _encode(self, state: Any) -> bytes:
-        """Encode a new state."""
+    def _check_class(self, state: Any) -> None:
+        """Raise an `EncodeError` if the actor could not start with a new state."""
         if not self._is_accepted(state):
             raise EncodeError(f"the annotation of the handler does not allow a state of the class {name_of(type(state))}")
-        return self._codec.encode(state)
 
     def _is_accepted(self, state: Any) -> bool:
         """Whether the annotation of the handler allows the class of a state. Only data classes are checked."""
@@ -710,7 +753,7 @@ class DurableState:
         """A new copy of the initial state, because handlers may change the object."""
         state = self._behavior.initial_state
         try:
-            return self._codec.decode(self._codec.encode(state))
+            return self._codec.encode_with_copy(state)[1]
         except EncodeError:
             if self.is_event_sourced:  # only its events are stored
                 return state
@@ -730,7 +773,7 @@ class DurableState:
         if self._event_bytes > max(KEPT_EVENTS, 4 * len(self._encoded or b"")):
             self._event_bytes = 0
             with suppress(EncodeError):  # the state of an event-sourced actor may contain anything
-                self._keep(self._encode(self.value), self._snapshot_revision)
+                self._keep(self._encode_snapshot(self.value)[0], self._snapshot_revision)
 
 
 class ChangeQueue(list[Change]):
@@ -763,6 +806,13 @@ class ChangeQueue(list[Change]):
         """Add a change."""
         self.append(change)
         self.revision = change.revision
+
+    def drop_snapshots(self) -> bool:
+        """Remove the snapshots from the changes. Returns whether there were any."""
+        changes = [change for change in self if change.has_snapshot]
+        for change in changes:
+            change.state, change.state_revision, change.has_snapshot = None, UNCHANGED, False
+        return bool(changes)
 
     def next_commit(self, at: float, number: int) -> StateCommit:
         """Begin to commit the waiting changes.

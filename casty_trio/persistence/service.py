@@ -44,6 +44,7 @@ from casty_trio.persistence.age import count_age
 from casty_trio.persistence.attempts import Attempts
 from casty_trio.persistence.durable_actor import MOST_MESSAGES, Change, ChangeQueue, DurableActor, DurableState, Key
 from casty_trio.persistence.event_reader import EventReader
+from casty_trio.persistence.snapshot_cache import origin_of
 from casty_trio.persistence.store import (
     DueMessage,
     StateClaim,
@@ -174,7 +175,8 @@ class PersistenceService:
                 await actor.wait_stored()  # the last changes of the former actor
                 actor = self._actors.get(key)
             began = trio.current_time()
-            actor, stored = await self._claim(cell, DurableState(cell.path, behavior, self._codec), claim)
+            state = DurableState(cell.path, behavior, self._codec, self._on_snapshot_failed)
+            actor, stored = await self._claim(cell, state, claim)
             events = await self._recover(actor, stored)
         except Exception as error:
             if actor is not None and actor.cell is cell:
@@ -252,19 +254,37 @@ class PersistenceService:
                 f"{actor.cell.path} was event-sourced, and its state is in its events: keep Behaviors.event_sourced, or "
                 "update this node if others run a newer program"
             )
-        actor.state.load(stored.state, stored.state_revision)
-        revision = stored.state_revision
-        while revision < stored.revision:
+        path = actor.cell.path
+        if actor.state.is_outdated(stored.state):
+            origin = origin_of(stored.state, stored.state_revision)
+            if await self._load(actor, origin.state, origin.revision) == stored.revision:
+                actor.renew_snapshot()
+                return stored.revision - origin.revision
+            text = "%s keeps the snapshot of another version of its state, because earlier events were deleted"
+            self._throttled_log.warning(("outdated snapshot", family_of(path)), text, path)
+        revision = await self._load(actor, stored.state, stored.state_revision)
+        if revision < stored.revision:
+            raise DecodeError(
+                f"{path} cannot compute its state, because the store has lost events after revision "
+                f"{revision}: restore them, or delete the actor with `python -m casty_trio state delete`"
+            )
+        return revision - stored.state_revision
+
+    async def _load(self, actor: DurableActor, state: bytes | None, revision: int) -> int:
+        """Begin with a state, and replay the events after its revision until one is missing. Returns the last revision."""
+        actor.state.load(state, revision)
+        while revision < actor.changes.revision:
             events = await self._replays.get((actor.key, revision))
             if not events or events[-1].revision != revision + len(events):
-                raise DecodeError(
-                    f"{actor.cell.path} cannot compute its state, because the store has lost events after revision "
-                    f"{revision}: restore them, or delete the actor with `python -m casty_trio state delete`"
-                )
+                break
             for event in events:
                 actor.state.replay(event.event)
             revision = events[-1].revision
-        return revision - stored.state_revision
+        return revision
+
+    def _on_snapshot_failed(self, path: str, reason: str) -> None:
+        text = "%s stores its events without a snapshot, so its next start takes longer: %s"
+        self._throttled_log.warning(("failed snapshot", family_of(path)), text, path, reason)
 
     async def _replay(self, requests: list[tuple[Key, int]]) -> list[list[StoredEvent]]:
         """Read the next events of one actor after a revision."""
@@ -425,6 +445,8 @@ class PersistenceService:
         try:
             await (self._renew_claims(called) if unclear else self._commit(called, commits))
         except StoreUnavailableError as error:
+            if len(called) == 1 and called[0].changes.drop_snapshots():  # one of them may be too large
+                self._on_snapshot_failed(called[0].cell.path, f"the commit with it has failed: {error}")
             if self._changed.failed(called, error):
                 await self._stop_refused(called[0], str(error))
 

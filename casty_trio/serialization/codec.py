@@ -30,6 +30,7 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.model.snapshots import as_builtin
 from casty_trio.serialization.cattrs_hooks import CattrsHooks, custom_type_test
 from casty_trio.serialization.encoding_errors import MESSAGE_TYPE, name_of, unsupported_type
+from casty_trio.serialization.fingerprints import fingerprint
 from casty_trio.serialization.pydantic_models import generic_origin, is_from_pydantic
 from casty_trio.serialization.refs import EncodedMessage, RefReader, RefWriter
 from casty_trio.serialization.type_inspection import (
@@ -201,6 +202,10 @@ class Codec:
         for info in outer:
             found.pop(info.cls, None)
         return found
+
+    def fingerprint(self, types: Iterable[Any]) -> bytes:
+        """Return a hash of the names and types of all fields in some types. It is the same in every process."""
+        return fingerprint(self._inspector, types)
 
     def is_declared(self, cls: type) -> bool:
         """Whether a class is in a registered type, so that a restarted program knows it. Encoding a value is not enough."""

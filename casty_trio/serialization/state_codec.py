@@ -26,8 +26,23 @@ from casty_trio.serialization.type_names import Upcaster, named_class, upcasters
 
 RefEncoder: TypeAlias = Callable[[ActorRef[Any]], tuple[int, bytes] | None]
 
+
+class StoredValue(msgspec.Struct, frozen=True, array_like=True):
+    """The first items of a stored value. A snapshot has further ones."""
+
+    name: str
+    version: int
+    body: msgspec.Raw
+
+
 encode: Final = msgspec.msgpack.Encoder().encode
-decode_row: Final = msgspec.msgpack.Decoder(tuple[str, int, msgspec.Raw]).decode
+_decode_value: Final = msgspec.msgpack.Decoder(StoredValue).decode
+
+
+def decode_row(stored: bytes) -> tuple[str, int, msgspec.Raw]:
+    """Return name, version and body of a stored value."""
+    value = _decode_value(stored)
+    return value.name, value.version, value.body
 
 
 def stored_name(stored: bytes) -> str:
@@ -63,6 +78,7 @@ class StateCodec:
     ) -> None:
         self.codec: Codec = codec
         self._declared: dict[tuple[Any, ...], bool] = {}  # the arguments of `declare`, and whether the types are complete
+        self._fingerprints: dict[tuple[Any, ...], bytes] = {}
         self._foreign = foreign
         self._warn = warn
         self._warned: set[type] = set()  # classes for which `warn` was called
@@ -83,6 +99,12 @@ class StateCodec:
                     f"{name_of(cls)} has upcasters, which are not called for values inside {name_of(stored)}: "
                     "convert them in an upcaster of the class that is stored"
                 )
+
+    def fingerprint(self, *types: Any) -> bytes:
+        """See `Codec.fingerprint`. Repeated calls cost little."""
+        if types not in self._fingerprints:
+            self._fingerprints[types] = self.codec.fingerprint(types)
+        return self._fingerprints[types]
 
     def name_of(self, cls: type) -> str:
         """Return the wire name of a class."""
@@ -107,16 +129,26 @@ class StateCodec:
         Raises:
             EncodeError: a part of it cannot be stored, does not match its type, or would come back changed.
         """
+        return self.encode_with_copy(value)[0] if check else self._row(*self._encode_body(as_builtin(value)))
+
+    def encode_with_copy(self, value: object) -> tuple[bytes, Any]:
+        """Encode and check a value as `encode` does. Also return the copy that `decode` would return."""
         value = as_builtin(value)
-        cls = class_of(value)
+        name, body = self._encode_body(value)
+        try:
+            copy = self.codec.decode(name, body, self.read_ref, stored=True)
+        except DecodeError as error:
+            text = f"{name_of(class_of(value))} cannot be stored, because it could not be read again: {error}"
+            raise EncodeError(text) from error
+        self.codec.check_copy(value, name, copy)
+        return self._row(name, body), copy
+
+    def _encode_body(self, value: object) -> tuple[str, bytes]:
         if not self._foreign:
             self.check_declared(value)
-        name, body = self.codec.encode(value, self._write, stored=not self._foreign)
-        try:
-            if check:
-                self.codec.check_copy(value, name, self.codec.decode(name, body, self.read_ref, stored=True))
-        except DecodeError as error:
-            raise EncodeError(f"{name_of(cls)} cannot be stored, because it could not be read again: {error}") from error
+        return self.codec.encode(value, self._write, stored=not self._foreign)
+
+    def _row(self, name: str, body: bytes) -> bytes:
         return encode((name, 1 + len(self._upcasters(name)), msgspec.Raw(body)))
 
     def decode(self, stored: bytes) -> Any:

@@ -111,6 +111,16 @@ def check_classes(value: object, copy: object) -> None:
         _check_class(place[0], part, copied)
 
 
+def all_parts(value: object) -> list[Any]:
+    """Return a value that can be encoded, and all items and fields in it, at any depth."""
+    found, level = [value], [value]
+    while level:
+        getters = {cls: getter for cls in set(map(class_of, level)) if (getter := _parts_getter(cls)) is not None}
+        level = [part for whole in level if class_of(whole) in getters for part in getters[class_of(whole)](whole)]
+        found += level
+    return found
+
+
 def named_parts(value: object) -> dict[str, Any]:
     """Return the fields of a data class by their names; nothing for other values."""
     getter = _fields_getter(class_of(value))

@@ -901,7 +901,7 @@ class KitDurable:
     def load(self, behavior: Durable[Any]) -> Behavior[Any]:
         """Return the behaviour that handles the messages. After a restart, it continues with the last stored state."""
         if self.state is None:
-            self.state = DurableState(self._actor.path, behavior, self._codec)
+            self.state = DurableState(self._actor.path, behavior, self._codec, self._on_snapshot_failed)
             self.state.load(None, 0)
         else:
             self.state.restart(behavior)
@@ -929,6 +929,10 @@ class KitDurable:
             self._revision = change.revision
             actor.effects.insert(first, self._stored(state, change, tuple(actor.effects[first:])))
         return result
+
+    def _on_snapshot_failed(self, path: str, reason: str) -> None:
+        """A system only logs this, where a test would miss it."""
+        raise EncodeError(f"{path} cannot store a snapshot: {reason}")
 
     def _stored(self, state: DurableState, change: Change, held: tuple[effects.Effect, ...]) -> effects.Effect:
         if change.events:

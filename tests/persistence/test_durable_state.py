@@ -608,18 +608,17 @@ async def test_state_of_an_ended_actor_needs_no_garbage_collection() -> None:
     """A full collection is rare, and passivated entities may have large states."""
     states = WeakSet[Page]()
 
-    def on_command(ctx: ActorContext[ActorRef[int]], state: Page, reply_to: ActorRef[int]) -> Page:
-        state = Page(state.text + "x")
+    def on_command(ctx: ActorContext[ActorRef[int]], state: Page, reply_to: ActorRef[int]) -> Any:
         states.add(state)
         reply_to.tell(len(state.text))
-        return state
+        return Behaviors.same() if state.text else Page("x")
 
     async with ActorSystem(store=MemoryStore()) as system:
         behavior = Behaviors.durable_state(initial_state=Page(), on_command=on_command, entity_id="ann")
         gc.disable()
         try:
             ref = system.spawn(behavior)
-            assert await system.ask(ref, lambda reply_to: reply_to) == 1
+            assert [await system.ask(ref, lambda reply_to: reply_to) for _ in range(2)] == [0, 1]
             assert len(states) == 1
             await system.stop(ref)
             await wait_all_tasks_blocked()

@@ -250,7 +250,7 @@ async def test_state_of_a_class_that_the_handler_does_not_allow_is_not_stored() 
             await system.ask(system.spawn(behavior), deposit(1))
 
 
-async def test_snapshot_of_a_class_that_the_handler_does_not_allow_is_not_stored() -> None:
+async def test_snapshot_of_a_class_that_the_handler_does_not_allow_is_not_stored(caplog: pytest.LogCaptureFixture) -> None:
     """Otherwise, the actor could not start again."""
     profile = _define([], {"name": "?"})
 
@@ -264,11 +264,14 @@ async def test_snapshot_of_a_class_that_the_handler_does_not_allow_is_not_stored
         entity_id="ann",
         snapshot_policy=SnapshotEvery(2),
     )
-    async with ActorSystem(store=MemoryStore()) as system:
+    store = MemoryStore()
+    async with ActorSystem(store=store) as system:
         ref = system.spawn(behavior)
         await system.ask(ref, deposit(1))
-        with pytest.raises(ActorFailedError, match=r"does not allow a state of the class .*Profile"):
-            await system.ask(ref, deposit(1))
+        await system.ask(ref, deposit(1))
+    assert "does not allow a state of the class" in caplog.text
+    async with ActorSystem(store=store) as system:
+        assert await system.ask(system.spawn(behavior), deposit(1)) == 1
 
 
 async def test_upcasters_of_a_class_inside_the_state_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:

@@ -1,0 +1,104 @@
+"""The snapshots of event-sourced actors. A snapshot is a cache: it can be built again from the events.
+
+A snapshot is a stored value with further items: the fingerprint of the state's types, the version of the policy, and its
+*origin*. If the program has another fingerprint or version, the actor replays all events since the origin. So in a rolling
+update, each version of the program uses only its own snapshots.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from casty_trio.errors import EncodeError
+from casty_trio.model.behavior import Durable
+from casty_trio.serialization.state_codec import StateCodec, StoredValue, decode_row, encode
+from casty_trio.serialization.type_names import wire_name
+from casty_trio.serialization.value_checks import all_parts
+
+
+class Origin(msgspec.Struct, frozen=True, array_like=True):
+    """The state with which the events of an actor begin.
+
+    Attributes:
+        revision: revision before the first event, or that of the last deletion.
+        state: None for the initial state. Otherwise, `Behaviors.durable_state` has stored it, so no events lead to it.
+    """
+
+    revision: int
+    state: bytes | None
+
+
+class Snapshot(StoredValue, frozen=True):
+    """A stored snapshot.
+
+    Attributes:
+        origin: the state to which its events were applied.
+        policy_version: see `SnapshotEvery.version`.
+        classes: wire names of the classes in the state. Annotations such as `Any` do not name them.
+        fingerprint: fingerprint of these classes, and of the annotation of the state.
+    """
+
+    origin: Origin
+    policy_version: int
+    classes: tuple[str, ...]
+    fingerprint: bytes
+
+
+_decode = msgspec.msgpack.Decoder(Snapshot).decode
+
+
+def _read_snapshot(stored: bytes | None) -> Snapshot | None:
+    """Return None for a stored state that is no snapshot."""
+    try:
+        return None if stored is None else _decode(stored)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return None
+
+
+def origin_of(stored: bytes | None, revision: int) -> Origin:
+    """Return the origin of a stored state with its revision. A state that is no snapshot is its own origin."""
+    snapshot = _read_snapshot(stored)
+    return Origin(revision, stored) if snapshot is None else snapshot.origin
+
+
+def is_outdated(codec: StateCodec, behavior: Durable[Any], stored: bytes | None) -> bool:
+    """Whether a stored state is a snapshot of other types, or of another version of the policy."""
+    snapshot = _read_snapshot(stored)
+    if snapshot is None or behavior.on_event is None:
+        return False
+    fingerprint = _fingerprint(codec, behavior, snapshot.classes)
+    return (snapshot.policy_version, snapshot.fingerprint) != (_policy_version(behavior), fingerprint)
+
+
+def encode_snapshot(codec: StateCodec, behavior: Durable[Any], state: object, origin: Origin) -> tuple[bytes, Any]:
+    """Return the snapshot of a state, and the state as a later start reads it.
+
+    Raises:
+        EncodeError: the state cannot be stored, or would come back with other values than the events give.
+    """
+    encoded, copy = codec.encode_with_copy(state)
+    parts = all_parts(state)
+    classes = set(map(type, parts))
+    if datetime in classes and any(type(part) is datetime and _has_zone(part) for part in parts):
+        raise EncodeError("the state contains a datetime whose time zone would be lost: keep it in UTC")
+    names = tuple(sorted(wire_name(cls) for cls in classes if codec.codec.class_named(wire_name(cls)) is cls))
+    fingerprint = _fingerprint(codec, behavior, names)
+    return encode(Snapshot(*decode_row(encoded), origin, _policy_version(behavior), names, fingerprint)), copy
+
+
+def _has_zone(time: datetime) -> bool:
+    """Whether a time has another zone than UTC."""
+    return time.tzinfo is not None and time.tzinfo.utcoffset(None) != UTC.utcoffset(None)
+
+
+def _policy_version(behavior: Durable[Any]) -> int:
+    return 1 if behavior.snapshot_policy is None else behavior.snapshot_policy.version
+
+
+def _fingerprint(codec: StateCodec, behavior: Durable[Any], classes: tuple[str, ...]) -> bytes:
+    """A class that is unknown here counts as None, so it changes the result."""
+    types = behavior.state_types() or (type(behavior.initial_state),)
+    return codec.fingerprint(*types, *map(codec.codec.class_named, classes))
