@@ -15,6 +15,7 @@ import msgspec
 from casty_trio.errors import EncodeError
 from casty_trio.model.behavior import Durable
 from casty_trio.serialization.state_codec import StateCodec, StoredValue, decode_row, encode
+from casty_trio.serialization.type_inspection import class_of
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.serialization.value_checks import all_parts
 
@@ -100,5 +101,5 @@ def _policy_version(behavior: Durable[Any]) -> int:
 
 def _fingerprint(codec: StateCodec, behavior: Durable[Any], classes: tuple[str, ...]) -> bytes:
     """A class that is unknown here counts as None, so it changes the result."""
-    types = behavior.state_types() or (type(behavior.initial_state),)
+    types = behavior.state_types() or (class_of(behavior.initial_state),)
     return codec.fingerprint(*types, *map(codec.codec.class_named, classes))
