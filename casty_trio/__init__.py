@@ -206,6 +206,7 @@ from casty_trio.persistence.event_reader import PersistedEvent as PersistedEvent
 from casty_trio.persistence.postgres_store import PostgresStore as PostgresStore
 from casty_trio.persistence.sqlite_store import MemoryStore as MemoryStore, SqliteStore as SqliteStore
 from casty_trio.persistence.store import (
+    Deletion as Deletion,
     DueMessage as DueMessage,
     StateClaim as StateClaim,
     StateCommit as StateCommit,

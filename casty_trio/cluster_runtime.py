@@ -187,7 +187,8 @@ class ClusterRuntime:
         calls = self._store_calls
         if calls is not None:
             messages = StateCodec(self.node.codec, self.node.peers.write_ref, self._read_message_ref, foreign=True)
-            self.runtime.persistence = PersistenceService(self.runtime, calls, codec, messages, self.sharding.wake_entity)
+            wake, forget = self.sharding.wake_entity, self.sharding.forget_entity
+            self.runtime.persistence = PersistenceService(self.runtime, calls, codec, messages, wake, forget)
         return DataService(self.cluster, codec, calls, self._members_with_store)
 
     def _create_entity_store(self, shard_type: str, num_shards: int) -> EntityStore:

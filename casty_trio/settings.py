@@ -335,6 +335,8 @@ class EntitySettings(SettingsSection):
         remembered_most: maximum number of entities of one type that a node remembers without a store, up to 100 000.
         keeper_timeout: time limit for most nodes to confirm the id of a new entity. After it, the entity starts anyway. A
             shard that moves waits ten times as long for the ids of its entities, and longer while they still arrive.
+        keep_deleted: time for which the store keeps the row of a durable actor without a state, for example after a
+            deletion; less than 10 s count as 10 s. The row keeps out former owners, such as a node that was paused.
     """
 
     stop_timeout: Seconds = 10.0
@@ -343,6 +345,7 @@ class EntitySettings(SettingsSection):
     restart_most: Interval = 60.0
     remembered_most: int = _MOST_REMEMBERED
     keeper_timeout: Interval = 3.0
+    keep_deleted: Seconds = 86_400.0
 
     def __post_init__(self) -> None:
         check_fields(self)

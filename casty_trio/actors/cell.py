@@ -994,6 +994,9 @@ class ActorCell(Generic[M]):
         """The actor is durable, and its last changes cannot be stored: it must not continue with its present state."""
         self.stop(self.runtime.settings.grace)
 
+    def on_erased(self) -> None:
+        """The actor is durable, and ``Behaviors.deleted(events=True)`` is stored. Only an entity reacts: it stops."""
+
     def stop_by(self, stop_at: float) -> Children | None:
         """Request a stop; the current handler is cancelled at ``stop_at``, in scheduler time.
 

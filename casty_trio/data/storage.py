@@ -26,7 +26,7 @@ from casty_trio.persistence.store import StateClaim, StateCommit
 from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.serialization import state_codec
 
-KIND: Final = "shared data"
+KIND: Final = "/shared data"
 """The `StateClaim.kind` of the rows. The rows of entities have the name of their type there."""
 
 ROWS: Final = 512

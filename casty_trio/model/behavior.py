@@ -77,13 +77,15 @@ class Instruction(Behavior[Any], frozen=True, eq=False):
     """An instruction to the runtime, such as ``Behaviors.same()``."""
 
     name: str
+    arguments: str = ""
 
     def __repr__(self) -> str:
-        return f"Behaviors.{self.name}()"
+        return f"Behaviors.{self.name}({self.arguments})"
 
 
 SAME = Instruction("same")
 DELETED = Instruction("deleted")
+ERASED = Instruction("deleted", "events=True")
 STOPPED = Instruction("stopped")
 UNHANDLED = Instruction("unhandled")
 
@@ -369,13 +371,23 @@ class Behaviors:
         return IGNORE
 
     @staticmethod
-    def deleted() -> Behavior[Any]:
+    def deleted(*, events: bool = False) -> Behavior[Any]:
         """Return this from a durable handler to delete the stored state. The actor continues with its initial state.
 
-        This also cancels the timers that earlier handlers have stored. The events of an event-sourced actor stay in the
-        store, for `ActorSystem.persisted_events`.
+        This also cancels the timers that earlier handlers have stored.
+
+        Parameters:
+            events: whether to delete everything else about the actor, too: its events, its stored replies, and the stored
+                messages that wait for it or were set aside. If a stored message causes the deletion, later ones stay. An
+                entity then stops without its ``stop_message``, and is no longer remembered. By default, the events stay in
+                the store, for `ActorSystem.persisted_events`.
+
+        Examples:
+            >>> def on_command(ctx: ActorContext[CloseAccount], state: Customer, message: CloseAccount) -> Behavior[Any]:
+            ...     message.reply_to.tell("closed")  # leaves when everything is deleted
+            ...     return Behaviors.deleted(events=True)
         """
-        return DELETED
+        return ERASED if events else DELETED
 
     @staticmethod
     def durable_state(*, initial_state: S, on_command: StateHandler[M, S], entity_id: str | None = None) -> Behavior[M]:

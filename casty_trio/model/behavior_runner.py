@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, cast
 from casty_trio.errors import UsageError
 from casty_trio.model.behavior import (
     DELETED,
+    ERASED,
     SAME,
     STOPPED,
     UNHANDLED,
@@ -192,8 +193,8 @@ def not_a_behavior(path: str, result: object) -> UsageError:
     """The error for a setup or handler that returned no behaviour."""
     if result is None or result is SAME:
         return UsageError(f"{path} began with {result!r}: begin with Behaviors.receive(...) or setup(...)")
-    if result is DELETED or type(result) is Persisted:
-        what = "Behaviors.deleted()" if result is DELETED else "Behaviors.persisted(...)"
+    if result is DELETED or result is ERASED or type(result) is Persisted:
+        what = repr(result) if result is DELETED or result is ERASED else "Behaviors.persisted(...)"
         return UsageError(f"a handler of {path} returned {what}: only handlers of durable actors can")
     return UsageError(f"a handler of {path} returned {result!r}: return a Behavior, or None to keep the present one")
 

@@ -25,13 +25,16 @@ A message that may have been under way during a crash passes through `Attempts`,
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 import msgspec
+import trio
 from msgspec.structs import replace
 from trio.lowlevel import ParkingLot
 
@@ -55,16 +58,19 @@ from casty_trio.errors import (
     EncodeError,
     PoisonMessageError,
     ReplyNotSentError,
+    StaleOwnerError,
     StateVersionError,
     UnknownTypeNameError,
     UsageError,
 )
-from casty_trio.model.behavior import ASYNC_HANDLER, DELETED, SAME, STOPPED, UNHANDLED, Durable, Persisted
+from casty_trio.model.behavior import ASYNC_HANDLER, DELETED, ERASED, SAME, STOPPED, UNHANDLED, Durable, Persisted
 from casty_trio.model.context import Behavior
 from casty_trio.model.failures import unhandled_error
 from casty_trio.persistence.attempts import Attempts, current_attempt
+from casty_trio.persistence.cleanup import kept_seconds
 from casty_trio.persistence.snapshot_cache import encode_snapshot, is_outdated, origin_of
 from casty_trio.persistence.store import (
+    LAST_POSITION,
     MOST_FAILURES,
     UNCHANGED,
     StateClaim,
@@ -127,6 +133,7 @@ class Change(msgspec.Struct, eq=False):
         asks: the asks whose handlers have seen this state. They fail if the change is lost.
         cause: the stored message whose handler has made the change. It is set aside if the store refuses the change.
         has_snapshot: whether ``state`` is a snapshot, which may be left out.
+        erases_until: see `StateCommit`.
     """
 
     revision: int
@@ -143,11 +150,18 @@ class Change(msgspec.Struct, eq=False):
     asks: list[Any] = []
     cause: StoredItem | None = None
     has_snapshot: bool = False
+    erases_until: int = 0
 
     @property
     def deletes_state(self) -> bool:
         """Whether the handler has returned `Behaviors.deleted()`."""
         return self.state is None and self.state_revision != UNCHANGED
+
+    def removes(self, stored: StoredMessage) -> bool:
+        """Whether the change cancels a stored timer, or erases a stored message."""
+        if stored.name:
+            return self.deletes_state or stored.name in self.timers
+        return stored.position <= self.erases_until
 
 
 def combine(changes: list[Change]) -> Change:
@@ -164,6 +178,7 @@ def combine(changes: list[Change]) -> Change:
         handled=[position for change in changes for position in change.handled],
         failed=[position for change in changes for position in change.failed],
         answers=[answer for change in changes for answer in change.answers],
+        erases_until=changes[0].erases_until,
     )
 
 
@@ -218,6 +233,8 @@ class DurableActor:
         self._context: Context = copy_context()
         self._loss: AskError | None = None  # why its changes are lost
         self._waiting = ParkingLot()  # tasks that wait until changes are stored
+        self._claim_lifetime = kept_seconds(cell.runtime.all_settings) / 2  # while the row is empty; see `cleanup`
+        self._claim_expires = trio.current_time() + self._claim_lifetime
 
     def __repr__(self) -> str:
         return f"<DurableActor {self.cell.path}>"
@@ -226,6 +243,8 @@ class DurableActor:
         """Handle one message. `ActorCell` calls this method in place of the program's handler."""
         if type(message) is MessagesWaiting:  # from a timer of the actor; `ActorCell` handles the requests of others
             return self.inbox.read()
+        if self.has_expired_claim:
+            return self._claim_again(ctx, message)
         item = self.inbox.current
         if item is not None and self.inbox.is_repeated(item):
             return self._repeat_stored(ctx, item)
@@ -238,6 +257,35 @@ class DurableActor:
             if slot.repeated or (self._answering and format_ask_id(ask_id) in self._answering):
                 return self._answer_again(ctx, message, slot, ask_id)
         return self._handle(ctx, message, slot, ask_id)
+
+    async def _claim_again(self, ctx: Any, message: Any) -> Result:
+        """Claim an empty row again, because it may have been removed or deleted. Then handle the message."""
+        is_stored = self.inbox.current is not None
+        self.inbox.forget_unhandled()  # another owner may have handled them meanwhile
+        self.cell.put_next([MESSAGES_WAITING])
+        await self.wait_stored()
+        if self._loss is not None:
+            if self.cell.slot is not None:
+                self.cell.slot.fail(self._loss)
+            return None
+        claim, stored = replace(self.changes.claim, number=self._calls.new_number(), former=0), None
+        with suppress(StaleOwnerError):
+            stored = await self._calls.claim(self.cell.path, claim)
+        self._claim_expires = trio.current_time() + self._claim_lifetime
+        if stored is not None and stored.is_empty:
+            self.changes.begin(claim, stored)
+            self.state.load(None, stored.revision)
+        else:  # there is another owner: the store refuses this change, so the actor stops as any former owner does
+            self._add(Change(self.changes.revision))
+        return None if is_stored else self.handle(ctx, message)
+
+    def forget(self) -> None:
+        """An operator has deleted the actor. It continues with its initial state; changes that are under way get lost."""
+        for name in self.inbox.timers:
+            self.cell.extras.timers.cancel(name)
+        self.inbox.timers.clear()
+        self.state.load(None, self.changes.revision)
+        self.changes.is_empty, self._claim_expires = True, -math.inf
 
     async def _answer_again(self, ctx: Any, message: Any, slot: ReplySlot, ask_id: AskId) -> Result:
         """Repeat the reply to an ask that was handled before, or handle it now."""
@@ -388,9 +436,17 @@ class DurableActor:
             elif type(call) is HeldTimer:
                 change = change or Change(self.changes.revision)
                 calls[place] = self._store_timer(change, call)
-        if change is not None and change.timers:
+        if change is not None and change.erases_until:
+            cause: StoredItem | None = self.cell.extras.stash.stored
+            change.erases_until = LAST_POSITION if cause is None else cause.stored.position
+            calls.append(partial[object](self._on_erased))
+        if change is not None and (change.timers or change.deletes_state):
             self.inbox.update_timers(change)
         return change
+
+    def _on_erased(self) -> None:
+        if self.changes.is_empty:  # otherwise, a later message has already created a new state
+            self.cell.on_erased()
 
     def _store_message(self, change: Change, call: HeldMessage) -> HeldCall:
         """Add a message for an entity to a change. Returns the call that remains for the time after the commit."""
@@ -432,6 +488,8 @@ class DurableActor:
 
     def _add(self, change: Change) -> None:
         self.changes.add(change)
+        if self.changes.is_empty:
+            self._claim_expires = trio.current_time() + self._claim_lifetime
         self._on_changed(self)
 
     def _add_answer(self, slot: ReplySlot, ask_id: AskId | None, change: Change | None, calls: list[HeldCall]) -> None:
@@ -463,6 +521,11 @@ class DurableActor:
     def has_timer(self, name: str) -> bool:
         """Whether a timer waits in the store, or will wait there after the commit."""
         return name in self.inbox.timers
+
+    @property
+    def has_expired_claim(self) -> bool:
+        """Whether its row may be gone. Then the actor claims it again before the next message."""
+        return self.changes.is_empty and trio.current_time() >= self._claim_expires
 
     @property
     def is_storing(self) -> bool:
@@ -647,8 +710,9 @@ class DurableState:
 
     def _change(self, result: Any, revision: int) -> tuple[Any, Change | None]:
         """The state that the handler has returned, and the change that stores it; None if the state is the former one."""
-        if result is DELETED:
-            return self._initial_state(), Change(revision, None, revision)
+        if result is DELETED or result is ERASED:
+            erases_until = LAST_POSITION if result is ERASED else 0
+            return self._initial_state(), Change(revision, None, revision, erases_until=erases_until)
         if not self._is_state(result):
             raise self._refuse(result)
         self._check_class(result)
@@ -787,24 +851,34 @@ class ChangeQueue(list[Change]):
 
     Attributes:
         revision: revision of the newest change.
+        loaded_revision: revision that the claim has found.
+        is_empty: whether the actor has its initial state after the newest change; see `StoredState.is_empty`.
         is_unclear: whether a commit has begun, and its result is not known. If it has failed, renew the claim.
         is_lost: whether another owner has claimed the actor, or the store has refused a change for good.
     """
 
     def __init__(self, claim: StateClaim, stored: StoredState) -> None:
         super().__init__()
-        self.claim: StateClaim = claim
-        self.revision: int = stored.revision
+        self.begin(claim, stored)
         self.is_unclear: bool = False
         self.is_lost: bool = False
-        self._last_commit = stored.last_commit
         self._number = 0  # of the present commit
         self._sent = 0  # the number of changes in the present commit
         self._singles = 0  # the number of changes that get a commit of their own; see `refused`
 
+    def begin(self, claim: StateClaim, stored: StoredState) -> None:
+        """Continue with a new claim, and the row that it has found. No changes wait."""
+        self.claim: StateClaim = claim
+        self.revision: int = stored.revision
+        self.loaded_revision: int = stored.revision
+        self.is_empty: bool = stored.is_empty
+        self._last_commit = stored.last_commit
+
     def add(self, change: Change) -> None:
         """Add a change."""
         self.append(change)
+        if change.revision != self.revision:
+            self.is_empty = change.state is None and change.state_revision == change.revision
         self.revision = change.revision
 
     def drop_snapshots(self) -> bool:
@@ -815,14 +889,15 @@ class ChangeQueue(list[Change]):
         return bool(changes)
 
     def next_commit(self, at: float, number: int) -> StateCommit:
-        """Begin to commit the waiting changes.
+        """Begin to commit the waiting changes. A change that erases the past is always the first one of its commit.
 
         Parameters:
             at: time in seconds since 1970.
             number: random number of the commit.
         """
-        self._number, self._sent, self.is_unclear = number, 1 if self._singles else len(self), True
-        change = self[0] if self._sent == 1 else combine(self)
+        changes = [self[0], *takewhile(lambda change: not (self._singles or change.erases_until), self[1:])]
+        self._number, self._sent, self.is_unclear = number, len(changes), True
+        change = self[0] if self._sent == 1 else combine(changes)
         return StateCommit(
             self.claim,
             change.revision,
@@ -838,6 +913,8 @@ class ChangeQueue(list[Change]):
             cancelled=tuple(change.timers),
             answers=tuple(change.answers),
             last_commit=self._last_commit,
+            cancels_timers=any(each.deletes_state for each in changes),
+            erases_until=change.erases_until,
         )
 
     def accepted(self) -> list[Change]:
@@ -1018,8 +1095,8 @@ class ActorInbox:
             self._cell.runtime.dead_letter(item.message, self._cell.ref, f"set aside after {failures} failures")
 
     def update_timers(self, change: Change) -> None:
-        """Timers were cancelled or set again. Their messages in the mailbox are not handled any more."""
-        cancelled = [item for item in self._unhandled.values() if item.stored.name and item.stored.name in change.timers]
+        """Timers were cancelled or set again, or messages were erased. Those in the mailbox are not handled any more."""
+        cancelled = [item for item in self._unhandled.values() if change.removes(item.stored)]
         for item in cancelled:
             self.succeeded(item, change)
         for name, stored in change.timers.items():

@@ -18,8 +18,11 @@ from casty_trio.model.member_table import MemberChange
 from casty_trio.persistence.age import AGE_COUNTER
 from casty_trio.persistence.layout import check_layout
 from casty_trio.persistence.store import (
+    LAST_POSITION,
     MOST_FAILURES,
     MOST_FORGOTTEN,
+    REMOVE_DELETIONS,
+    REMOVED_REVISION,
     RETRY_DELAY,
     DatabaseConnection,
     SqlStore,
@@ -48,8 +51,15 @@ CREATE TABLE IF NOT EXISTS casty_entity (
     kind text, id text, cluster bigint NOT NULL, term bigint NOT NULL, number bigint NOT NULL, claim bigint NOT NULL,
     revision bigint NOT NULL DEFAULT 0, last_commit bigint NOT NULL DEFAULT 0,
     state bytea, state_revision bigint NOT NULL DEFAULT 0, interrupted boolean NOT NULL DEFAULT false,
+    origin bigint NOT NULL DEFAULT 0, empty_since bigint,
     PRIMARY KEY (kind, id)
 ) WITH (fillfactor = 70);
+CREATE INDEX IF NOT EXISTS casty_entity_empty ON casty_entity (empty_since) WHERE empty_since IS NOT NULL;
+CREATE TABLE IF NOT EXISTS casty_removed (id integer PRIMARY KEY, revision bigint NOT NULL);
+CREATE TABLE IF NOT EXISTS casty_deletion (
+    position bigserial PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL, at bigint NOT NULL
+);
+CREATE INDEX IF NOT EXISTS casty_deletion_at ON casty_deletion (at);
 CREATE TABLE IF NOT EXISTS casty_event (
     position bigint PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL,
     at double precision NOT NULL, event bytea NOT NULL,
@@ -65,7 +75,8 @@ CREATE TABLE IF NOT EXISTS casty_message (
 CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, position);
 CREATE INDEX IF NOT EXISTS casty_message_waiting ON casty_message (due, position);
 CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, due) WHERE name <> '';
-CREATE TABLE IF NOT EXISTS casty_answer (ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL);
+CREATE TABLE IF NOT EXISTS casty_answer (ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL, kind text, id text);
+CREATE INDEX IF NOT EXISTS casty_answer_actor ON casty_answer (kind, id) WHERE kind IS NOT NULL;
 CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at);
 CREATE TABLE IF NOT EXISTS casty_age (id integer PRIMARY KEY, seconds bigint NOT NULL);
 CREATE TABLE IF NOT EXISTS casty_cluster (
@@ -118,11 +129,15 @@ WITH w AS MATERIALIZED (
         AS w(kind, id, cluster, term, number, claim, former, member)
     WHERE {IS_NOT_DOWN}
 )
-INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim)
-SELECT kind, id, cluster, term, number, claim FROM w ORDER BY kind, id
+INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim, revision, state_revision, origin, empty_since)
+SELECT kind, id, cluster, term, number, w.claim, origin, origin, origin, {AGE_COUNTER}
+FROM w LEFT JOIN LATERAL ( -- another node may remove this row meanwhile, and this statement would miss its revision
+    SELECT revision, claim FROM casty_entity x WHERE (x.kind, x.id) = (w.kind, w.id) LIMIT 1
+) AS seen ON true, greatest(seen.revision, {REMOVED_REVISION}) AS origin
+WHERE w.former = 0 OR seen.claim IN (w.former, w.claim) ORDER BY kind, id
 ON CONFLICT (kind, id) DO UPDATE
 SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, claim = excluded.claim,
-    interrupted = e.claim <> 0
+    interrupted = e.claim <> 0, empty_since = CASE WHEN e.empty_since IS NOT NULL THEN excluded.empty_since END
 WHERE (e.cluster <> excluded.cluster OR (e.term, e.number) <= (excluded.term, excluded.number))
     AND EXISTS (SELECT FROM w WHERE (w.kind, w.id) = (e.kind, e.id) AND (w.former = 0 OR e.claim IN (w.former, w.claim)))
 RETURNING kind, id, revision, last_commit, state, state_revision, interrupted,
@@ -131,7 +146,7 @@ RETURNING kind, id, revision, last_commit, state, state_revision, interrupted,
 
 RELEASE: Final = """
 WITH ended AS MATERIALIZED (
-    SELECT e.kind, e.id, (e.revision, e.last_commit) = (0, 0) AS is_empty
+    SELECT e.kind, e.id, (e.revision, e.last_commit) = (e.origin, 0) AS is_empty
     FROM unnest(?::text[], ?::text[], ?::bigint[]) AS w(kind, id, claim)
     JOIN casty_entity e ON (e.kind, e.id, e.claim) = (w.kind, w.id, w.claim)
     FOR UPDATE OF e SKIP LOCKED
@@ -159,11 +174,15 @@ AND NOT EXISTS (SELECT FROM answered a WHERE a.n = w.n AND (SELECT true FROM cas
 """
 """Whether the change ``w`` of the row ``e`` is accepted. The subquery is three times as fast as a join with ``answer``."""
 
-UPDATE_ROW: Final = """
+UPDATE_ROW: Final = f"""
 UPDATE casty_entity e
 SET revision = w.revision, last_commit = w.number,
     state = CASE w.state_revision WHEN -1 THEN e.state ELSE w.state END,
-    state_revision = CASE w.state_revision WHEN -1 THEN e.state_revision ELSE w.state_revision END
+    state_revision = CASE w.state_revision WHEN -1 THEN e.state_revision ELSE w.state_revision END,
+    empty_since = CASE
+        WHEN (w.state IS NULL AND w.state_revision = w.revision) OR (w.revision = e.revision AND e.empty_since IS NOT NULL)
+        THEN {AGE_COUNTER}
+    END
 """
 
 CHANGE_ROWS: Final = f"""
@@ -192,8 +211,8 @@ CHANGE_ONE_ROW: Final = f"""
 
 ADD_ANSWERS: Final = f"""
 , stored_answers AS (
-    INSERT INTO casty_answer (ask, reply, at)
-    SELECT ask, reply, {AGE_COUNTER} FROM answered JOIN accepted USING (n)
+    INSERT INTO casty_answer (ask, reply, at, kind, id)
+    SELECT ask, reply, {AGE_COUNTER}, kind, id FROM answered JOIN accepted USING (n)
 )
 """
 
@@ -263,17 +282,78 @@ CHANGE_RUNNING: Final = """
 )
 """
 
-DELETE: Final = """
+LIST_DELETED: Final = """
+, deleted AS MATERIALIZED (
+    SELECT kind, id, until FROM unnest(?::int[], ?::bigint[]) AS w(n, until) JOIN accepted USING (n)
+)
+"""
+"""The actors for `ERASE`, each with its `StateCommit.erases_until`. With 0, only its timers are deleted."""
+
+ERASE: Final = f"""
+, erased_messages AS (
+    DELETE FROM casty_message WHERE position = ANY(ARRAY(SELECT unnest(ARRAY(
+        SELECT position FROM casty_message m
+        WHERE (m.kind, m.id) = (d.kind, d.id)
+            AND (name <> '' OR position <= d.until OR (d.until > 0 AND failures >= {MOST_FAILURES}))
+    )) FROM deleted d)) RETURNING 1
+), erased_events AS (
+    DELETE FROM casty_event WHERE position = ANY(ARRAY(SELECT unnest(ARRAY(
+        SELECT position FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id)
+    )) FROM deleted d WHERE d.until > 0)) RETURNING position
+), erased_tags AS (
+    DELETE FROM casty_tag WHERE position = ANY(ARRAY(SELECT position FROM erased_events))
+), erased_replies AS (
+    UPDATE casty_answer SET reply = '', kind = NULL, id = NULL WHERE ask = ANY(ARRAY(SELECT unnest(ARRAY(
+        SELECT ask FROM casty_answer x WHERE (x.kind, x.id) = (d.kind, d.id)
+    )) FROM deleted d WHERE d.until > 0)) RETURNING 1
+)
+"""
+"""It has no joins, for the same reason as `CHANGE_MESSAGES`. It does not see the rows that the same commit adds."""
+
+DELETE: Final = f"""
 SELECT FROM casty_entity WHERE (kind, id) = (%(kind)s, %(id)s) FOR UPDATE;
-WITH removed AS (DELETE FROM casty_event WHERE (kind, id) = (%(kind)s, %(id)s) RETURNING position),
-timers AS (DELETE FROM casty_message WHERE (kind, id) = (%(kind)s, %(id)s) AND name <> ''),
-untagged AS (DELETE FROM casty_tag t USING removed WHERE t.position = removed.position)
-UPDATE casty_entity SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, state_revision = revision + 1
-WHERE (kind, id) = (%(kind)s, %(id)s) AND (state IS NOT NULL OR EXISTS (SELECT FROM removed))
-RETURNING 1
+WITH deleted AS (SELECT %(kind)s::text AS kind, %(id)s::text AS id, {LAST_POSITION} AS until)
+{ERASE}
+, forgotten AS (
+    DELETE FROM casty_running WHERE (kind, id) = (%(kind)s || '/running', %(id)s) RETURNING 1
+), former AS (
+    SELECT claim, revision, empty_since FROM casty_entity WHERE (kind, id) = (%(kind)s, %(id)s)
+), found AS (
+    SELECT WHERE EXISTS (SELECT FROM former WHERE empty_since IS NULL) OR EXISTS (TABLE forgotten)
+        OR EXISTS (TABLE erased_messages) OR EXISTS (TABLE erased_events) OR EXISTS (TABLE erased_replies)
+), emptied AS (
+    UPDATE casty_entity
+    SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, state_revision = revision + 1,
+        empty_since = {AGE_COUNTER}
+    WHERE (kind, id) = (%(kind)s, %(id)s) AND EXISTS (TABLE found)
+), announced AS (
+    INSERT INTO casty_deletion (kind, id, revision, at)
+    SELECT kind, id, coalesce((SELECT revision + 1 FROM former), 0), {AGE_COUNTER} FROM deleted, found
+    WHERE EXISTS (SELECT FROM former WHERE claim <> 0) OR EXISTS (TABLE forgotten)
+)
+SELECT 1 FROM found
 """
 """Waits for a commit of the actor first: a statement does not see what is committed after its start. Both statements are one
 transaction, which the server gets in one message, so a node cannot pause between them."""
+
+REMOVE_EMPTY: Final = f"""
+WITH old AS MATERIALIZED (
+    SELECT kind, id, strpos(kind, '/') > 0
+        OR (SELECT 1 FROM casty_event v WHERE (v.kind, v.id) = (e.kind, e.id) LIMIT 1) IS NOT NULL AS is_needed
+    FROM casty_entity e WHERE empty_since < {AGE_COUNTER} - ?::bigint ORDER BY empty_since LIMIT ?
+    FOR UPDATE SKIP LOCKED
+), kept AS (
+    UPDATE casty_entity e SET empty_since = {AGE_COUNTER}
+    FROM old WHERE (e.kind, e.id) = (old.kind, old.id) AND old.is_needed
+), removed AS (
+    DELETE FROM casty_entity e USING old WHERE (e.kind, e.id) = (old.kind, old.id) AND NOT old.is_needed RETURNING revision
+), raised AS (
+    INSERT INTO casty_removed AS r (id, revision) SELECT 1, max(revision) FROM removed HAVING count(*) > 0
+    ON CONFLICT (id) DO UPDATE SET revision = greatest(r.revision, excluded.revision)
+)
+SELECT count(*) FROM old
+"""
+"""Skips the rows that a claim, a commit or the same statement of another node has locked."""
 
 TAGGED_EVENTS: Final = """
 SELECT position, kind, id, revision, at, event FROM casty_event
@@ -478,6 +558,9 @@ class PostgresStore(SqlStore):
             statement += CHANGE_RUNNING
             arguments += _columns(3, [(n, each, hash_of(each)) for n, c in enumerate(commits) for each in c.started])
             arguments += _columns(2, [(n, each) for n, c in enumerate(commits) for each in c.stopped])
+        if deleted := [(n, c.erases_until) for n, c in enumerate(commits) if c.erases_until or c.cancels_timers]:
+            statement += LIST_DELETED + ERASE
+            arguments += _columns(2, deleted)
         accepted = {n for (n,) in await self._execute(statement + "SELECT n FROM accepted", *arguments)}
         return [n in accepted for n in range(len(commits))]
 
@@ -506,6 +589,11 @@ class PostgresStore(SqlStore):
 
     async def delete(self, kind: str, entity_id: str) -> bool:
         return bool(await self._execute_script(DELETE, kind=kind, id=entity_id))
+
+    async def remove_empty(self, age: int, limit: int) -> int:
+        await self._execute(REMOVE_DELETIONS, age, limit)
+        [(examined,)] = await self._execute(REMOVE_EMPTY, age, limit)
+        return int(examined)
 
     async def _execute(self, statement: LiteralString, *arguments: object) -> list[tuple[Any, ...]]:
         return await self._connection.run(lambda connection: connection.execute(statement, arguments))

@@ -42,6 +42,7 @@ from casty_trio.model.failures import UnstorableIdError
 from casty_trio.model.statistics import StoreStatistics
 from casty_trio.persistence.age import count_age
 from casty_trio.persistence.attempts import Attempts
+from casty_trio.persistence.cleanup import Cleanup
 from casty_trio.persistence.durable_actor import MOST_MESSAGES, Change, ChangeQueue, DurableActor, DurableState, Key
 from casty_trio.persistence.event_reader import EventReader
 from casty_trio.persistence.snapshot_cache import origin_of
@@ -91,7 +92,8 @@ FULL_SEARCH_INTERVAL: Final = 60.0
 """Seconds after which the searches begin with the oldest message again."""
 
 RELEASE_INTERVAL: Final = 1.0
-"""Seconds between two releases of the claims of stopped actors. One call takes many, so that it hardly delays commits."""
+"""Seconds between two releases of the claims of stopped actors. One call takes many, so that it hardly delays commits.
+The search for actors that an operator has deleted follows each release."""
 
 
 class PersistenceService:
@@ -103,6 +105,7 @@ class PersistenceService:
         codec: encodes states and events.
         message_codec: encodes messages. They may contain refs to any actors.
         wake_entity: called with kind and id of an entity for which messages wait. Returns whether it belongs to this node.
+        forget_entity: see `Cleanup`.
 
     Attributes:
         attempts: finds poison messages.
@@ -115,6 +118,7 @@ class PersistenceService:
         codec: StateCodec,
         message_codec: StateCodec,
         wake_entity: Callable[[str, str], bool] = lambda kind, entity_id: False,
+        forget_entity: Callable[[str, str, bool], bool] = lambda kind, entity_id, has_new_state: False,
     ) -> None:
         self.attempts: Attempts = Attempts(runtime, calls)
         self._store = calls.store
@@ -130,7 +134,8 @@ class PersistenceService:
         self._woken: set[Key] = set()  # actors that a search has woken, and that have not read their messages
         self._newer: set[int] = set()  # positions of messages that only an updated node can read
         self._has_more_actors = False  # whether this node has got a shard since the last search
-        self._loading: dict[ActorView, None] = {}  # actors that wait for their state
+        self._loading: dict[ActorView, Key] = {}  # actors that wait for their state
+        self._cleanup = Cleanup(calls, runtime.all_settings, self._actors, self._loading, forget_entity)
         self._changed = BatchQueue[DurableActor](lambda actor: actor.key)  # actors with changes that are not stored yet
         self._ended_claims: dict[Key, StateClaim] = {}  # of stopped actors, until they are released
         self._unchecked: list[DurableActor] = []  # see `check_claims`
@@ -168,7 +173,7 @@ class PersistenceService:
             actor.state.restart(behavior)
             cell.ref.accept(MESSAGES_WAITING)  # the restart has ended the timers: set them again, after unstashed messages
             return Behaviors.receive(actor.handle)
-        self._loading[cell] = None
+        self._loading[cell] = key
         claim = StateClaim(*key, self._calls.new_number(), cluster, token)
         try:
             while actor is not None and actor.cell.ended and actor.changes:
@@ -299,6 +304,7 @@ class PersistenceService:
             self._wakeup.set()
         elif actor.cell.ended and self._actors.get(actor.key) is actor:
             del self._actors[actor.key]
+            self._cleanup.on_actor_ended(actor.key)
             self._release(actor)
 
     def _release(self, actor: DurableActor) -> None:
@@ -319,6 +325,7 @@ class PersistenceService:
         while True:
             await trio.sleep(RELEASE_INTERVAL)
             await self._release_claims()
+            await self._cleanup.forget_deleted()
 
     # --- Messages from other durable actors, and from fired timers ----------------------------------------------------
 
@@ -414,6 +421,7 @@ class PersistenceService:
     async def _remove_old(self) -> None:
         """Delete the rows that have expired. Millions of them may take a minute, and the searches continue meanwhile."""
         await self._calls.retry(partial(self._store.forget_answers, ANSWER_AGE))
+        await self._cleanup.remove_empty_rows()
 
     # --- The store ----------------------------------------------------------------------------------------------------
 
@@ -512,7 +520,7 @@ class PersistenceService:
                 self._lose(actor)
 
     def _is_idle(self, actor: DurableActor) -> bool:
-        return self._actors.get(actor.key) is actor and actor not in self._changed
+        return self._actors.get(actor.key) is actor and actor not in self._changed and not actor.has_expired_claim
 
     async def _stop_refused(self, actor: DurableActor, reason: str) -> None:
         """The store keeps refusing the oldest change of an actor, or its claim. Stop the actor."""
@@ -547,6 +555,7 @@ class PersistenceService:
         self._changed.pop(actor, None)
         if self._actors.get(actor.key) is actor:
             del self._actors[actor.key]
+            self._cleanup.on_actor_ended(actor.key)
         actor.cell.ref.remove_watcher(actor)  # a singleton continues with another `DurableActor`
         actor.lose(error)
 

@@ -25,8 +25,11 @@ from casty_trio.model.member_table import MemberChange
 from casty_trio.persistence.age import AGE_COUNTER
 from casty_trio.persistence.layout import check_layout, refuse_newer_layout
 from casty_trio.persistence.store import (
+    LAST_POSITION,
     MOST_FAILURES,
     MOST_FORGOTTEN,
+    REMOVE_DELETIONS,
+    REMOVED_REVISION,
     RETRY_DELAY,
     UNCHANGED,
     DatabaseConnection,
@@ -84,8 +87,16 @@ TABLES: Final = (
         kind TEXT, id TEXT, cluster INTEGER NOT NULL, term INTEGER NOT NULL, number INTEGER NOT NULL, claim INTEGER NOT NULL,
         revision INTEGER NOT NULL DEFAULT 0, last_commit INTEGER NOT NULL DEFAULT 0,
         state BLOB, state_revision INTEGER NOT NULL DEFAULT 0, interrupted INTEGER NOT NULL DEFAULT 0,
+        origin INTEGER NOT NULL DEFAULT 0, empty_since INTEGER,
         PRIMARY KEY (kind, id)
     ) WITHOUT ROWID""",
+    "CREATE INDEX IF NOT EXISTS casty_entity_empty ON casty_entity (empty_since) WHERE empty_since IS NOT NULL",
+    "CREATE TABLE IF NOT EXISTS casty_removed (id INTEGER PRIMARY KEY, revision INTEGER NOT NULL)",
+    """CREATE TABLE IF NOT EXISTS casty_deletion (
+        position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL,
+        at INTEGER NOT NULL
+    )""",
+    "CREATE INDEX IF NOT EXISTS casty_deletion_at ON casty_deletion (at)",
     """CREATE TABLE IF NOT EXISTS casty_event (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL,
         at REAL NOT NULL, event BLOB NOT NULL,
@@ -100,7 +111,10 @@ TABLES: Final = (
     "CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, position)",
     "CREATE INDEX IF NOT EXISTS casty_message_due ON casty_message (due)",
     "CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, due) WHERE name <> ''",
-    "CREATE TABLE IF NOT EXISTS casty_answer (ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL) WITHOUT ROWID",
+    """CREATE TABLE IF NOT EXISTS casty_answer (
+        ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL, kind TEXT, id TEXT
+    ) WITHOUT ROWID""",
+    "CREATE INDEX IF NOT EXISTS casty_answer_actor ON casty_answer (kind, id) WHERE kind IS NOT NULL",
     "CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at)",
     "CREATE TABLE IF NOT EXISTS casty_age (id INTEGER PRIMARY KEY, seconds INTEGER NOT NULL)",
     """CREATE TABLE IF NOT EXISTS casty_cluster (
@@ -119,15 +133,22 @@ TABLES: Final = (
 MIGRATIONS: Final[Sequence[Sequence[str]]] = (TABLES,)
 """See `persistence.layout`."""
 
-CLAIM: Final = """
-INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim) VALUES (?, ?, ?, ?, ?, ?)
+CLAIM: Final = f"""
+INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim, revision, state_revision, origin, empty_since)
+SELECT ?, ?, ?, ?, ?, ?, origin, origin, origin, {AGE_COUNTER} FROM (SELECT {REMOVED_REVISION} AS origin) WHERE true
 ON CONFLICT (kind, id) DO UPDATE
 SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, claim = excluded.claim,
-    interrupted = e.claim <> 0
+    interrupted = e.claim <> 0, empty_since = CASE WHEN e.empty_since IS NOT NULL THEN excluded.empty_since END
 WHERE (e.cluster <> excluded.cluster OR (e.term, e.number) <= (excluded.term, excluded.number))
     AND (? IN (0, e.claim) OR e.claim = excluded.claim)
 RETURNING revision, last_commit, state, state_revision, interrupted,
     EXISTS (SELECT 1 FROM casty_message m WHERE m.kind = casty_entity.kind AND m.id = casty_entity.id)
+"""
+
+OLD_ROWS: Final = f"""
+SELECT kind, id, revision,
+    kind LIKE '%/%' OR EXISTS (SELECT 1 FROM casty_event v WHERE v.kind = e.kind AND v.id = e.id) AS is_needed
+FROM casty_entity e WHERE empty_since < {AGE_COUNTER} - ? LIMIT ?
 """
 
 OWN_MESSAGES: Final = f"""
@@ -186,6 +207,9 @@ class SqliteTables(SqlStore):
 
     async def change_members(self, system: str, change: MemberChange) -> bool:
         return await self._transaction(lambda database: _change_members(database, system, change))
+
+    async def remove_empty(self, age: int, limit: int) -> int:
+        return await self._transaction(lambda database: _remove_empty(database, age, limit))
 
     async def _transaction(self, work: Callable[[sqlite3.Connection], T]) -> T:
         return await self._run(lambda database: database.transact(work))
@@ -361,6 +385,7 @@ class Database:
             self.connection.execute("PRAGMA journal_mode = WAL")
             self.connection.execute("PRAGMA synchronous = FULL")
             self.connection.execute("PRAGMA fullfsync = ON")  # macOS otherwise leaves the data in the cache of the disk
+            self.connection.execute("PRAGMA secure_delete = ON")  # deleted values otherwise stay in free pages
             self.connection.execute(f"PRAGMA wal_autocheckpoint = {LOG_PAGES}")
             if fcntl is not None and path != MEMORY:
                 opener = partial(os.open, mode=Path(path).stat().st_mode & 0o777)
@@ -448,6 +473,9 @@ def _missing_migrations(found: int) -> list[str]:
 def _claim(database: sqlite3.Connection, claim: StateClaim) -> StoredState | None:
     if _is_down(database, claim.member):
         return None
+    has_row = "SELECT 1 FROM casty_entity WHERE kind = ? AND id = ?"
+    if claim.former and not database.execute(has_row, (claim.kind, claim.entity_id)).fetchone():
+        return None
     values = (claim.kind, claim.entity_id, claim.cluster, *claim.token, claim.number, claim.former)
     rows = database.execute(CLAIM, values).fetchall()
     return claimed_state(*rows[0]) if rows else None
@@ -456,7 +484,7 @@ def _claim(database: sqlite3.Connection, claim: StateClaim) -> StoredState | Non
 def _release(database: sqlite3.Connection, claims: Sequence[StateClaim]) -> None:
     rows = [(claim.kind, claim.entity_id, claim.number) for claim in claims]
     is_claimed = "kind = ? AND id = ? AND claim = ?"
-    database.executemany(f"DELETE FROM casty_entity WHERE {is_claimed} AND revision = 0 AND last_commit = 0", rows)
+    database.executemany(f"DELETE FROM casty_entity WHERE {is_claimed} AND revision = origin AND last_commit = 0", rows)
     database.executemany(f"UPDATE casty_entity SET claim = 0 WHERE {is_claimed}", rows)
 
 
@@ -468,22 +496,33 @@ def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
     for ask_id, _ in commit.answers:
         if database.execute("SELECT 1 FROM casty_answer WHERE ask = ?", (ask_id,)).fetchone():
             return False
-    changes = "revision = ?, last_commit = ?"
-    values: list[object] = [commit.revision, commit.number]
+    is_empty = "? OR (revision = ? AND empty_since IS NOT NULL)"
+    changes = f"revision = ?, last_commit = ?, empty_since = CASE WHEN {is_empty} THEN {AGE_COUNTER} END"
+    is_deleted = commit.state is None and commit.state_revision == commit.revision
+    values: list[object] = [commit.revision, commit.number, is_deleted, commit.revision]
     if commit.state_revision != UNCHANGED:
         changes += ", state = ?, state_revision = ?"
         values += [commit.state, commit.state_revision]
     update = f"UPDATE casty_entity SET {changes} WHERE kind = ? AND id = ? AND claim = ? AND ? IN (-1, last_commit)"
     if not database.execute(update, (*values, *key, claim.number, commit.last_commit)).rowcount:
         return False
+    if commit.erases_until:
+        _erase(database, key, commit.erases_until)
     first = commit.revision - len(commit.events) + 1
     for revision, (event, tags) in enumerate(zip(commit.events, commit.tags, strict=True), first):
         insert = "INSERT INTO casty_event (kind, id, revision, at, event) VALUES (?, ?, ?, ?, ?)"
         position = database.execute(insert, (*key, revision, commit.at, event)).lastrowid
         database.executemany("INSERT OR IGNORE INTO casty_tag VALUES (?, ?)", [(tag, position) for tag in tags])
     if commit.answers:
-        database.executemany(f"INSERT INTO casty_answer VALUES (?, ?, {AGE_COUNTER})", commit.answers)
+        answers = [(*answer, *key) for answer in commit.answers]
+        database.executemany(f"INSERT INTO casty_answer VALUES (?, ?, {AGE_COUNTER}, ?, ?)", answers)
     _commit_messages(database, commit)
+    _commit_running(database, commit)
+    return True
+
+
+def _commit_running(database: sqlite3.Connection, commit: StateCommit) -> None:
+    claim = commit.claim
     if commit.started:
         started = [(claim.kind, each, hash_of(each)) for each in commit.started]
         database.executemany("INSERT OR IGNORE INTO casty_running VALUES (?, ?, ?)", started)
@@ -491,7 +530,6 @@ def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
         database.executemany(
             "DELETE FROM casty_running WHERE kind = ? AND id = ?", [(claim.kind, each) for each in commit.stopped]
         )
-    return True
 
 
 def _commit_messages(database: sqlite3.Connection, commit: StateCommit) -> None:
@@ -504,6 +542,8 @@ def _commit_messages(database: sqlite3.Connection, commit: StateCommit) -> None:
             "UPDATE casty_message SET failures = failures + 1, due = now() + ? WHERE position = ? AND kind = ? AND id = ?"
         )
         database.executemany(update, [(RETRY_DELAY, position, *key) for position in commit.failed])
+    if commit.cancels_timers:
+        database.execute("DELETE FROM casty_message WHERE kind = ? AND id = ? AND name <> ''", key)
     if commit.cancelled:
         delete = "DELETE FROM casty_message WHERE kind = ? AND id = ? AND name = ?"
         database.executemany(delete, [(*key, name) for name in commit.cancelled])
@@ -512,16 +552,45 @@ def _commit_messages(database: sqlite3.Connection, commit: StateCommit) -> None:
         database.executemany(insert, [(m.kind, m.entity_id, m.message, m.name, m.delay) for m in commit.messages])
 
 
-def _delete(database: sqlite3.Connection, kind: str, entity_id: str) -> bool:
-    key = (kind, entity_id)
-    database.execute("DELETE FROM casty_message WHERE kind = ? AND id = ? AND name <> ''", key)
+def _erase(database: sqlite3.Connection, key: tuple[str, str], until: int) -> bool:
+    """See `StateCommit.erases_until`. Returns whether there was anything."""
+    before = database.total_changes
+    is_erased = "name <> '' OR failures >= ? OR position <= ?"
+    database.execute(f"DELETE FROM casty_message WHERE kind = ? AND id = ? AND ({is_erased})", (*key, MOST_FAILURES, until))
     database.execute(
         "DELETE FROM casty_tag WHERE position IN (SELECT position FROM casty_event WHERE kind = ? AND id = ?)", key
     )
-    events = database.execute("DELETE FROM casty_event WHERE kind = ? AND id = ?", key).rowcount
-    state = database.execute(
+    database.execute("DELETE FROM casty_event WHERE kind = ? AND id = ?", key)
+    database.execute("UPDATE casty_answer SET reply = x'', kind = NULL, id = NULL WHERE kind = ? AND id = ?", key)
+    return database.total_changes > before
+
+
+def _delete(database: sqlite3.Connection, kind: str, entity_id: str) -> bool:
+    key = (kind, entity_id)
+    was_erased = _erase(database, key, LAST_POSITION)
+    was_remembered = database.execute("DELETE FROM casty_running WHERE kind = ? || '/running' AND id = ?", key).rowcount
+    query = "SELECT claim, revision + 1, empty_since IS NULL FROM casty_entity WHERE kind = ? AND id = ?"
+    claim, revision, has_state = database.execute(query, key).fetchone() or (0, 0, False)
+    if not (was_erased or was_remembered or has_state):
+        return False
+    database.execute(
         "UPDATE casty_entity SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, "
-        "state_revision = revision + 1 WHERE kind = ? AND id = ? AND (state IS NOT NULL OR ?)",
-        (*key, events > 0),
-    ).rowcount
-    return state > 0
+        f"state_revision = revision + 1, empty_since = {AGE_COUNTER} WHERE kind = ? AND id = ?",
+        key,
+    )
+    if claim or was_remembered:
+        insert = f"INSERT INTO casty_deletion (kind, id, revision, at) VALUES (?, ?, ?, {AGE_COUNTER})"
+        database.execute(insert, (*key, revision))
+    return True
+
+
+def _remove_empty(database: sqlite3.Connection, age: int, limit: int) -> int:
+    database.execute(REMOVE_DELETIONS, (age, limit)).fetchall()
+    old = database.execute(OLD_ROWS, (age, limit)).fetchall()
+    kept = [(kind, entity_id) for kind, entity_id, _, is_needed in old if is_needed]
+    removed = {(kind, entity_id): revision for kind, entity_id, revision, is_needed in old if not is_needed}
+    database.executemany(f"UPDATE casty_entity SET empty_since = {AGE_COUNTER} WHERE kind = ? AND id = ?", kept)
+    if removed:
+        database.executemany("DELETE FROM casty_entity WHERE kind = ? AND id = ?", list(removed))
+        database.execute(f"REPLACE INTO casty_removed VALUES (1, max(?, {REMOVED_REVISION}))", (max(removed.values()),))
+    return len(old)

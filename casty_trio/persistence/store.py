@@ -79,7 +79,8 @@ class StateClaim(msgspec.Struct, frozen=True):
     """The right to write the state of one actor, or to change which entities of one shard are running.
 
     Attributes:
-        kind: name of the sharded type; empty for an actor that is no entity; ``<type>/running`` for a shard.
+        kind: name of the sharded type; empty for an actor that is no entity; ``<type>/running`` for a shard. Kinds
+            with a slash belong to the system, and their rows are never removed.
         entity_id: id of the entity, or of the actor. Ids and tags have at most 1 000 bytes in UTF-8, and no NUL characters.
             For a shard, it is the number of the shard and the number of shards.
         number: random number that every commit has to name.
@@ -102,7 +103,8 @@ class StoredState(msgspec.Struct, frozen=True):
     """The row of an actor, as a claim finds it.
 
     Attributes:
-        revision: number of the last change; 0 if there was none. It continues after a deletion.
+        revision: number of the last change. It continues after a deletion. A new row starts at the highest revision that
+            `StateStore.remove_empty` has ever removed, so the revisions of an id never repeat.
         last_commit: number of the last commit; 0 if there was none.
         state: encoded state; None if there is none, or if it was deleted.
         state_revision: revision to which ``state`` belongs. Later events have to be replayed.
@@ -117,6 +119,27 @@ class StoredState(msgspec.Struct, frozen=True):
     state_revision: int = 0
     has_messages: bool = False
     interrupted: bool = False
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the actor has its initial state: it has never stored another one, or it was deleted."""
+        return self.state is None and self.state_revision == self.revision
+
+
+class Deletion(msgspec.Struct, frozen=True):
+    """The notice that `StateStore.delete` has deleted an actor that a node may still have in its memory.
+
+    Attributes:
+        position: number of the notice.
+        kind: see `StateClaim`.
+        entity_id: see `StateClaim`.
+        revision: revision of the row after the deletion; 0 if there is no row.
+    """
+
+    position: int
+    kind: str
+    entity_id: str
+    revision: int
 
 
 class StoredMessage(msgspec.Struct, frozen=True):
@@ -163,6 +186,9 @@ class DueMessage(msgspec.Struct, frozen=True):
 UNCHANGED: Final = -1
 """The ``state_revision`` of a commit that leaves the stored state as it is. It may contain events, messages or timers."""
 
+LAST_POSITION: Final = 2**63 - 1
+"""No stored message has a higher position."""
+
 
 class StateCommit(msgspec.Struct, frozen=True):
     """The changes of one actor that are stored together.
@@ -189,6 +215,10 @@ class StateCommit(msgspec.Struct, frozen=True):
         stopped: ids of entities that it does not return any more.
         last_commit: the `StoredState.last_commit` that the owner knows. The row has another one if the database has lost
             commits. -1 accepts any: for shared data and the ids of a shard.
+        cancels_timers: whether all timers of the actor are deleted before ``messages`` are added.
+        erases_until: if it is not 0, the commit first erases the past of the actor. It deletes the events with their tags,
+            the timers, the messages that are set aside, and the other messages up to this position. Earlier answers stay,
+            so that their asks are not handled again, but their replies become empty.
     """
 
     claim: StateClaim
@@ -207,6 +237,8 @@ class StateCommit(msgspec.Struct, frozen=True):
     started: tuple[str, ...] = ()
     stopped: tuple[str, ...] = ()
     last_commit: int = -1
+    cancels_timers: bool = False
+    erases_until: int = 0
 
 
 class StoredEvent(msgspec.Struct, frozen=True):
@@ -309,7 +341,8 @@ class StateStore(MemberStore):
         clusters, the last claim wins.
 
         A claim with a ``former`` number is also refused if the row has neither this number nor the new one: then another
-        owner has claimed it. The row has the new number if the system repeats a call that has taken effect.
+        owner has claimed it. The row has the new number if the system repeats a call that has taken effect. Such a claim
+        creates no row: if there is none, it is refused.
 
         A claim with a ``member`` is refused if this node has no row in a `MemberTable`. So are the commits with this claim.
         """
@@ -438,10 +471,37 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def delete(self, kind: str, entity_id: str) -> bool:
-        """Delete the state, the events and the timers of an actor. Returns whether there was a state or an event.
+        """Delete everything about an actor, in one transaction. Returns whether there was anything.
 
-        This raises the revision by one, and sets ``state_revision`` to it and ``last_commit`` to 0. The claim ends, so a
-        running actor stops at its next change. If there was no state and no event, the row and its claim stay as they are.
+        This deletes its state, its id in `running`, and all that `StateCommit.erases_until` names, with all messages. It
+        raises the revision by one, and sets ``state_revision`` to it and ``last_commit`` to 0. The claim ends. If there
+        was nothing, the row and its claim stay as they are.
+
+        If the row was claimed or the id was in `running`, the store adds a `Deletion`. The owner finds it within a second,
+        and forgets the state.
+        """
+
+    @abstractmethod
+    async def deletions(self, limit: int) -> list[Deletion]:
+        """Return the deletions that no owner has confirmed, the newest first. All nodes call this method each second."""
+
+    @abstractmethod
+    async def confirm_deletion(self, position: int) -> None:
+        """Remove a `Deletion`, because the owner of the actor has forgotten it."""
+
+    @abstractmethod
+    async def remove_empty(self, age: int, limit: int) -> int:
+        """Remove old rows of actors that have their initial state and no events, and old notices of deletions.
+
+        The age of a row begins anew with each claim, commit and deletion. It may also begin anew when this method finds that
+        the actor has events.
+
+        Parameters:
+            age: a row is old after more than so many seconds of the age counter; see `advance_age`.
+            limit: the largest number of rows that the call examines, and of notices.
+
+        Returns:
+            The number of rows that it has examined. If that is ``limit``, the system calls it again.
         """
 
 
@@ -470,6 +530,18 @@ ON CONFLICT (ask) DO UPDATE SET reply = excluded.reply, at = excluded.at RETURNI
 ADVANCE_AGE: Final = """
 INSERT INTO casty_age AS age (id, seconds) VALUES (1, ?)
 ON CONFLICT (id) DO UPDATE SET seconds = ? WHERE age.seconds >= ? AND age.seconds < ? RETURNING 1
+"""
+
+REMOVED_REVISION: Final = "coalesce((SELECT revision FROM casty_removed WHERE id = 1), 0)"
+"""The highest revision that a removed row has had. A new row starts with it, and keeps it in its column ``origin``."""
+
+WAS_CHANGED: Final = "(revision > origin OR state IS NOT NULL)"
+"""Whether an actor has stored more in its row than a claim."""
+
+REMOVE_DELETIONS: Final = f"""
+DELETE FROM casty_deletion
+WHERE position IN (SELECT position FROM casty_deletion WHERE at < {AGE_COUNTER} - CAST(? AS bigint) ORDER BY at LIMIT ?)
+RETURNING 1
 """
 
 MOST_FORGOTTEN: Final = 10_000
@@ -614,17 +686,24 @@ class SqlStore(StateStore):
         place, given = ("(kind, id) > (?, ?)", after) if kind is None else ("kind = ? AND id > ?", (kind, after[1]))
         query = (
             f"SELECT kind, id, revision, coalesce(length(state), 0) FROM casty_entity WHERE {place} "
-            "AND revision > 0 ORDER BY kind, id LIMIT ?"
+            f"AND {WAS_CHANGED} ORDER BY kind, id LIMIT ?"
         )
         return [StateSummary(*row) for row in await self._execute(query, *given, limit)]
 
     async def read(self, kind: str, entity_id: str) -> StoredState | None:
         query = (
             "SELECT revision, last_commit, state, state_revision FROM casty_entity "
-            "WHERE kind = ? AND id = ? AND revision > 0"
+            f"WHERE kind = ? AND id = ? AND {WAS_CHANGED}"
         )
         rows = await self._execute(query, kind, entity_id)
         return StoredState(*rows[0]) if rows else None
+
+    async def deletions(self, limit: int) -> list[Deletion]:
+        query = "SELECT position, kind, id, revision FROM casty_deletion ORDER BY position DESC LIMIT ?"
+        return [Deletion(*row) for row in await self._execute(query, limit)]
+
+    async def confirm_deletion(self, position: int) -> None:
+        await self._execute("DELETE FROM casty_deletion WHERE position = ? RETURNING 1", position)
 
 
 class Closable(Protocol):

@@ -174,6 +174,13 @@ class EntityCell(HostedCell):
         self._lost_changes = True
         super().changes_lost(error)
 
+    def on_erased(self) -> None:
+        """Passivate the entity without its stop message, whose handler could store a state again."""
+        if self.paused is None and not (self.has_to_stop or self.ended or isinstance(self.entities.behavior, Daemons)):
+            self.entities.pause(self).requested = True
+            self.stop_after_queue(None, self.runtime.all_settings.entities.stop_timeout)
+            self.leave_queued_messages()
+
     @property
     def _ends_unused(self) -> bool:
         """Whether the actor ends by itself without having handled a message. The next actor would do the same, and so on."""
@@ -598,6 +605,19 @@ class EntityChildren(Children):
         cell.stop_after_queue(self.behavior.stop_message, cell.runtime.all_settings.entities.stop_timeout)
         if leave_queued:
             cell.leave_queued_messages()
+
+    def forget_deleted(self, entity_id: str, has_new_state: bool) -> None:
+        """An operator has deleted an entity, with its remembered id. Stop its actor, unless that has stored a new state."""
+        shard, target = self.router.shard_of(entity_id), self.targets.get(entity_id)
+        if isinstance(self.behavior, Daemons) or entity_id in self._unstored:
+            return
+        if self.remembering is not None:
+            (self.remembering.remember if has_new_state else self.remembering.stopped)(shard, entity_id)
+        if target is not None and not has_new_state:
+            cell = self._shards[shard][entity_id]
+            if cell.paused is None:
+                self.pause(cell)  # the next actor gets its messages
+            cell.stop(self.node.runtime.settings.grace)
 
     def pause(self, cell: EntityCell) -> PausedEntity:
         """Keep the messages of an actor that stops for the next one."""

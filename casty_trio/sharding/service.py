@@ -332,6 +332,14 @@ class ShardingService:
         region.deliver(entity_id, MESSAGES_WAITING, None)
         return True
 
+    def forget_entity(self, shard_type: str, entity_id: str, has_new_state: bool) -> bool:
+        """An operator has deleted an entity. Let it stop, and return True, if this node owns its shard."""
+        region = self.spawned_region(shard_type)
+        if region is None or not is_entity_id(entity_id) or not region.is_here(entity_id):
+            return False
+        region.entities.forget_deleted(entity_id, has_new_state)
+        return True
+
     def entity_home(self, shard_type: str, entity_id: str) -> int | None:
         region = self._regions.get(shard_type)
         if region is None or not region.has_routes:

@@ -315,9 +315,11 @@ class StateDeleted(Effect):
 
     Parameters:
         held: see `StateStored`.
+        events: whether it has passed ``events=True``.
     """
 
     held: tuple[Effect, ...] = field(default=(), compare=False)
+    events: bool = False
 
 
 @dataclass(frozen=True, slots=True)

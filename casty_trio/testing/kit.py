@@ -937,7 +937,9 @@ class KitDurable:
     def _stored(self, state: DurableState, change: Change, held: tuple[effects.Effect, ...]) -> effects.Effect:
         if change.events:
             return effects.EventsStored(tuple(map(self._codec.decode, change.events)), held)
-        return effects.StateDeleted(held) if change.state is None else effects.StateStored(state.value, held)
+        if change.state is None:
+            return effects.StateDeleted(held, events=bool(change.erases_until))
+        return effects.StateStored(state.value, held)
 
     def _encoded(self, state: object) -> bytes | None:
         try:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from casty_trio.model.entity import shard_of
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.persistence.store import (
+    LAST_POSITION,
     MOST_ATTEMPTS,
     MOST_FAILURES,
     MOST_KEY_BYTES,
@@ -187,6 +188,98 @@ async def _check_deletion(one: StateStore, other: StateStore) -> None:
     _require(await one.commit([_state(claim, 4, b"4")]) == [False], "a running actor cannot write after delete()")
     rule = "delete() raises the revision, and sets state_revision to it and last_commit to 0"
     _expect(await other.read(*key), StoredState(4, 0, None, 4), rule)
+
+
+async def _store_past(store: StateStore, claim: StateClaim) -> list[int]:
+    """Store one thing of each sort for an actor. Returns the positions of its two waiting messages."""
+    key, name = (claim.kind, claim.entity_id), claim.entity_id
+    messages = *(StoredMessage(*key, text) for text in (b"1", b"2", b"aside")), StoredMessage(*key, b"timer", "soon", 1e6)
+    await store.claim([claim])
+    commit = StateCommit(claim, 1, 1, b"1", 1, (b"event",), ((name,),), messages=messages, answers=((name, b"reply"),))
+    await _commit(store, commit)
+    first, second, aside = (each.position for each in await store.messages([key], 10) if not each.name)
+    await store.record_attempts(claim, aside, MOST_ATTEMPTS + 1)
+    return [first, second]
+
+
+async def _find_past(store: StateStore, claim: StateClaim) -> list[bytes]:
+    """The contents of `_store_past` that are still there."""
+    key, name = (claim.kind, claim.entity_id), claim.entity_id
+    aside = [each for each in await store.set_aside(0, 100) if (each.kind, each.entity_id) == key]
+    messages = [each.message for each in (*await store.messages([key], 10), *aside)]
+    events = [each.event for each in await store.replay(*key, 0, 10)]
+    _expect([each.event for each in await store.events(name, 0, 10)], events, "tags are deleted with their events")
+    reply = await store.answer(name)
+    _require(reply is not None, "an answer stays when its reply is erased")
+    return sorted(filter(None, [*messages, *events, reply]))
+
+
+async def _check_erasure(one: StateStore, other: StateStore) -> None:
+    timers, some, whole = (_claim(f"erased-{number}", 1) for number in range(3))
+    _, (first, _), _ = [await _store_past(one, claim) for claim in (timers, some, whole)]
+    new_timer = StoredMessage(whole.kind, whole.entity_id, b"new", "soon", 1e6)
+    await _commit(
+        one,
+        replace(_state(timers, 2, None), cancels_timers=True),
+        replace(_state(some, 2, None), erases_until=first),
+        replace(_state(whole, 2, None), erases_until=LAST_POSITION, messages=(new_timer,), answers=(("e.0.1", b"new"),)),
+    )
+    expected = [b"1", b"2", b"aside", b"event", b"reply"]
+    _expect(await _find_past(other, timers), expected, "cancels_timers deletes only the timers")
+    _expect(await _find_past(other, some), [b"2"], "erases_until deletes all but later messages")
+    _expect(await _find_past(other, whole), [b"new"], "erases_until keeps the messages of the same commit")
+    _expect(await other.answer("e.0.1"), b"new", "erases_until keeps the replies of the same commit")
+    await one.delete(timers.kind, timers.entity_id)
+    _expect(await _find_past(other, timers), [], "delete() deletes events, messages and replies")
+
+
+async def _check_notices(one: StateStore, other: StateStore) -> None:
+    running, stopped = _claim("running", 1, kind="noticed"), _claim("stopped", 2, kind="noticed")
+    shard = _claim("0/1", 3, kind="noticed/running")
+    await one.claim([running, stopped, shard])
+    remember = StateCommit(shard, 0, started=("remembered", "other"))
+    await _commit(one, _state(running, 1, b"1"), _state(stopped, 1, b"1"), remember)
+    await one.release([stopped])
+    for entity_id in ("running", "stopped", "remembered"):
+        _require(await one.delete("noticed", entity_id), "delete() returns True if there was anything")
+    _expect(await other.running(shard.kind, [0], 1), [["other"]], "delete() deletes the id of a remembered entity")
+    newest = await other.deletions(2)
+    found = [(each.kind, each.entity_id, each.revision) for each in newest]
+    rule = "deletions() returns the actors that were claimed or remembered, the newest first"
+    _expect(found, [("noticed", "remembered", 0), ("noticed", "running", 2)], rule)
+    await one.confirm_deletion(newest[0].position)
+    _expect(await other.deletions(1), newest[1:], "confirm_deletion() removes one notice")
+
+
+async def _check_removal(one: StateStore, other: StateStore) -> None:
+    """The last check, because new rows start with a higher revision afterwards."""
+    names = "deleted", "crashed", "forwards", "alive", "history", "claimed", "committed"
+    claims = {name: _claim(name, 1, kind="removed", token=2) for name in names}
+    claims["shard"] = _claim("0/1", 1, kind="removed/running", token=2)
+    await one.claim(list(claims.values()))
+    await _commit(one, _state(claims["deleted"], 9_000, None), _state(claims["alive"], 1, b"1"))
+    await _commit(one, StateCommit(claims["forwards"], 0, 1), StateCommit(claims["history"], 2, 1, None, 2, (b"",), ((),)))
+
+    async def remove(age: int) -> list[str]:
+        while await one.remove_empty(age, 3) == 3:
+            pass
+        former_owners = [replace(claim, number=2, token=(1, 0), former=0) for claim in claims.values()]
+        return [name for name, row in zip(claims, await other.claim(former_owners), strict=True) if row is not None]
+
+    await one.advance_age(await one.advance_age(0, 0), 100)
+    await one.claim([claims["claimed"]])
+    await _commit(one, StateCommit(claims["committed"], 0, 1))
+    _expect(await remove(100), [], "remove_empty() keeps rows that are not older than the age")
+    while await one.remove_empty(99, 3) == 3:
+        pass
+    _expect(await other.deletions(10), [], "remove_empty() removes old notices")
+    _expect(await one.claim([replace(claims["crashed"], former=1)]), [None], "a claim with a former number creates no row")
+    _expect(await remove(99), list(names[:3]), "remove_empty() removes only old rows of actors without state and events")
+    new = _claim("new", 1, kind="removed", token=2)
+    _expect(await one.claim([new]), [StoredState(9_000, 0, None, 9_000)], "a new row starts at the highest removed revision")
+    _expect(await other.read("removed", "new"), None, "read() ignores rows without a change")
+    await one.release([new])
+    _require(await one.claim([replace(new, token=(1, 0))]) != [None], "release() deletes new rows that have had no commit")
 
 
 async def _check_events(one: StateStore, other: StateStore) -> None:
@@ -379,9 +472,6 @@ async def _check_failed_messages(one: StateStore, other: StateStore) -> None:
     _require([each.message for each in taken] == [b"2", b"3", b"timer"], "take_messages() returns the first messages")
     _require(not await one.take_messages(*key, 3), "take_messages() returns no timers that are not due")
     _require(await texts() == [b"later"], "take_messages() deletes what it returns")
-    await _commit(one, replace(_state(bob, 1, b"s"), messages=(StoredMessage(*key, b"letter"),)))
-    await one.delete(*key)
-    _expect(await texts(), [b"letter"], "delete() deletes the timers, but no messages of other actors")
 
 
 async def _check_interruptions(one: StateStore, other: StateStore) -> None:
@@ -573,6 +663,9 @@ CHECKS: Final = (
     _check_errors,
     _check_concurrent_claims,
     _check_concurrent_events,
+    _check_erasure,
+    _check_notices,
+    _check_removal,
 )
 
 

@@ -577,17 +577,17 @@ def clock(_: object, __: int = 0) -> Behavior[str]:
 
 
 @pytest.mark.parametrize(
-    ("behavior", "entity_id"),
+    ("behavior", "entity_id", "returns"),
     [
-        (Behaviors.sharded(clock, num_shards=3, remember_entities=True), "ann"),
-        (Behaviors.daemons(clock, 1, keep_alive=math.inf), daemon_id(0, 1)),
+        (Behaviors.sharded(clock, num_shards=3, remember_entities=True), "ann", False),
+        (Behaviors.daemons(clock, 1, keep_alive=math.inf), daemon_id(0, 1), True),
     ],
     ids=["remembered entity", "daemon"],
 )
-def test_actor_that_runs_without_messages_returns_after_an_operator_has_deleted_its_state(
-    behavior: Behavior[Any], entity_id: str
+def test_only_a_daemon_returns_after_an_operator_has_deleted_its_state(
+    behavior: Behavior[Any], entity_id: str, returns: bool
 ) -> None:
-    """S6: it starts again, because no message would start it."""
+    """S6: a daemon starts again, because no message would start it. An entity is no longer remembered."""
 
     async def scenario(sim: Simulation) -> None:
         store = MemoryStore()
@@ -599,7 +599,7 @@ def test_actor_that_runs_without_messages_returns_after_an_operator_has_deleted_
             await trio.sleep(10)
             stored = await store.read("clock", entity_id)
             assert stored is not None
-            assert stored.state is not None
+            assert (stored.state is not None) == returns
 
     simulate(scenario, 1)
 

@@ -201,7 +201,12 @@ MISTAKES = {
     "deletes events of other kinds": ("DELETE FROM casty_event WHERE kind = ?", "DELETE FROM casty_event WHERE ? <> ''"),
     "deletes timers of other ids": ("id = ? AND name <> ''", "? <> '' AND name <> ''"),
     "deletes messages of other actors": ("id = ? AND name <> ''", "id = ?"),
-    "releases claims of new owners": ("claim = ? AND revision = 0", "? <> 0 AND revision = 0"),
+    "erases later messages": ("OR position <= ?", "OR ? > 0"),
+    "keeps erased replies": ("SET reply = x'', kind", "SET kind"),
+    "removes rows of actors with events": ("kind LIKE '%/%' OR EXISTS", "kind LIKE '%/%' OR 0 AND EXISTS"),
+    "removes rows of shards": ("kind LIKE '%/%' OR", ""),
+    "forgets removed revisions": ("VALUES (1, max(?,", "VALUES (1, min(?,"),
+    "releases claims of new owners": ("claim = ? AND revision = origin", "? <> 0 AND revision = origin"),
     "finds messages that are set aside": ("due <= now() AND failures < ?", "due <= now() AND ? > 0"),
     "finds messages in the order of positions": ("ORDER BY due, position LIMIT", "ORDER BY position LIMIT"),
     "finds messages without a limit": ("ORDER BY due, position LIMIT ?", "ORDER BY due, position LIMIT 1000 + ?"),
@@ -364,7 +369,7 @@ async def test_deletion_in_postgres_does_not_read_the_tags_of_other_events() -> 
         connection.execute("ANALYZE")
         explain = "EXPLAIN" + DELETE.partition(";")[2]
         plan = await store._execute_script(explain, kind="ledger", id="ann")
-        assert "using casty_tag_position" in str(plan)
+        assert "casty_tag_position" in str(plan)
 
 
 async def test_remembered_ids_are_read_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -397,7 +402,7 @@ async def test_postgres_lists_actors_in_the_order_of_their_key() -> None:
     """Otherwise, each page of a long list would read all actors."""
     async with postgres_store() as (store, _):
         assert "Sort" not in await plan_of(store.states(None, ("ledger", "ann"), 10), store)
-        assert "Filter: (revision > 0)" in await plan_of(store.states("ledger", ("", ""), 10), store)
+        assert "Filter: ((revision > origin)" in await plan_of(store.states("ledger", ("", ""), 10), store)
 
 
 @pytest.mark.slow
@@ -490,7 +495,7 @@ async def test_postgres_store_does_not_create_its_tables_again() -> None:
     async with postgres_store() as (store, connection):
         connection.execute(
             "DROP TABLE casty_cluster, casty_member, casty_store, casty_entity, casty_event, casty_tag, "
-            "casty_message, casty_answer, casty_age, casty_running, casty_head"
+            "casty_message, casty_answer, casty_age, casty_running, casty_head, casty_removed, casty_deletion"
         )
         with pytest.raises(StoreLayoutError, match="tables are missing or empty"):
             await store.open()
@@ -504,7 +509,7 @@ async def test_postgres_store_can_be_used_after_its_tables_were_emptied() -> Non
     async with postgres_store() as (store, connection):
         connection.execute(
             "TRUNCATE casty_store, casty_entity, casty_event, casty_tag, "
-            "casty_message, casty_answer, casty_age, casty_running, casty_head"
+            "casty_message, casty_answer, casty_age, casty_running, casty_head, casty_removed, casty_deletion"
         )
         await store.claim([claim])
         with pytest.raises(psycopg.errors.NotNullViolation):  # the event would be lost
