@@ -8,8 +8,9 @@ import os
 import re
 import weakref
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
+from contextvars import ContextVar
 from functools import partial
 from os import PathLike, fspath
 from pathlib import Path
@@ -288,6 +289,10 @@ class SqliteStore(SqliteTables):
         return await self._connection.run(work)
 
 
+reach_memory_store: ContextVar[Callable[[], Awaitable[None]]] = ContextVar("reach", default=trio.lowlevel.checkpoint)
+"""Called before each access to a `MemoryStore`. On a simulated host that has crashed or lost the store, it raises."""
+
+
 class MemoryStore(SqliteTables):
     """Keeps all state in this process. It is lost when the process ends.
 
@@ -309,14 +314,14 @@ class MemoryStore(SqliteTables):
         return f"<MemoryStore of {actors} actors>"
 
     async def open(self) -> str:
-        await trio.lowlevel.checkpoint()
+        await reach_memory_store.get()()
         return self._identity
 
     async def close(self) -> None:
         await trio.lowlevel.checkpoint()
 
     async def _run(self, work: Callable[[Database], T]) -> T:
-        await trio.lowlevel.checkpoint()
+        await reach_memory_store.get()()
         return work(self._database)
 
 

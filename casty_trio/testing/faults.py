@@ -151,6 +151,13 @@ class LongPause(Pause):
         return resume
 
 
+class LoseStore(NodeFault):
+    """Lets all calls of a `MemoryStore` from one node fail. The node still reaches the other nodes."""
+
+    def begin(self, stage: Stage) -> Undo | None:
+        return stage.nodes.host(self.node).lose_store()
+
+
 @dataclass(frozen=True)
 class Skew(Step):
     """Sets the clocks of a node wrong.

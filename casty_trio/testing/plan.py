@@ -185,6 +185,7 @@ MAKERS: Final[dict[type[Step], Callable[[_Drawing, float], Step]]] = {
     faults.Slow: _Drawing.slow,
     faults.SlowReader: _Drawing.slow_reader,
     faults.LongPause: _Drawing.long_pause,
+    faults.LoseStore: lambda draw, at: faults.LoseStore(at, draw.node(), draw.seconds()),
 }
 """Functions that draw a random fault of each kind."""
 
@@ -194,8 +195,8 @@ class Swarm:
     """Generates random plans.
 
     Parameters:
-        kinds: the possible kinds of faults. The default has all except `LongPause`, which needs a ``length`` of about two
-            minutes. The plan of a seed depends on their number and order.
+        kinds: the possible kinds of faults. The default has all except `LoseStore`, and `LongPause`, which needs a
+            ``length`` of about two minutes. The plan of a seed depends on their number and order.
         chance: the probability of each kind to be in a plan.
         nodes: minimum and maximum number of nodes.
         length: minimum and maximum time in which faults occur, in seconds.
@@ -208,7 +209,7 @@ class Swarm:
         True
     """
 
-    kinds: tuple[type[Step], ...] = tuple(kind for kind in MAKERS if kind is not faults.LongPause)
+    kinds: tuple[type[Step], ...] = tuple(kind for kind in MAKERS if kind not in (faults.LongPause, faults.LoseStore))
     chance: float = 0.5
     nodes: tuple[int, int] = (3, 7)
     length: tuple[float, float] = (60.0, 120.0)

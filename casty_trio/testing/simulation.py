@@ -5,8 +5,8 @@ the simulation. Then a run takes the same steps in every process and on every ma
 and Trio. Threads, sockets and files do not follow the virtual clock, so keep them out.
 
 `SimulatedHost` is a machine that runs one program. A crash disconnects the machine, and then cancels the program. So nothing
-that the program does while it unwinds reaches the network. A pause suspends every task of the program, but the network of
-the machine continues: connections are accepted, and bytes are buffered until the receive windows are full.
+that the program does while it unwinds reaches the network or a `MemoryStore`. A pause suspends every task of the program,
+but the network of the machine continues: it accepts connections, and buffers bytes until the receive windows are full.
 
 A checksum of all task steps shows whether two runs are equal. Tasks are numbered in the order of their first step, because
 their names repeat and their memory addresses differ between processes.
@@ -30,8 +30,9 @@ from anyio.abc import ByteStream, Listener
 
 from casty_trio.env import Env, default_env
 from casty_trio.errors import CastyError, UsageError
+from casty_trio.persistence.sqlite_store import reach_memory_store
 from casty_trio.testing.failures import DeadlockError, LivelockError, NestedSimulationError, SimulationTimeoutError
-from casty_trio.testing.network import Network, NetworkStatistics
+from casty_trio.testing.network import Network, NetworkStatistics, Undo
 from casty_trio.testing.virtual_clock import Freezer, VirtualClock, deterministic
 from casty_trio.validation import check_seconds
 
@@ -176,6 +177,7 @@ class SimulatedHost:
         self._network = network
         self._freezer = freezer
         self._process: _Process | None = None
+        self._store_faults: set[object] = set()
 
     def __repr__(self) -> str:
         state = "paused" if self.paused else "running" if self.alive else "down"
@@ -222,12 +224,24 @@ class SimulatedHost:
 
     async def _live(self, process: _Process, program: NodeProgram, scope: trio.CancelScope) -> None:
         process.root = trio.lowlevel.current_task()
+        reach_memory_store.set(self._reach_store)
         try:
             with process.scope:
                 await program(self.env, self.name)
         except Exception as error:  # noqa: BLE001 - `run` raises it, without the nursery's group
             process.error = error
         scope.cancel()
+
+    async def _reach_store(self) -> None:
+        await trio.lowlevel.checkpoint()
+        if self._store_faults or not self.alive:
+            raise ConnectionError(f"{self.name} does not reach the store")
+
+    def lose_store(self) -> Undo:
+        """Let all calls of a `MemoryStore` from this host fail. Returns a function that ends the fault."""
+        fault = object()
+        self._store_faults.add(fault)
+        return lambda: self._store_faults.discard(fault)
 
     def crash(self, *, reset: bool = False) -> None:
         """End the program without a chance to send or write anything.

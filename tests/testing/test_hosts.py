@@ -13,6 +13,7 @@ import trio.testing
 from anyio.abc import ByteStream
 from hypothesis import given, strategies as st
 
+from casty_trio import MemoryStore
 from casty_trio.errors import UsageError
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
 
@@ -420,3 +421,42 @@ def test_mend_cancels_a_planned_cut() -> None:
             nursery.cancel_scope.cancel()
 
     simulate(scenario, 1)
+
+
+def test_crashed_program_writes_nothing_to_the_store() -> None:
+    async def scenario(sim: Simulation) -> int:
+        store = MemoryStore()
+
+        async def write_at_end(env: SimulatedEnv, name: str) -> None:
+            try:
+                await trio.sleep_forever()
+            finally:
+                with trio.CancelScope(shield=True):
+                    await store.advance_age(0, 5)
+
+        async with trio.open_nursery() as nursery:
+            await start_program(sim, nursery, "node", write_at_end)
+            sim.host("node").crash()
+        return await store.advance_age(0, 0)
+
+    assert simulate(scenario, seed=1).value == 0
+
+
+def test_only_the_host_that_has_lost_the_store_misses_it_until_all_faults_end() -> None:
+    async def scenario(sim: Simulation) -> list[bool]:
+        store = MemoryStore()
+
+        async def reaches(host: str) -> bool:
+            with suppress(ConnectionError):
+                await sim.host(host).run(lambda env, name: store.read("", "ann"))
+                return True
+            return False
+
+        end_first, end_second = sim.host("one").lose_store(), sim.host("one").lose_store()
+        seen = [await reaches("one"), await reaches("other")]
+        end_first()
+        seen.append(await reaches("one"))
+        end_second()
+        return [*seen, await reaches("one")]
+
+    assert simulate(scenario, seed=1).value == [False, True, False, True]
