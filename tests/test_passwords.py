@@ -129,6 +129,8 @@ COMMANDS = [
     "state ls shop.db cart {}",
     "state show {} cart/ann",
     "state show shop.db {}",
+    "state copy {} backup.db",
+    "state copy shop.db {}",
     "state retry shop.db {}",
     "state events shop.db --limit {}",
     "node {} --system shop",
@@ -169,6 +171,7 @@ def test_command_shows_no_password_from_the_wrong_variable(variable: str) -> Non
 
 def test_error_about_the_content_of_a_store_names_it_without_its_password(capsys: pytest.CaptureFixture[str]) -> None:
     database = new_database()
+    assert main(["state", "migrate", database]) == 0
     assert main(["state", "show", f"{database}&password=Xyzzy", "cart/ann"]) == 1
     error = capsys.readouterr().err
     assert parse_dsn(database)["dbname"] in error

@@ -28,6 +28,7 @@ from casty_trio.model.failures import describe_error
 from casty_trio.model.shared_data import RESERVED, Entries, Entry, EntryId, ValueName
 from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.model.snapshots import MapSnapshot, SetSnapshot
+from casty_trio.persistence.copying import copy_store
 from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.postgres_store import PostgresStore
 from casty_trio.persistence.sqlite_store import SqliteStore
@@ -38,6 +39,9 @@ from casty_trio.validation import check_given
 T = TypeVar("T")
 
 BATCH: Final = 1_000
+
+PROGRESS_INTERVAL: Final = 2.0
+"""Seconds between two lines about the progress of a copy."""
 
 
 STORE: Final = (
@@ -65,6 +69,7 @@ def add_state_commands(commands: Any) -> None:
         parser.set_defaults(run=run)
         if name in ("ls", "show", "events"):
             parser.add_argument("--json", action="store_true", help="as JSON, for programs")
+    _add_copy(kinds)
     parsers["ls"].add_argument("type", nargs="?", metavar="TYPE", help="a sharded type; without it, all")
     for name in ("show", "delete"):
         parsers[name].add_argument("entity", metavar="TYPE/ID", help="the actor; /ID for one that is no entity")
@@ -78,6 +83,15 @@ def add_state_commands(commands: Any) -> None:
     events.add_argument("--tag", help="only events with this tag")
     events.add_argument("--after", type=int, default=0, metavar="NUMBER", help="position, or revision of one actor's event")
     events.add_argument("--limit", type=int, default=100, metavar="NUMBER", help="how many (default: %(default)s)")
+
+
+def _add_copy(kinds: Any) -> None:
+    parser = kinds.add_parser("copy", help="copy a store into an empty one, also while nodes run")
+    parser.set_defaults(run=copy_state)
+    parser.add_argument("source", metavar="FROM", help="path of a SQLite file, or postgresql://user@host/database")
+    parser.add_argument("target", metavar="TO", help="a new file, or a database or schema without actors")
+    without = "leave out timers, waiting messages and remembered entities, so that a test system does nothing by itself"
+    parser.add_argument("--without-messages", action="store_true", help=without)
 
 
 def write_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
@@ -135,6 +149,29 @@ def migrate_tables(options: argparse.Namespace, env: Env) -> None:
         else:
             store.migrate()
             sys.stdout.write("the tables now have the latest layout\n")
+
+
+def copy_state(options: argparse.Namespace, env: Env) -> None:
+    """Copy a store. The progress goes to the standard error: at the end of each table, and regularly before."""
+    source, target = create_store(options.source), create_store(options.target)
+    reported_at = env.now()
+
+    def report(table: str, copied: int, total: int) -> None:
+        nonlocal reported_at
+        if copied == total or env.now() >= reported_at + PROGRESS_INTERVAL:
+            reported_at = env.now()
+            sys.stderr.write(f"{table}: {copied} of {total} rows\n")
+
+    try:
+        members = copy_store(source, target, messages=not options.without_messages, now=env.wall_time(), progress=report)
+    except KeyboardInterrupt:
+        raise SettingsError(f"the copy was interrupted: run the command again to complete {target!r}") from None
+    except Exception as error:  # each database has its own exceptions
+        reason = error if isinstance(error, CastyError) else describe_error(error)
+        raise SettingsError(f"cannot copy {source!r} to {target!r}: {reason}") from error
+    sys.stdout.write(f"copied {source!r} to {target!r}\n")
+    if members:
+        sys.stdout.write(f"members of the source: {members}. If they still run, their later changes are not in the copy.\n")
 
 
 def list_states(options: argparse.Namespace, env: Env) -> None:

@@ -2,6 +2,8 @@
 
 Each store with SQL has a list of migrations. The first one creates the tables, and the layout is the number of migrations
 that were applied. A node applies the missing ones in one transaction, under a lock, when it opens the store.
+
+``state copy`` negates the layout of its target until the copy is complete.
 """
 
 from __future__ import annotations
@@ -13,8 +15,12 @@ from casty_trio.errors import StoreLayoutError
 MIGRATE: Final = "python -m casty_trio state migrate"
 
 
-def refuse_newer_layout(found: int, latest: int) -> None:
+def refuse_unknown_layout(found: int, latest: int) -> None:
     """Raise a `StoreLayoutError` if this program may misread or damage the tables."""
+    if found < 0:
+        raise StoreLayoutError(
+            "the store is an incomplete copy: wait for its end, or run `python -m casty_trio state copy` again"
+        )
     if found > latest:
         raise StoreLayoutError(
             f"the tables have layout {found}, and this version of casty_trio supports layout {latest}: update casty_trio"
@@ -23,7 +29,7 @@ def refuse_newer_layout(found: int, latest: int) -> None:
 
 def check_layout(found: int, latest: int) -> None:
     """Raise a `StoreLayoutError` unless the tables have the latest layout. 0 stands for missing or emptied tables."""
-    refuse_newer_layout(found, latest)
+    refuse_unknown_layout(found, latest)
     if found == 0:
         raise StoreLayoutError(
             "the database contains no durable actors: its tables are missing or empty. Check the name of the store, restore "

@@ -9,7 +9,7 @@ from psycopg.errors import InsufficientPrivilege
 
 from casty_trio.errors import StoreLayoutError
 from casty_trio.logs import library_logger
-from casty_trio.persistence.layout import MIGRATE, refuse_newer_layout
+from casty_trio.persistence.layout import MIGRATE, refuse_unknown_layout
 from casty_trio.persistence.postgres_connection import PostgresConnection, qualify, quote
 
 log = library_logger("store")
@@ -38,7 +38,7 @@ INSERT INTO casty_store (id, layout) VALUES (md5(random()::text || clock_timesta
 """
 
 MIGRATION: Final = """\
-DO $migration$ BEGIN IF (SELECT layout FROM casty_store) < {layout} THEN
+DO $migration$ BEGIN IF (SELECT layout FROM casty_store) = {layout} - 1 THEN
 {statements};
 UPDATE casty_store SET layout = {layout};
 END IF; END $migration$;
@@ -123,7 +123,7 @@ def migration_script(connection: PostgresConnection, migrations: Sequence[str]) 
 
 def _script(connection: PostgresConnection, migrations: Sequence[str]) -> str:
     found = read_layout(connection)
-    refuse_newer_layout(found, len(migrations))
+    refuse_unknown_layout(found, len(migrations))
     if found == len(migrations):
         return ""
     script = LOCK

@@ -456,6 +456,16 @@ class PostgresStore(SqlStore):
     async def open_read_only(self) -> str:
         return await self._connection.open(self._check_tables, read_only=True)
 
+    def connect(self, read_only: bool) -> PostgresConnection:
+        """Open a connection of its own, for commands such as ``state copy``. This blocks."""
+        connection = self._connect(read_only)
+        try:
+            self._set_schema(connection)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
     def migrate(self) -> None:
         """Create the tables, or bring them to the latest layout, as a node does at its start. This blocks.
 
@@ -464,8 +474,7 @@ class PostgresStore(SqlStore):
         """
         from casty_trio.persistence.postgres_layout import migrate
 
-        with closing(self._connect(False)) as connection:
-            self._set_schema(connection)
+        with closing(self.connect(read_only=False)) as connection:
             migrate(connection, MIGRATIONS)
 
     def migration_script(self) -> str:
@@ -478,8 +487,7 @@ class PostgresStore(SqlStore):
         """
         from casty_trio.persistence.postgres_layout import migration_script
 
-        with closing(self._connect(True)) as connection:
-            self._set_schema(connection)
+        with closing(self.connect(read_only=True)) as connection:
             return migration_script(connection, MIGRATIONS)
 
     def _set_schema(self, connection: PostgresConnection) -> None:

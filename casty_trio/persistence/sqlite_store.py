@@ -24,7 +24,7 @@ from casty_trio.errors import SettingsError, StoreLayoutError
 from casty_trio.model.entity import hash_of
 from casty_trio.model.member_table import MemberChange
 from casty_trio.persistence.age import AGE_COUNTER
-from casty_trio.persistence.layout import check_layout, refuse_newer_layout
+from casty_trio.persistence.layout import check_layout, refuse_unknown_layout
 from casty_trio.persistence.store import (
     LAST_POSITION,
     MOST_FAILURES,
@@ -257,13 +257,17 @@ class SqliteStore(SqliteTables):
     async def open_read_only(self) -> str:
         return await self._connection.open(Database.check_tables, read_only=True)
 
+    def connect(self, read_only: bool) -> Database:
+        """Open a connection of its own, for commands such as ``state copy``. This blocks."""
+        return Database(self._path, RealEnv().wall_time, read_only)
+
     def migrate(self) -> None:
         """Create the tables, or bring them to the latest layout, as a node does at its start. This blocks.
 
         Raises:
             StoreLayoutError: the layout is newer.
         """
-        with closing(Database(self._path, RealEnv().wall_time)) as database:
+        with closing(self.connect(read_only=False)) as database:
             database.create_tables()
 
     def migration_script(self) -> str:
@@ -274,8 +278,8 @@ class SqliteStore(SqliteTables):
         """
         found = 0
         if Path(self._path).exists():
-            with closing(Database(self._path, RealEnv().wall_time, read_only=True)) as database:
-                found = _read_layout(database.connection)
+            with closing(self.connect(read_only=True)) as database:
+                found = read_layout(database.connection)
         statements = _missing_migrations(found)
         return "".join(f"{each};\n" for each in ("BEGIN IMMEDIATE", *statements, "COMMIT")) if statements else ""
 
@@ -408,7 +412,7 @@ class Database:
         """Apply the missing migrations, and return the id of the store."""
 
         def migrate(connection: sqlite3.Connection) -> None:
-            for statement in _missing_migrations(_read_layout(connection)):
+            for statement in _missing_migrations(read_layout(connection)):
                 connection.execute(statement)
 
         self.transact(migrate)
@@ -416,7 +420,7 @@ class Database:
 
     def check_tables(self) -> str:
         """Check the layout, and return the id of the store."""
-        check_layout(_read_layout(self.connection), len(MIGRATIONS))
+        check_layout(read_layout(self.connection), len(MIGRATIONS))
         [(identity,)] = self.connection.execute("SELECT id FROM casty_store")
         return str(identity)
 
@@ -458,7 +462,7 @@ def _is_down(database: sqlite3.Connection, member: int) -> bool:
     return member != 0 and database.execute("SELECT 1 FROM casty_member WHERE uid = ?", (member,)).fetchone() is None
 
 
-def _read_layout(database: sqlite3.Connection) -> int:
+def read_layout(database: sqlite3.Connection) -> int:
     """The layout of the tables; 0 if they are missing or emptied."""
     if not database.execute("SELECT 1 FROM sqlite_master WHERE name = 'casty_store'").fetchall():
         return 0
@@ -468,7 +472,7 @@ def _read_layout(database: sqlite3.Connection) -> int:
 
 def _missing_migrations(found: int) -> list[str]:
     """The statements that bring tables from a layout to the latest one."""
-    refuse_newer_layout(found, len(MIGRATIONS))
+    refuse_unknown_layout(found, len(MIGRATIONS))
     statements = [*STORE_TABLE] if found == 0 else []
     for layout, migration in enumerate(MIGRATIONS[found:], found + 1):
         statements += [*migration, f"UPDATE casty_store SET layout = {layout}"]

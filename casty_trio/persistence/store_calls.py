@@ -403,7 +403,7 @@ class StoreCalls:
             raise UsageError(
                 f"{problem}: the node at {other} uses another database than this one, and entities and shared values move "
                 "between nodes. Give all nodes the same file, or use PostgresStore for several machines. A new "
-                "database is empty: see 'Move from SQLite to PostgreSQL' in the documentation"
+                "database is empty: `python -m casty_trio state copy` fills it"
             )
 
     async def close(self) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from casty_trio import PostgresStore, SqliteStore, StateClaim, StateCommit, StateStore, StoredMessage
+from casty_trio import SqliteStore, StateClaim, StateCommit, StoredMessage
 from tests.docs.blocks import blocks
 from tests.persistence.postgres import new_database
 from tests.run_program import run_program
@@ -92,43 +92,6 @@ def test_cart_keeps_confirmed_items_when_nodes_are_killed(store: str, tmp_path: 
         customer.kill()
         *printed, _ = customer.stdout.read().split("\n")  # the last line may be incomplete
         assert printed == [f"{number} books" for number in range(2, len(printed) + 2)]
-
-
-@pytest.mark.slow
-async def test_documented_program_moves_a_store_from_sqlite_to_postgres(tmp_path: Path) -> None:
-    [code] = [block.code for block in blocks(ROOT / "docs/persistence.md") if "import sqlite3" in block.code]
-    claim, program = StateClaim("account", "ann", 1), tmp_path / "program.py"
-    messages = tuple(StoredMessage("account", "ann", b"close", name, 0.0) for name in ("", "timer"))
-    content = StateCommit(
-        claim,
-        revision=2,
-        number=1,
-        state=b"open",
-        state_revision=1,
-        events=(b"paid",),
-        tags=(("money",),),
-        messages=messages,
-        answers=(("ask", b"yes"),),
-        started=("ann",),
-    )
-
-    async def read(store: StateStore) -> list[object]:
-        texts = [message.message for message in await store.messages([("account", "ann")], 10)]
-        found = await store.read("account", "ann"), await store.events("money", 0, 10), await store.answer("ask")
-        return [*found, texts, await store.running("account", [0], 1)]
-
-    database = new_database()
-    program.write_text(code.replace("postgresql://bank@db.internal/bank", database), encoding="utf-8")
-    old, new = SqliteStore(tmp_path / "bank.db"), PostgresStore(database)
-    await old.open()
-    await old.claim([claim])
-    assert await old.commit([content]) == [True]
-    run_program(program)
-    await new.open()
-    assert await read(new) == await read(old)
-    assert await new.commit([StateCommit(claim, 2, 2, messages=messages)]) == [True]  # with new positions
-    await old.close()
-    await new.close()
 
 
 async def test_documented_statements_turn_a_singleton_into_an_entity(tmp_path: Path) -> None:

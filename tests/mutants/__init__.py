@@ -187,6 +187,18 @@ MUTANTS = [
         ("Watchdog._find_message", "attempt is not None", "False"),
     ),
     _mutant(
+        "D10-snapshot",
+        "a copy reads each table at another moment",
+        "persistence/test_copy.py::test_copy_is_one_snapshot_while_a_node_commits",
+        ("copy_store", "reader.begin_snapshot()", "None"),
+    ),
+    _mutant(
+        "D10-incomplete",
+        "an interrupted copy looks like a new store",
+        "persistence/test_copy.py::test_interrupted_copy_is_refused_until_it_is_repeated",
+        ("copy_store", "writer.write_alone(names, mark_incomplete)", "None"),
+    ),
+    _mutant(
         "W3-secret",
         "any proof of the shared secret is accepted",
         "transport/test_secret.py::test_wrong_or_missing_secret_is_refused_on_both_sides",
