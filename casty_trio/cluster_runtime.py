@@ -8,6 +8,7 @@ Programs use it through `ClusteredActorSystem`.
 | `Node` | connections to other nodes and clients |
 | `ClusterService` | the membership: who is in the cluster, and whether this node is |
 | `SeedDiscovery` | the look-up of seed nodes, if ``seed_nodes`` is a function |
+| `StoreMembership` | the table of members, if there is a store |
 | `ShardingService`, `SingletonService` | entities, daemons and singletons |
 | `ReceptionistService`, `TopicService` | the replicated registry of services and subscriptions |
 | `BarrierService` | barriers, at which parties on several nodes wait for each other |
@@ -23,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, Literal, TypeVar, cast
 
 import trio
 from msgspec.structs import astuple
@@ -31,7 +32,7 @@ from msgspec.structs import astuple
 from casty_trio.actors.mailbox import MessagesWaiting
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.cluster.client_topology import ClientTopology
-from casty_trio.cluster.downing import DowningStrategy
+from casty_trio.cluster.downing import DowningStrategy, KeepMajority, StoreDecides
 from casty_trio.cluster.gossip import MembershipEnded
 from casty_trio.cluster.member_events import current_events
 from casty_trio.cluster.seed_discovery import SeedDiscovery
@@ -61,10 +62,10 @@ from casty_trio.model.statistics import RegionState, ShardingStatistics
 from casty_trio.persistence.service import PersistenceService
 from casty_trio.persistence.store import StateStore
 from casty_trio.persistence.store_calls import StoreCalls
+from casty_trio.persistence.store_membership import StoreMembership
 from casty_trio.registry.barriers import BarrierService
 from casty_trio.registry.broadcast import AllMembersRef, spawn_broadcasted
 from casty_trio.registry.receptionist import ReceptionistService
-from casty_trio.registry.registry import RegistryEntry
 from casty_trio.registry.topics import TopicService
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.remote.node import Node, NodeAddresses
@@ -84,8 +85,8 @@ T = TypeVar("T")
 REJOIN_TIMEOUT: Final = 5.0
 """Seconds that a node which joins again waits for its former shards and singletons to stop."""
 
-STORE_KEY: Final = "$store"
-"""The key under which each node registers the id of its database, among the topics."""
+JOIN_TIMEOUT: Final = 15.0
+"""Seconds for which the start of a node with a store and without seeds waits until the node is a member."""
 
 RELAY_TIMEOUT: Final = 5.0
 """Seconds that a leaving node waits for messages and replies that pass through it to others; and again for the parties of
@@ -115,7 +116,7 @@ class ClusterRuntime:
         seed_nodes: Addresses | None,
         roles: Iterable[str] | None,
         required_quorum: int | None,
-        downing: DowningStrategy | None,
+        downing: DowningStrategy | Literal["auto"] | None,
         on_downed: str,
         check_serialization: bool,
         insecure: bool,
@@ -123,13 +124,15 @@ class ClusterRuntime:
     ) -> None:
         if required_quorum is not None:
             check_count("required_quorum", required_quorum, 1)
+        if downing == "auto":
+            downing = KeepMajority() if store is None else StoreDecides()
         check_instance("downing", downing, DowningStrategy)
-        check_choice("on_downed", on_downed, ("raise", "rejoin"))
+        check_choice("on_downed", on_downed, ("auto", "raise", "rejoin"))
         check_instance("store", store, StateStore)
         codec.register(MessagesWaiting)
         codec.register(RoomQuery)
         self._required_quorum = required_quorum
-        self._rejoins = on_downed == "rejoin"
+        self._rejoins = on_downed == "rejoin" or (on_downed == "auto" and store is not None)
         seeds = None if callable(seed_nodes) else check_addresses("seed_nodes", seed_nodes or ())
 
         self.runtime: ActorRuntime = runtime
@@ -148,6 +151,7 @@ class ClusterRuntime:
             check_roles("roles", roles),
             downing,
             required=required_quorum if callable(seed_nodes) and required_quorum != 1 else None,
+            has_store=store is not None,
             hosts_nothing=lambda: self.hosts_nothing,
             on_changed=self._on_cluster_changed,
             on_merged=self._on_clusters_merged,
@@ -155,17 +159,18 @@ class ClusterRuntime:
         )
         self._discovery = SeedDiscovery(self.cluster, seed_nodes) if callable(seed_nodes) else None
         self.sharding: ShardingService = ShardingService(
-            self.cluster, lambda: self.topology.changed(), self._create_entity_store, self._stores_elsewhere
+            self.cluster, lambda: self.topology.changed(), self._create_entity_store, lambda: self.cluster.have_store
         )
         self._receptionist = ReceptionistService(self.cluster)
         self.topics: TopicService = TopicService(self.cluster, lambda keys: self._barriers.changed(keys))
         self._barriers = BarrierService(self.cluster, self.topics.registry)
         self._singletons = SingletonService(self.cluster)
         self.topology: ClientTopology = ClientTopology(self.cluster, self.sharding.shard_types)
-        self._announced_store = ""  # the id of the database of this node
-        self._other_store = ""  # the address of a node, if the cluster uses the database of that node instead
         self._draining_clients: set[PeerConnection] = set()  # those that may still send messages for entities
-        self._store_calls = StoreCalls(runtime, store, self._agree_on_store) if store is not None else None
+        self._store_calls = StoreCalls(runtime, store) if store is not None else None
+        self.store_membership: StoreMembership | None = (
+            StoreMembership(self.cluster, store, self._is_idle, self._on_clusters_merged) if store is not None else None
+        )
         self.data: DataService = self._create_data_service()
 
         self._ended: MembershipEnded | None = None  # set if this node does not join again
@@ -189,7 +194,7 @@ class ClusterRuntime:
             messages = StateCodec(self.node.codec, self.node.peers.write_ref, self._read_message_ref, foreign=True)
             wake, forget = self.sharding.wake_entity, self.sharding.forget_entity
             self.runtime.persistence = PersistenceService(self.runtime, calls, codec, messages, wake, forget)
-        return DataService(self.cluster, codec, calls, self._members_with_store)
+        return DataService(self.cluster, codec, calls)
 
     def _create_entity_store(self, shard_type: str, num_shards: int) -> EntityStore:
         """Create the store for the remembered entities of a type."""
@@ -210,12 +215,22 @@ class ClusterRuntime:
         start(self.data.run, "shared values")
         if self._discovery is not None:
             start(self._discovery.run, "discovery")
+        if self.store_membership is not None:
+            start(self.store_membership.run, "table of members")
+        try:
+            await self._wait_for_start()
+        except BaseException as error:
+            await self.runtime.close(type(error), error, error.__traceback__)
+            raise
+
+    async def _wait_for_start(self) -> None:
+        """Wait until the block may begin. Without seeds, a program expects that its node is a member at once."""
         if self._required_quorum:
-            try:
-                await self.wait_for(self._required_quorum)
-            except BaseException as error:
-                await self.runtime.close(type(error), error, error.__traceback__)
-                raise
+            await self.wait_for(self._required_quorum)
+        elif not self.cluster.has_seeds:
+            with trio.move_on_after(JOIN_TIMEOUT):
+                while self.cluster.looks_for_cluster:
+                    await self.cluster.changed.wait()
 
     def spawn(self, behavior: Behavior[Any], name: str | None = None, *, mailbox: Mailbox | None = None) -> ActorRef[Any]:
         """Start an actor at the top of the tree, or a behaviour that spreads over the cluster."""
@@ -251,7 +266,7 @@ class ClusterRuntime:
             text += ", but their shards still move"
         if not members:
             node_id = self.runtime.node_id
-            text += f"; {node_id} has joined none: the log says which seeds it did not reach, or why it was refused"
+            text += f"; {node_id} has joined none: the log says which nodes or store it did not reach, or why it was refused"
         raise WaitTimeoutError(text)
 
     def _are_up(self, n: int) -> bool:
@@ -419,6 +434,11 @@ class ClusterRuntime:
         """Whether no shard and no singleton runs on this node."""
         return self.sharding.hosts_nothing and self._singletons.hosts_nothing
 
+    def _is_idle(self) -> bool:
+        """Whether this node hosts nothing, and has stored all changes."""
+        persistence = self.runtime.persistence
+        return self.hosts_nothing and (persistence is None or not persistence.statistics().waiting)
+
     # --- Changes of the cluster ---------------------------------------------------------------------------------------
 
     def _on_cluster_changed(self) -> None:
@@ -428,8 +448,6 @@ class ClusterRuntime:
         self.topics.registry.cluster_changed()
         self.topics.followed.feeds.update_sources()
         self._barriers.changed()
-        if self._announced_store:
-            self._agree_on_store(self._announced_store)
         self._singletons.cluster_changed()
         self.topology.changed()
 
@@ -522,42 +540,6 @@ class ClusterRuntime:
         if isinstance(ref, AllMembersRef):
             return refs.pack_broadcast(ref.name)
         return self.sharding.write_ref(ref) or self._singletons.write_ref(ref)
-
-    def _agree_on_store(self, store_id: str) -> str | None:
-        """Announce the database of this node, or return the address of the node whose database the cluster uses instead.
-
-        The cluster uses the database that the oldest member has announced. A node with another one announces nothing, and
-        starts no durable entities. Otherwise, its database would count as soon as the other nodes have left, and entities
-        would lose their state.
-        """
-        registry, me = self.topics.registry, self.cluster.self_node
-        own = RegistryEntry(STORE_KEY, f"/{store_id}", 1)
-        others = [(registry.members[node.uid].age, entry, node) for entry, node in registry.remote_entries(STORE_KEY)]
-        oldest = min(others, default=None)
-        if self._other_store and (oldest is None or oldest[1] != own):
-            return self._other_store
-        self._other_store = ""
-        if oldest is not None:
-            age, first, node = oldest
-            if first != own and (not self._announced_store or (me.up_number and age < me.age)):
-                self._announced_store, self._other_store = "", f"{node.host}:{node.port}"
-                registry.remove(own)
-                text = "this node has another database than %s, so it starts no durable entities: correct and restart it"
-                self.runtime.log.error(text, self._other_store)
-                return self._other_store
-        if self._announced_store != store_id:
-            self._announced_store = store_id
-            registry.add(own)
-        return None
-
-    def _members_with_store(self) -> set[int]:
-        """The uids of other members that have a store with the database of the cluster."""
-        return {address.uid for _, address in self.topics.registry.remote_entries(STORE_KEY)}
-
-    def _stores_elsewhere(self) -> set[int]:
-        """The uids of the members that have the database of the cluster; empty if this node has it, too."""
-        has_database = self._store_calls is not None and not self._other_store
-        return set() if has_database else self._members_with_store()
 
     def read_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
         match code:

@@ -17,7 +17,7 @@ from casty_trio.actors.interfaces import PersistenceView
 from casty_trio.actors.refs import LocalRef, ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.system_shutdown import Phase, ShutdownHook, SignalScope, termination_signals
-from casty_trio.cluster.downing import DowningStrategy, KeepMajority
+from casty_trio.cluster.downing import DowningStrategy
 from casty_trio.env import Env
 from casty_trio.errors import DecodeError, UnknownActorError, UsageError
 from casty_trio.model.address import ActorAddress, AddressMap, check_name
@@ -410,9 +410,10 @@ class ClusteredActorSystem(ActorSystem):
             is a function, founding a cluster also takes this many nodes: set it to more than half of all nodes. With
             autoscaling, set it to at most their smallest number.
         downing: decides which unreachable members are down, and so which part of a split cluster continues. With None, no
-            member is declared down.
+            member is declared down. By default, the ``store`` decides; without one, `KeepMajority` does.
         on_downed: what happens if this node is declared down. ``"raise"`` ends its block with `NodeDownedError`. With
-            ``"rejoin"``, it joins again as a new member: its local actors continue, and those of the cluster stop.
+            ``"rejoin"``, it joins again as a new member: its local actors continue, and those of the cluster stop. The
+            default is ``"rejoin"`` with a ``store``, and ``"raise"`` without one.
         bind_host: address to listen on, if it is not ``host``, for example behind an address translation.
         bind_port: port to listen on, if it is not ``port``; 0 for a free port.
         address_map: converts the address of another node into the one to dial, for tunnels and port mappings.
@@ -453,8 +454,8 @@ class ClusteredActorSystem(ActorSystem):
         seed_nodes: Addresses | None = None,
         roles: Iterable[str] | None = None,
         required_quorum: int | None = None,
-        downing: DowningStrategy | None = KeepMajority(),  # noqa: B008 - frozen
-        on_downed: Literal["raise", "rejoin"] = "raise",
+        downing: DowningStrategy | Literal["auto"] | None = "auto",
+        on_downed: Literal["auto", "raise", "rejoin"] = "auto",
         bind_host: str | None = None,
         bind_port: int | None = None,
         address_map: AddressMap | None = None,
@@ -503,6 +504,8 @@ class ClusteredActorSystem(ActorSystem):
     @delay_ctrl_c
     async def __aenter__(self) -> Self:
         """Start the system, listen for connections, and join or found the cluster.
+
+        A node with a store and without seeds waits here until it is a member, but at most 15 seconds.
 
         Raises:
             OSError: the address is in use, or does not belong to this machine.

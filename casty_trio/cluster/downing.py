@@ -22,6 +22,9 @@ running. `ClusterService` starts a check when
 Meanwhile, the failure detector monitors all members. The check succeeds when most members that are up, this one included,
 have answered a ping since it began. Members that have removed this node do not answer. If most members are to be declared
 down, most of the remaining ones have to answer. If too few answer in time, the check ends, and the decision applies anyway.
+
+If the store decides who is down, a check starts when this node was late, or when it reaches neither the store nor all
+members. It has no time limit. It succeeds when the store has the row of this node, or when all members have answered.
 """
 
 from __future__ import annotations
@@ -354,6 +357,15 @@ class KeepLease(DowningStrategy):
         return Decision(sides.down_if_staying(), why, ask_lease, delay, sides.down_if_stopping())
 
 
+@dataclass(frozen=True, slots=True)
+class StoreDecides(DowningStrategy):
+    """Names the members that this side would declare down. `TableWatcher` decides which of them it may mark in the store."""
+
+    def decide(self, situation: Situation) -> Decision:
+        sides = Sides(situation)
+        return Decision(tuple(uid for uid in sides.down_if_staying() if uid != situation.self_uid), sides.count)
+
+
 # --- When to decide ---------------------------------------------------------------------------------------------------
 
 
@@ -441,6 +453,7 @@ class Downing:
         Until this is clear, a `MembershipCheck` suspends the entities and singletons of this node.
         """
         self._changed_at = self._unreachable_since = now
+        self._decided = self._decided and not isinstance(self._strategy, StoreDecides)  # that decision has no effect yet
         self._may_lose_since = max(self._may_lose_since, now)
 
 
@@ -507,6 +520,9 @@ class MembershipCheck:
         """Begin with the full time again, because this node was late or the decision has changed."""
         self.until: float = now + self._max_duration
 
+    def answers_count_since(self, now: float) -> float:
+        return max(self.started, now - self._answer_valid_for)
+
     def confirmed(self, now: float, others: Mapping[int, float]) -> bool:
         """Whether enough members have answered since the check began.
 
@@ -514,7 +530,7 @@ class MembershipCheck:
             now: the time in seconds.
             others: the uids of the other members that are up, and when the latest ping was sent that each has answered.
         """
-        since = max(self.started, now - self._answer_valid_for)
+        since = self.answers_count_since(now)
         kept = {uid: at for uid, at in others.items() if self.pending is None or uid not in self.pending.down}
         answered = 1 + sum(at >= since for at in kept.values())  # with this node
         most_stay = 2 * (1 + len(kept)) > 1 + len(others)

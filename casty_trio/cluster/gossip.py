@@ -16,6 +16,9 @@ now: a node of another deployment with the same name and secret. There can be tw
 | one id, and no common member | a `GossipView` | the smaller one, or that without the lowest uid |
 
 The members of a cluster that yields end their memberships, and join the other one as new members.
+
+With a store, its `MemberTable` says which cluster exists, and who may join it. Then a node founds a cluster only if the
+table says so, and ignores all other clusters.
 """
 
 from __future__ import annotations
@@ -44,6 +47,7 @@ from casty_trio.cluster.messages import (
     SurveyAnswer,
 )
 from casty_trio.model.member import Member, MemberStatus
+from casty_trio.model.member_table import MemberTable
 from casty_trio.settings import ClusterSettings
 
 UID_BITS: Final = 48
@@ -57,6 +61,10 @@ NEWS_DELAY: Final = 0.02
 
 PREFER_UNREACHABLE: Final = 0.2
 """The probability that gossip goes to an unreachable member, if there is one, so that it can refute the suspicion."""
+
+
+def new_cluster_id(rng: random.Random) -> int:
+    return rng.getrandbits(UID_BITS) | 1
 
 
 # --- Inputs and effects -----------------------------------------------------------------------------------------------
@@ -127,9 +135,12 @@ class Gossip:
         now: the time in seconds.
         required: how many nodes found a cluster together, this node included; None for a majority of the seeds.
         moves: whether the cluster of the earlier membership has yielded to another one.
+        has_store: whether the node has a store. Then it waits for `set_table`.
 
     Attributes:
+        table: the last table of the store that contains this node; None without a store.
         view: the members; None before the node has joined or founded a cluster.
+        reaches_store: whether that table is recent. Otherwise, this node asks new nodes to prefer other members.
         version: how often the digest of the view has changed.
         ended: why this membership is over; None until then.
         hosting: whether this node runs singletons or shards. If it runs none and is the only member, it joins a larger
@@ -149,8 +160,11 @@ class Gossip:
         required: int | None = None,
         *,
         moves: bool = False,
+        has_store: bool = False,
     ) -> None:
         self.me: Member = me
+        self.table: MemberTable | None = MemberTable() if has_store else None
+        self.reaches_store: bool = False
         self.view: MembershipView | None = None
         self.version: int = 0
         self.ended: MembershipEnded | None = None
@@ -163,9 +177,12 @@ class Gossip:
         self._former_members = tuple(former_members)
         self._required = required
         self._leaving = False
-        founders = None if seeds is None else (*self._seeds, *self._former_members)
+        founders = None if seeds is None else self._contacts
         found_after = now + MOVE_TIMEOUT + settings.contact_interval if moves else -math.inf
-        self._bootstrap = Bootstrap(me, founders, now, required, found_after=found_after, moves=moves)
+        self._bootstrap = Bootstrap(
+            me, founders, now, required, found_after=math.inf if has_store else found_after, moves=moves
+        )
+        self._unlisted_joins: dict[int, tuple[float, Sender, Join]] = {}  # they wait for the next table
         self._leader_actions = LeaderActions(me.uid, settings)
         self._changed_at = -math.inf
         self._next_gossip = self._next_survey = math.inf
@@ -180,8 +197,28 @@ class Gossip:
     @property
     def addresses(self) -> tuple[Address, ...]:
         """The addresses of the seeds and of the other members. This node keeps connections to them."""
-        members = [member.address for member in self.view.members] if self.view is not None else []
+        members = [member.address for member in self.view.members] if self.view is not None else self._listed
         return tuple(address for address in dict.fromkeys((*self._seeds, *members)) if address != self.me.address)
+
+    @property
+    def seeds(self) -> tuple[Address, ...]:
+        """The addresses of the seeds, without this node."""
+        return tuple(address for address in self._seeds if address != self.me.address)
+
+    @property
+    def _listed(self) -> list[Address]:
+        """The addresses of the members in the table."""
+        return [row.address for row in self.table.rows if row.joined] if self.table is not None else []
+
+    @property
+    def _contacts(self) -> tuple[Address, ...]:
+        """The nodes that count when this node looks for a cluster."""
+        return (*self._seeds, *(self._former_members if self.table is None else self._listed))
+
+    @property
+    def needs_table(self) -> bool:
+        """Whether a node wants to join that the last table does not contain."""
+        return bool(self._unlisted_joins)
 
     @property
     def is_only_member(self) -> bool:
@@ -191,7 +228,7 @@ class Gossip:
         """Take the result of a look-up. A member surveys these seeds only now: later, a stranger may have their address."""
         self._seeds = tuple(seeds)
         if self._seeds:  # an empty result does not mean that this node may found a cluster alone
-            self._bootstrap.set_seeds(now, (*self._seeds, *self._former_members))
+            self._bootstrap.set_seeds(now, self._contacts)
         return self._survey_absent(now, self.view) if self.view is not None and not self.ended else []
 
     def survey_progress(self, now: float) -> SurveyProgress:
@@ -211,6 +248,25 @@ class Gossip:
         if now >= self._next_gossip and not self.ended:
             effects += self._gossip(now, self.view)
         return effects
+
+    def set_table(self, now: float, table: MemberTable, began: float, known: Collection[int]) -> list[GossipEffect]:
+        """Take a table that contains this node, and for a member also its cluster.
+
+        Parameters:
+            now: the time in seconds.
+            table: the table.
+            began: when the read began. Only then does a missing row mean something.
+            known: the members of that time.
+        """
+        former, self.table, own = self.table, table, table.row(self.me.uid)
+        if self.view is not None:
+            return self._follow_table(now, self.view, table, known) + self._answer_unlisted_joins(now, began)
+        if own is not None and own.joined:
+            return self._found(now, table.cluster)
+        if former is not None and former.cluster != table.cluster:
+            self._bootstrap = Bootstrap(self.me, None, now, found_after=math.inf)
+        self._bootstrap.set_seeds(now, self._contacts)
+        return []
 
     def suspect(self, now: float, uid: int) -> list[GossipEffect]:
         """Report that this node cannot reach a member."""
@@ -261,7 +317,8 @@ class Gossip:
             return self._receive_outside(now, sender, message)
         match message:
             case Survey(cluster, size):
-                answer = send_to(sender, SurveyAnswer(view.cluster, self._size()))
+                prefer_this_node = self.reaches_store and not cluster
+                answer = send_to(sender, SurveyAnswer(view.cluster, self._size() + prefer_this_node))
                 return [answer, *self._compare_clusters(now, sender, view, cluster, size)]
             case SurveyAnswer(cluster, size):
                 return self._compare_clusters(now, sender, view, cluster, size)
@@ -282,6 +339,8 @@ class Gossip:
     def _receive_outside(self, now: float, sender: Sender, message: Message) -> list[GossipEffect]:
         """Handle a message while this node is in no cluster."""
         match message:
+            case Survey(cluster) | SurveyAnswer(cluster) | GossipView(MembershipView(cluster)) if self._is_unlisted(cluster):
+                return []
             case GossipView(view) if view.was_removed(self.me.uid):
                 return self._end(left=False, why=f"{sender.address[0]}:{sender.address[1]} reports that it was removed")
             case GossipView(view):
@@ -295,12 +354,12 @@ class Gossip:
 
     def _found_or_send(self, now: float, messages: list[SendToAddress]) -> list[GossipEffect]:
         """Send the messages of `Bootstrap`, or found a cluster if this node may."""
-        return self._found(now) if self._bootstrap.may_found else [*messages]
+        return self._found(now, new_cluster_id(self._rng)) if self._bootstrap.may_found else [*messages]
 
-    def _found(self, now: float) -> list[GossipEffect]:
+    def _found(self, now: float, cluster: int) -> list[GossipEffect]:
         """Found a cluster with this node as its first member."""
         founder = replace(self.me, status=MemberStatus.UP, up_number=1)
-        view = MembershipView(self._rng.getrandbits(UID_BITS) | 1, (founder,))
+        view = MembershipView(cluster, (founder,))
         return self._enter(now, view) + self._survey_absent(now, view)  # nodes without a cluster learn of this one
 
     def _enter(self, now: float, view: MembershipView) -> list[GossipEffect]:
@@ -312,6 +371,10 @@ class Gossip:
         joining = request.member
         if (joining.uid, joining.address) != (sender.uid, sender.address):
             return [send_to(sender, JoinRefused("a node joins for itself only"))]
+        if self.table is not None and self.table.row(sender.uid) is None:
+            if len(self._unlisted_joins) < membership_view.MAX_MEMBERS:
+                self._unlisted_joins[sender.uid] = now, sender, request
+            return []
         effects: list[GossipEffect] = []
         if view.member(joining.uid) is None and not view.was_removed(joining.uid):
             refusal = self._join_refusal(view, joining)
@@ -335,6 +398,40 @@ class Gossip:
                 return f"the node id {joining.node_id!r} belongs to the member at {member.host}:{member.port}"
         return None
 
+    # --- The table of the store ---------------------------------------------------------------------------------------
+
+    def _is_unlisted(self, cluster: int) -> bool:
+        """Whether this node has a store, and a cluster is not the one in it."""
+        return self.table is not None and cluster not in (0, self.table.cluster)
+
+    def _follow_table(
+        self, now: float, view: MembershipView, table: MemberTable, known: Collection[int]
+    ) -> list[GossipEffect]:
+        """Declare the members without a row down, and add those that have joined elsewhere.
+
+        Otherwise, two nodes that have never met could both continue when the members that have admitted them crash.
+        """
+        for member in view.members:
+            if member.uid in known and member.status < MemberStatus.EXITING and table.row(member.uid) is None:
+                view = view.with_status(member.uid, MemberStatus.DOWN)
+        for row in table.rows:
+            if row.joined and view.member(row.uid) is None and not view.was_removed(row.uid):
+                view = view.with_member(Member(row.uid, row.host, row.port, row.node_id, tuple(sorted(set(row.roles)))))
+        return self._update(now, view) if view is not self.view else []
+
+    def _answer_unlisted_joins(self, now: float, began: float) -> list[GossipEffect]:
+        effects: list[GossipEffect] = []
+        for uid, (at, sender, request) in list(self._unlisted_joins.items()):
+            if self.table is not None and self.table.row(uid) is not None:
+                del self._unlisted_joins[uid]
+                effects += self.receive(now, sender, request)
+            elif at <= began:
+                del self._unlisted_joins[uid]
+                effects.append(
+                    send_to(sender, JoinRefused("it is not in the store of the cluster: give all nodes the same store"))
+                )
+        return effects
+
     # --- Two clusters of one name -------------------------------------------------------------------------------------
 
     def _compare_clusters(
@@ -343,7 +440,7 @@ class Gossip:
         """If the sender is in another cluster of the same name, the smaller of the two has to end."""
         if cluster == view.cluster and view.member(sender.uid) is None:  # the sender may have removed this node
             return [send_to(sender, GossipStatus(view.cluster, membership_view.fingerprint(view)))]
-        if cluster in (0, view.cluster):
+        if cluster in (0, view.cluster) or self.table is not None:
             return []
         if rank(self._size(), view.cluster) < rank(size, cluster):
             return []
@@ -513,8 +610,10 @@ class Gossip:
         return [self.ended]
 
     def _size(self) -> int:
-        """The size of the cluster that other nodes compare with theirs."""
-        return 0 if self.view is None or self.outdated else sum(m.status < MemberStatus.DOWN for m in self.view.members)
+        """The size of the cluster that other nodes compare with theirs. No cluster yields to one with a store."""
+        if self.view is None or self.outdated or self.table is not None:
+            return 0
+        return sum(member.status < MemberStatus.DOWN for member in self.view.members)
 
 
 def _is_removed_or_down(view: MembershipView, uid: int) -> bool:

@@ -1,8 +1,8 @@
 """Messages between nodes about the members of their cluster. Pure.
 
-`FailureDetector` handles the `DetectorMessage`s, and `Gossip` all others. Any message may be lost, repeated or late. The
-connection identifies its sender. The order of fields is the wire format: add new fields at the end, with a default. A new
-field in a `MembershipView` also changes its hash, see `casty_trio.model.member`.
+`FailureDetector` handles the `DetectorMessage`s, `ClusterService` the `CounterStandsStill`, and `Gossip` all others. Any
+message may be lost, repeated or late. The connection identifies its sender. The order of fields is the wire format: add new
+fields at the end, with a default. A new field in a `MembershipView` also changes its hash, see `casty_trio.model.member`.
 """
 
 from __future__ import annotations
@@ -128,6 +128,13 @@ class GossipView(msgspec.Struct, frozen=True, array_like=True, tag=18):
     view: MembershipView
 
 
+# --- The store --------------------------------------------------------------------------------------------------------
+
+
+class CounterStandsStill(msgspec.Struct, frozen=True, array_like=True, tag=19):
+    """Reports that the sender reaches the store, and that the counter of the receiver stands still there."""
+
+
 # --- Sending and receiving --------------------------------------------------------------------------------------------
 
 Message: TypeAlias = (
@@ -140,6 +147,7 @@ Message: TypeAlias = (
     | JoinRefused
     | GossipStatus
     | GossipView
+    | CounterStandsStill
 )
 
 

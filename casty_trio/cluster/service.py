@@ -7,6 +7,9 @@
 | `Downing` | when unreachable members are declared down, and which |
 | `MembershipCheck` | whether this node is still a member: after it was late or cut off, and before it declares others down |
 
+With a store, `StoreMembership` passes its table of members to `set_table`. If the store decides who is down, the decisions
+of `Downing` are only `suspects`.
+
 After a crash, `FailureDetector` suspects the node, `Downing` decides who goes down, and the leader removes them.
 The parts do not know each other; this service connects them. All input is handled synchronously, in the task that has
 received it, so no locks are needed. A `WakeupTimer` calls the parts when their next work is due.
@@ -15,17 +18,25 @@ received it, so no locks are needed. A `WakeupTimer` calls the parts when their 
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import trio
 
 from casty_trio.actors.refs import WatchableRef
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.cluster import downing, failure_detector, messages
-from casty_trio.cluster.downing import SLOWEST_ANSWER, Downing, DowningStrategy, KeepLease, MembershipCheck, Situation
+from casty_trio.cluster.downing import (
+    SLOWEST_ANSWER,
+    Downing,
+    DowningStrategy,
+    KeepLease,
+    MembershipCheck,
+    Situation,
+    StoreDecides,
+)
 from casty_trio.cluster.failure_detector import FailureDetector
 from casty_trio.cluster.gossip import (
     Gossip,
@@ -37,15 +48,25 @@ from casty_trio.cluster.gossip import (
     ViewChanged,
 )
 from casty_trio.cluster.member_events import MemberLog, changes, state_of
-from casty_trio.cluster.membership_view import MembershipView, unreachable_pairs, unreachable_uids
-from casty_trio.cluster.messages import Address, DetectorMessage, GossipView, SendToAddress
+from casty_trio.cluster.membership_view import MAX_MEMBERS, MembershipView, unreachable_pairs, unreachable_uids
+from casty_trio.cluster.messages import (
+    Address,
+    CounterStandsStill,
+    DetectorMessage,
+    GossipView,
+    SendToAddress,
+    Survey,
+    SurveyAnswer,
+)
 from casty_trio.cluster.state_machines import EffectQueue, WakeupTimer
+from casty_trio.cluster.table_watcher import INTERVAL, LATE_AFTER, Suspects
 from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError, ProtocolError
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.events import ClusterState
 from casty_trio.model.failures import describe_error
 from casty_trio.model.lease import Lease
 from casty_trio.model.member import Member, MemberStatus
+from casty_trio.model.member_table import MemberTable
 from casty_trio.model.statistics import MembershipStatistics
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.remote.node import Node
@@ -74,6 +95,13 @@ SHORT_CHECK: Final = 1.0
 Effect: TypeAlias = GossipEffect | failure_detector.DetectorEffect
 
 
+class LastSurvey(NamedTuple):
+    """The time of the last survey, or answer to one, of another node, and the id of its cluster."""
+
+    at: float
+    cluster: int
+
+
 class ClusterService:
     """The membership of one node.
 
@@ -83,8 +111,9 @@ class ClusterService:
         roles: the roles of the node.
         strategy: decides which unreachable members to declare down; None declares nobody down.
         required: how many nodes found a cluster together, this node included; None for a majority of the seeds.
+        has_store: whether the node has a store, and so a row in its table of members.
         hosts_nothing: returns whether no shard and no singleton runs on this node.
-        on_changed: called when `state` has changed.
+        on_changed: called when `state` or `have_store` has changed.
         on_merged: called when a node has joined whose last cluster has yielded. That cluster may have used the same store.
         on_ended: called when this node is no longer a member.
 
@@ -96,6 +125,10 @@ class ClusterService:
         by_uid: its members.
         changed: set and replaced at each change, and when a check of the membership ends.
         on_seeds_needed: called when the seeds should be looked up soon.
+        on_table_needed: called when the table of members should be read soon.
+        downed: the members that were declared down, until their rows are deleted.
+        have_store: the members that report that they reach the store, while this node does not.
+        surveys: the nodes that have recently asked this node for its cluster, or answered it; only with a store.
     """
 
     def __init__(
@@ -106,6 +139,7 @@ class ClusterService:
         strategy: DowningStrategy | None,
         *,
         required: int | None,
+        has_store: bool,
         hosts_nothing: Callable[[], bool],
         on_changed: Callable[[], None],
         on_merged: Callable[[], None],
@@ -121,16 +155,24 @@ class ClusterService:
         self._roles = roles
         self._strategy = strategy
         self._required = required
+        self._has_store = has_store
+        self._store_decides = isinstance(strategy, StoreDecides)
         self._settings = node.runtime.all_settings.cluster
         self._detector_settings = node.runtime.all_settings.detector
         self._late_after = self._detector_settings.late_after
         self._now: Callable[[], float] = node.runtime.env.now
         self._on_ended = on_ended
-        self.log: MemberLog = MemberLog(node.cluster_log, node.runtime.name, self._dial_error)
+        self.log: MemberLog = MemberLog(node.cluster_log, node.runtime.name, self.dial_error)
         self.state: ClusterState = ClusterState()
         self.by_uid: dict[int, Member] = {}
         self.changed: trio.Event = trio.Event()
         self.on_seeds_needed: Callable[[], None] = lambda: None
+        self.on_table_needed: Callable[[], None] = lambda: None
+        self.downed: set[int] = set()
+        self.have_store: set[int] = set()
+        self.surveys: dict[Address, LastSurvey] = {}
+        self._table_read_at = -math.inf  # when the last read began that has found the row of this node
+        self._suspects: tuple[float, tuple[int, ...]] | None = None  # time and result of the decision, if the store decides
         self._former_members: tuple[Member, ...] = ()  # of the last cluster, until this node has joined again
         self._managed: tuple[Address, ...] = ()  # the peers that are wanted or members
         self._effects: EffectQueue[Effect] = EffectQueue(self._perform)
@@ -153,7 +195,10 @@ class ClusterService:
         self._no_check_before = -math.inf
         rng, settings = runtime.env.rng, self._settings
         former = [member.address for member in self._former_members]
-        self.gossip = Gossip(self.self_node, self._seeds, former, settings, rng, now, self._required, moves=moves)
+        self.downed, self.have_store, self._suspects, self._table_read_at = set(), set(), None, -math.inf
+        self.gossip = Gossip(
+            self.self_node, self._seeds, former, settings, rng, now, self._required, moves=moves, has_store=self._has_store
+        )
         self._detector = FailureDetector(runtime.uid, self._detector_settings, rng)
         self._downing = Downing(self._strategy, settings)
         self.log.begin(now)
@@ -200,6 +245,7 @@ class ClusterService:
         self.node.peers.quarantined.clear()  # the cluster that this node joins may consist of members that it has removed
         self.begin(moves=former.ended is not None and former.ended.moves)
         self.on_seeds_needed()
+        self.on_table_needed()
 
     def set_seeds(self, seeds: Iterable[Address]) -> None:
         """Take the result of a look-up."""
@@ -259,9 +305,70 @@ class ClusterService:
         self.log.downing(self.runtime.uid, [member for member in self.state.members if member.uid in uids], why)
         self._perform_all(self.gossip.down(self._now(), uids, why))
 
-    def _dial_error(self, address: Address) -> str:
+    def dial_error(self, address: Address) -> str:
+        """The reason why the last dial to an address has failed; empty if it has not."""
         peer = self.node.peers.known(*address)
         return peer.problem if peer is not None else ""
+
+    # --- The table of members in the store ----------------------------------------------------------------------------
+
+    @property
+    def has_seeds(self) -> bool:
+        """Whether the program has given this node other seeds than itself, or a discovery."""
+        return self._seeds is None or bool(self.gossip.seeds)
+
+    def running_seeds(self, within: float) -> list[Address]:
+        """The seeds that have answered in the last seconds, or that have another secret."""
+        since = self._now() - within
+        return [
+            address
+            for address in self.gossip.seeds
+            if (address in self.surveys and self.surveys[address].at > since)
+            or self.node.peers.at(*address).has_other_secret
+        ]
+
+    def set_table(self, table: MemberTable, began: float, known: Collection[int]) -> None:
+        """Take a table in which this node is not down; see `Gossip.set_table`."""
+        now, self._table_read_at = self._now(), began
+        self.surveys = {address: each for address, each in self.surveys.items() if each.at > began - LATE_AFTER}
+        self.gossip.reaches_store = True
+        self._perform_all(self.gossip.set_table(now, table, began, known))
+        if not self.members:
+            self._update_connections(self.state)
+        self._finish_check_if_confirmed()
+        if self.have_store:
+            self.have_store = set()
+            self.node.cluster_log.info("this node reaches the store again")
+            self._on_changed()
+
+    def suspects(self) -> Suspects:
+        """The members that this node would mark in the store, and those on which it can count."""
+        if self._suspects is None:
+            return Suspects()
+        decided_at, uids = self._suspects
+        since = max(decided_at, self._now() - self._answer_valid_for)
+        side = [uid for uid in self.by_uid if uid not in uids and self._detector.answered_ping_sent_at(uid) >= since]
+        return Suspects(frozenset(uids), frozenset(side))
+
+    def report_still(self, uids: Iterable[int]) -> None:
+        """Tell members that their counters stand still."""
+        for uid in uids:
+            self._send(self.by_uid[uid].address, uid, CounterStandsStill())
+
+    def _on_counter_stands_still(self, reporter: int) -> None:
+        if reporter in self.by_uid and reporter not in self.have_store and not self._has_recent_table(self._now()):
+            if not self.have_store:
+                self.node.cluster_log.warning("other members reach the store, and this node does not")
+            self.have_store.add(reporter)
+            self._on_changed()
+
+    def _has_recent_table(self, now: float) -> bool:
+        return now < self._table_read_at + LATE_AFTER
+
+    def _drop_outdated_suspects(self, now: float) -> None:
+        if self._suspects is not None and not self._downing.decided:
+            self._suspects = None
+            self._detector.monitor_all(now, wanted=self._check is not None)
 
     # --- Time ---------------------------------------------------------------------------------------------------------
 
@@ -269,18 +376,21 @@ class ClusterService:
         if self.gossip.ended:
             return math.inf
         due = min(self.gossip.next_wakeup, self._detector.next_wakeup, self._downing.next_wakeup)
+        if self.gossip.reaches_store:
+            due = min(due, self._table_read_at + LATE_AFTER)
         return due if self._check is None else min(due, self._check.until)
 
     def _tick(self) -> None:
         """Do everything that is due. The detector comes first, because a late node must not judge others."""
         now = self._now()
         self._perform_all(self._detector.tick(now))
+        self.gossip.reaches_store = self._has_recent_table(now)
         self._check_if_out_of_touch(now)
         decision = self._downing.tick(now)
         if decision is not None:
             self._carry_out(decision)
         self._perform_all(self.gossip.tick(now))
-        if self.gossip.view is None and not self.gossip.ended:
+        if self.gossip.view is None and not self.gossip.ended and not self._has_store:
             self.log.waiting(now, self.gossip.survey_progress(now))
         if self._check is not None:
             self._log_pause(now, self._check)
@@ -305,12 +415,15 @@ class ClusterService:
 
     def _start_check(self, now: float) -> None:
         """Start a check, or begin it again, unless nobody is ever declared down or no other member is up."""
-        if self._check is None and self._strategy is not None and not self.gossip.ended and self._others_up():
-            self._check = MembershipCheck(now, self._stable_after, self._answer_valid_for)
+        may_be_removed = self.members if self._store_decides else self._strategy is not None and self._others_up()
+        if self._check is None and may_be_removed and not self.gossip.ended:
+            patience = math.inf if self._store_decides else self._stable_after
+            self._check = MembershipCheck(now, patience, self._answer_valid_for)
         if self._check is not None:  # a check that was already running begins again
             self._check.restart(now)
             self._detector.monitor_all(now, wanted=True)
             self._timer.wake()
+            self.on_table_needed()
 
     def _others_up(self) -> list[int]:
         members = self.gossip.view.members if self.gossip.view is not None else ()
@@ -326,7 +439,12 @@ class ClusterService:
 
     def _check_if_out_of_touch(self, now: float) -> None:
         """Start a check if too many neighbours are silent. If it fails, start no other one before they have answered."""
-        if not self._detector.out_of_touch(now, self._answer_valid_for + self._detector_settings.heartbeat):
+        is_out_of_touch = self._detector.out_of_touch(now, self._answer_valid_for + self._detector_settings.heartbeat)
+        if self._store_decides:
+            if self._check is None and (is_out_of_touch or self._misses_members) and not self._has_recent_table(now):
+                self._start_check(now)
+            self._finish_check_if_confirmed()
+        elif not is_out_of_touch:
             self._no_check_before = -math.inf
         elif self._check is None and now > self._no_check_before:
             self._start_check(now)
@@ -334,8 +452,20 @@ class ClusterService:
     def _finish_check_if_confirmed(self) -> None:
         if self._check is not None:
             now, answers = self._now(), {uid: self._detector.answered_ping_sent_at(uid) for uid in self._others_up()}
-            if self._check.confirmed(now, answers):
+            if self._is_confirmed(now, self._check, answers):
                 self._finish_check(self._check, now + self._answer_valid_for)
+
+    def _is_confirmed(self, now: float, check: MembershipCheck, answers: dict[int, float]) -> bool:
+        if not self._store_decides:
+            return check.confirmed(now, answers)
+        if self._table_read_at >= check.started and self._has_recent_table(now):
+            return True
+        since = check.answers_count_since(now)
+        return not (self.gossip.outdated or self._misses_members) and all(at >= since for at in answers.values())
+
+    @property
+    def _misses_members(self) -> bool:
+        return any(member.status < MemberStatus.EXITING for member in self.state.unreachable)
 
     def _log_pause(self, now: float, check: MembershipCheck) -> None:
         """Log that entities and singletons pause. Most checks end within milliseconds, and are not logged."""
@@ -356,13 +486,18 @@ class ClusterService:
     def _stop_check(self) -> None:
         self._check = None
         self.gossip.outdated = False
-        self._detector.monitor_all(self._now(), wanted=False)
+        self._detector.monitor_all(self._now(), wanted=self._suspects is not None)
         self._notify()
 
     # --- Downing ------------------------------------------------------------------------------------------------------
 
     def _carry_out(self, decision: downing.Decision) -> None:
         """Carry out a decision of the downing strategy."""
+        if self._store_decides:
+            self._suspects = self._now(), decision.down
+            self._detector.monitor_all(self._now(), wanted=True)  # the members of this side have to answer first
+            self.on_table_needed()
+            return
         if decision.ask_lease is not None:
             acquire = partial(self._acquire_lease, decision.ask_lease, decision, self.state.unreachable)
             self.runtime.start_service(acquire, "lease")
@@ -498,10 +633,21 @@ class ClusterService:
         if isinstance(message, DetectorMessage):
             self._perform_all(self._detector.on_message(self._now(), peer.uid, message))
             self._finish_check_if_confirmed()
+            if self._suspects is not None and self._now() < self._suspects[0] + INTERVAL:
+                self.on_table_needed()
+        elif isinstance(message, CounterStandsStill):
+            self._on_counter_stands_still(peer.uid)
         else:
-            if self.gossip.is_only_member:
-                self.gossip.hosting = not self._hosts_nothing()
-            self._perform_all(self.gossip.receive(self._now(), Sender(peer.uid, (peer.host, peer.port)), message))
+            self._on_gossip(Sender(peer.uid, (peer.host, peer.port)), message)
+
+    def _on_gossip(self, sender: Sender, message: messages.Message) -> None:
+        if self.gossip.is_only_member:
+            self.gossip.hosting = not self._hosts_nothing()
+        if self._has_store and isinstance(message, Survey | SurveyAnswer) and len(self.surveys) < MAX_MEMBERS:
+            self.surveys[sender.address] = LastSurvey(self._now(), message.cluster)
+        self._perform_all(self.gossip.receive(self._now(), sender, message))
+        if self.gossip.needs_table and isinstance(message, messages.Join):
+            self.on_table_needed()
 
     def _send(self, address: Address, uid: int, message: Any) -> None:
         """Send a message, or drop it if there is no connection: all messages are repeated or become superfluous."""
@@ -549,6 +695,7 @@ class ClusterService:
             text = "this process was blocked or had no CPU time for %.1f s, so it does not judge other nodes for now"
             self.node.throttled_log.warning(("late",), text, seconds)
         self._downing.restart_wait(now)
+        self._drop_outdated_suspects(now)
         self._start_check(now)  # this node may have been removed
         if self._check is not None:
             self.gossip.outdated = self.gossip.outdated or seconds > self._stable_after
@@ -572,6 +719,7 @@ class ClusterService:
         if view is not None:
             situation = Situation(self.runtime.uid, view.members, unreachable_uids(view), unreachable_pairs(view))
             self._downing.observe(now, situation)
+            self._drop_outdated_suspects(now)
             if self._check is not None and self._check.pending is not None and not self._downing.decided:
                 self._check.pending = None  # the decision was for another situation
                 self._start_check(now)
@@ -599,6 +747,8 @@ class ClusterService:
         self._notify()
         if state == old:
             return
+        if self._has_store:
+            self._note_for_table(old, state)
         if state.members:  # without members, this node itself was removed
             for member in old.members:
                 if member.uid not in self.by_uid:
@@ -615,6 +765,14 @@ class ClusterService:
             connection = self.connection_to(uid)
             if connection is not None:
                 connection.link.request_confirmation()
+
+    def _note_for_table(self, old: ClusterState, state: ClusterState) -> None:
+        """Have the table read if this node has joined, or if a member is down and may still have a row."""
+        table = self.gossip.table or MemberTable()
+        down = {m.uid for m in state.members if m.status == MemberStatus.DOWN and table.row(m.uid) is not None}
+        if not old.members or not down <= self.downed:
+            self.downed |= down
+            self.on_table_needed()
 
     def _notify(self) -> None:
         self.changed.set()

@@ -82,7 +82,6 @@ class DataService(DataAccess):
         cluster: the members, and the connections to them.
         codec: encodes values.
         calls: calls the store that keeps the values; None without a store.
-        members_with_store: returns the uids of other members that have a store.
 
     Attributes:
         largest: the largest size of an item or a register in bytes.
@@ -93,7 +92,6 @@ class DataService(DataAccess):
         cluster: ClusterService,
         codec: StateCodec,
         calls: StoreCalls | None,
-        members_with_store: Callable[[], set[int]],
     ) -> None:
         super().__init__(codec)
         self._part = min(LARGEST_PART, cluster.runtime.all_settings.link.max_message // 2)
@@ -108,7 +106,6 @@ class DataService(DataAccess):
         self._storage = (
             DataStorage(calls, self._replica, cluster.runtime.log, self._on_loaded) if calls is not None else None
         )
-        self._members_with_store = members_with_store
         self._has_stored_values = False  # whether this node has the values that were in the store when the cluster began
         self._unsent: list[Edit] = []
         self._others: tuple[int, ...] = ()  # the other members, sorted
@@ -468,15 +465,14 @@ class DataService(DataAccess):
     def _check_complete(self) -> None:
         """Check whether this node may answer reads: it must have all changes that a majority has confirmed before it joined.
 
-        So it has to compare its copy with all other members. A member that cannot be reached will be removed. If a member
-        has a store, this node also needs the values that were stored when the cluster began.
+        So it has to compare its copy with all other members. A member that cannot be reached will be removed. If the
+        cluster has a store, this node also needs the values that were stored when the cluster began.
         """
         if self._may_answer or not self._cluster.members:
             return
         compared = [each for each in self._versions.values() if not self._replica.lacks(each.versions)]
         self._has_stored_values = self._has_stored_values or any(each.has_stored for each in compared)
-        cluster_has_store = self._storage is not None or bool(self._members_with_store())
-        if len(compared) == len(self._others) and (self._has_stored_values or not cluster_has_store):
+        if len(compared) == len(self._others) and (self._has_stored_values or self._storage is None):
             self._may_answer = True
             self._initialized.set()
             self._answered.unpark_all()
@@ -484,11 +480,10 @@ class DataService(DataAccess):
     # --- The store ----------------------------------------------------------------------------------------------------
 
     def _choose_storing_node(self) -> None:
-        """The oldest member that has a store and can be reached writes the values to the store."""
+        """The oldest member that can be reached writes the values to the store."""
         state, uid = self._cluster.state, self._runtime.uid
         if self._storage is not None and state.members:  # the last member still writes after it has left
-            uids = {uid, *self._members_with_store()} - {member.uid for member in state.unreachable}
-            candidates = [member for member in state.members if member.uid in uids and member.status in STORING]
+            candidates = [member for member in state.members if member not in state.unreachable and member.status in STORING]
             oldest = min(candidates, key=lambda member: member.age, default=None)
             self._storage.set_storing(self._is_used and oldest is not None and oldest.uid == uid)
 

@@ -46,15 +46,10 @@ class StoredRows:
         self._claims: list[StateClaim] = []
 
     async def claim(self) -> list[bytes | None]:
-        """Claim all rows, and return their contents.
-
-        Raises:
-            UsageError: the cluster uses another database.
-        """
+        """Claim all rows, and return their contents."""
         number = self._calls.new_number()
         claims = [StateClaim(KIND, f"{row:03}", number) for row in range(ROWS + 1)]
         rows = await self._calls.retry_claims(claims)
-        self._calls.check_database(f"the {KIND} cannot be stored")
         self._claims = claims
         return [row.state if row is not None else None for row in rows]  # without fencing tokens, no claim is refused
 

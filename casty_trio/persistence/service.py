@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 from msgspec.structs import replace
 
+from casty_trio.actors.hosted_cell import HostedCell
 from casty_trio.actors.mailbox import MESSAGES_WAITING
 from casty_trio.actors.refs import AskedMessage
 from casty_trio.errors import (
@@ -163,7 +164,7 @@ class PersistenceService:
             StaleOwnerError: a later owner has loaded the state.
             StateVersionError: a newer version of the program has stored it.
             StoreUnavailableError: the store keeps refusing the row of this actor.
-            UsageError: the actor has no id, or the cluster uses another database for its entities.
+            UsageError: the actor has no id.
         """
         key, cluster, token = self._identity(cell, behavior)
         actor = self._actors.get(key)
@@ -174,7 +175,8 @@ class PersistenceService:
             cell.ref.accept(MESSAGES_WAITING)  # the restart has ended the timers: set them again, after unstashed messages
             return Behaviors.receive(actor.handle)
         self._loading[cell] = key
-        claim = StateClaim(*key, self._calls.new_number(), cluster, token)
+        member = self._calls.member if isinstance(cell, HostedCell) else 0
+        claim = StateClaim(*key, self._calls.new_number(), cluster, token, member=member)
         try:
             while actor is not None and actor.cell.ended and actor.changes:
                 await actor.wait_stored()  # the last changes of the former actor
@@ -228,7 +230,6 @@ class PersistenceService:
         if not is_storable(entity.entity_id):
             return
         stored = await self._calls.retry(partial(self._store.read, entity.shard_type, entity.entity_id))
-        self._calls.check_database(f"{cell.path} cannot start")
         if stored is not None and (stored.state is not None or stored.state_revision < stored.revision):
             raise UsageError(
                 f"{cell.path} has a stored state, and its type is not durable here: update this node, or stop all nodes "
@@ -433,7 +434,7 @@ class PersistenceService:
             nursery.start_soon(count_age, self._advance_age, self._remove_old, name="old rows")
             nursery.start_soon(self._release_regularly, name="ended claims")
             try:
-                await self._calls.retry(trio.lowlevel.checkpoint)  # opens the store, so that the other nodes learn its id
+                await self._calls.retry(trio.lowlevel.checkpoint)  # opens the store
                 while True:
                     if self._changed:
                         await self._store_changes(self._changed.next_batch())
@@ -545,8 +546,10 @@ class PersistenceService:
 
     def _lose(self, actor: DurableActor) -> None:
         path = actor.cell.path
-        reason = "another owner has loaded its state or answered an ask, or the database has lost a change"
-        text = "%s stops: %s. If this happens often, another cluster may use this database, too"
+        reason = (
+            "another owner has loaded its state or answered an ask, this node is down, or the database has lost a change"
+        )
+        text = "%s stops: %s. If this happens often, another system may use this database, too"
         self._throttled_log.warning(path, text, path, reason)  # thousands may lose changes after a restored backup
         self._drop(actor, OutcomeUnknownError(f"{path}: this change may be lost: {reason}"))
 

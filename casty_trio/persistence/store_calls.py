@@ -20,7 +20,7 @@ import msgspec
 import trio
 from outcome import Error, Outcome, Value
 
-from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError, UsageError
+from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.events import StoreAvailable, StoreUnavailable
 from casty_trio.model.failures import describe_error
@@ -205,25 +205,18 @@ class StoreCalls:
     Parameters:
         runtime: the actors of the system.
         store: the database.
-        agree_on_store: called with the id of the database when the store has been opened for the first time, and before an
-            entity starts. Returns the address of a node if the cluster uses the database of that node instead.
+        is_quiet: whether to leave the reports of failures to another `StoreCalls` of the same database.
 
     Attributes:
         store: the database.
-        store_id: id of the database; empty until the store has been opened.
     """
 
-    def __init__(
-        self,
-        runtime: ActorRuntime,
-        store: StateStore,
-        agree_on_store: Callable[[str], str | None] = lambda _: None,
-    ) -> None:
+    def __init__(self, runtime: ActorRuntime, store: StateStore, *, is_quiet: bool = False) -> None:
         self.store: StateStore = store
-        self.store_id: str = ""
+        self._store_id = ""  # empty until the store has been opened
         self._runtime = runtime
         self._throttled_log = ThrottledLogger(runtime.log, runtime.env.now)
-        self._agree_on_store = agree_on_store
+        self._is_quiet = is_quiet
         self._claims = BatchedCalls[StateClaim, StoredState | None](
             self.attempt_claims, lambda claim: (claim.kind, claim.entity_id), CLAIM_BATCH
         )
@@ -315,18 +308,18 @@ class StoreCalls:
     async def _connect(self) -> None:
         async with self._connecting:
             if not self._connected:
-                former_id, store_id = self.store_id, await self.store.open()
+                former_id, store_id = self._store_id, await self.store.open()
                 if former_id not in ("", store_id):
                     raise ConnectionError(
                         "this is another database than before, so actors would begin anew: correct it, or restart all nodes"
                     )
-                self.store_id, self._connected = store_id, True
-                if not former_id:
-                    self._agree_on_store(store_id)
+                self._store_id, self._connected = store_id, True
 
     def _succeeded(self) -> None:
         """Report the end of the failures when the store has worked for some seconds."""
-        if self._problem:
+        if self._problem and self._is_quiet:
+            self._problem = ""
+        elif self._problem:
             now = trio.current_time()
             self._works_since = min(self._works_since, now)
             if now >= self._works_since + QUIET_TIME:
@@ -342,7 +335,7 @@ class StoreCalls:
         if is_first:
             self._failed_at = start
         now = trio.current_time()
-        if is_first or (now >= self._report_at and self._problem != self._reported):
+        if not self._is_quiet and (is_first or (now >= self._report_at and self._problem != self._reported)):
             self._reported, self._report_at = self._problem, now + max(QUIET_TIME, now - self._failed_at)
             self._runtime.log.error("%r is unavailable, so durable actors wait: %s", self.store, self._problem)
             self._runtime.log.debug("the failure of %r", self.store, exc_info=error)
@@ -370,6 +363,11 @@ class StoreCalls:
         """A random number for a claim or a commit."""
         return int.from_bytes(self._runtime.env.token(8), "big") >> 1 | 1
 
+    @property
+    def member(self) -> int:
+        """The `StateClaim.member` for the claims of entities, singletons and shards."""
+        return self._runtime.uid
+
     async def retry_claims(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         """Call `StateStore.claim` until it succeeds."""
         return await self.retry(self._claim_call(claims))
@@ -385,26 +383,13 @@ class StoreCalls:
             claim: the claim.
 
         Raises:
-            StaleOwnerError: a later owner has claimed it.
+            StaleOwnerError: a later owner has claimed it, or this node is down.
             StoreUnavailableError: the store keeps refusing this row.
-            UsageError: the cluster uses another database for its entities.
         """
         stored = await self._claims.get(claim)
         if stored is None:
-            raise StaleOwnerError(f"a later owner has loaded the state of {path}")
-        if claim.kind:
-            self.check_database(f"{path} cannot start")
+            raise StaleOwnerError(f"a later owner has loaded the state of {path}, or this node is down")
         return stored
-
-    def check_database(self, problem: str) -> None:
-        """Raise a `UsageError` if the cluster uses another database. ``problem`` says what is not possible then."""
-        other = self._agree_on_store(self.store_id)
-        if other is not None:
-            raise UsageError(
-                f"{problem}: the node at {other} uses another database than this one, and entities and shared values move "
-                "between nodes. Give all nodes the same file, or use PostgresStore for several machines. A new "
-                "database is empty: `python -m casty_trio state copy` fills it"
-            )
 
     async def close(self) -> None:
         """Refuse further calls, and disconnect."""

@@ -674,6 +674,7 @@ class Dialer:
         code = error.code if isinstance(error, HandshakeError) else ""
         where = (peer.host, peer.port)
         self._pause()
+        peer.has_other_secret = code == "authentication"
         if code in FINAL_REFUSALS:
             peer.problem = str(error)
             if code == "gone":  # every node that leaves is refused like this, until its process has ended

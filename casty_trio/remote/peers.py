@@ -213,6 +213,7 @@ class Peer:
         dials: how often this node has dialled.
         crossing_dials: decides which connection is kept if both nodes dial.
         problem: why the last dial failed; empty after a success.
+        has_other_secret: whether the last dial failed because the two nodes have different secrets.
         wanted: whether to keep a connection even if nothing waits for it.
         member: whether the node is a member of the cluster. Then it is not given up while it cannot be reached, and it
             is dialled only if it is `wanted`.
@@ -234,6 +235,7 @@ class Peer:
         self.dials: int = 0
         self.crossing_dials: CrossingDials = CrossingDials()
         self.problem: str = ""
+        self.has_other_secret: bool = False
         self.wanted: bool = False
         self.member: bool = False
         self._last_ask = 0
@@ -473,7 +475,7 @@ class Peer:
         if self.uid and self.uid != peer.uid:
             self._peers.quarantine(self, "it has started anew")
         self.uid, self.node_id, self.connection = peer.uid, connection.link.peer_name, connection
-        self.problem = ""
+        self.problem, self.has_other_secret = "", False
         for uid in sorted(({message.uid for message in self.held} | self.watches.uids()) - {0, self.uid}):
             self.process_removed(uid, "another start of it lives there")
         self.watches.attach(connection.link)

@@ -521,9 +521,11 @@ class ShardingService:
         """A number above the terms that no member remembers. A store may still contain them, and would refuse lower ones.
 
         Each coordinator informs all members that are up. So if its term is forgotten, the members have changed since, or the
-        type was stopped on all nodes. The clock matters only in the second case.
+        type was stopped on all nodes. The counters in the store, or without one the clock, matter only in the second case.
         """
-        view = self._cluster.gossip.view
+        view, table = self._cluster.gossip.view, self._cluster.gossip.table
+        if table is not None:
+            return table.version * TERMS_PER_GENERATION + sum(row.counter for row in table.rows)
         generation = view.generation if view is not None else 0
         return generation * TERMS_PER_GENERATION + int(self._runtime.env.wall_time())
 

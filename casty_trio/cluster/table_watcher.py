@@ -1,0 +1,165 @@
+"""The rules by which a node changes the table of members in its store. Pure; `StoreMembership` calls the store.
+
+Each change compares and raises the version of the table, so all changes happen in one order. A node is *marked* as down by
+deleting its row. A marked node marks no other one: it finds its row missing, or the version has changed since its last read.
+No lease expires, and no clocks are compared.
+
+| A node that is | may |
+| --- | --- |
+| in no cluster | add its row; found a cluster if the counters of all members stand still. Founding deletes all other rows |
+| a member | record that it has joined; mark nodes outside its view whose counters stand still; mark members that are down |
+| a member that decides | mark unreachable members whose counters stand still; with a majority, all unreachable members |
+
+A majority is more than half of the rows of members, or the half with the oldest row. A counter *stands still* if it was the
+same during `STILL_AFTER` increments of this node in a row. So an outage of the store, or a pause of this node, does not
+count against others.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from casty_trio.cluster.membership_view import MembershipView
+from casty_trio.model.member import Member
+from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
+
+INTERVAL: Final = 1.0
+"""Seconds between two increments of a node's counter."""
+
+STILL_AFTER: Final = 6
+"""Increments of this node after which an unchanged counter of another node stands still."""
+
+LATE_AFTER: Final = 2.5
+"""Seconds from the start of an increment after which the next one is late, and the table of that time confirms nothing. It
+is less than the shortest `removal_margin`."""
+
+
+class Suspects(msgspec.Struct, frozen=True):
+    """The members that have been unreachable for long enough, and the side of this node.
+
+    Attributes:
+        uids: the unreachable members.
+        side: the other members that have answered since.
+    """
+
+    uids: frozenset[int] = frozenset()
+    side: frozenset[int] = frozenset()
+
+
+class TableWatcher:
+    """Watches the table for one membership of a node, and computes its changes.
+
+    Parameters:
+        me: this node.
+        secret: the secret to store if the table has none.
+
+    Attributes:
+        table: the table of the last read.
+        was_restored: whether the table has gone back in time between the last two reads.
+    """
+
+    def __init__(self, me: Member, secret: str) -> None:
+        self.table: MemberTable = MemberTable()
+        self.was_restored: bool = False
+        self._row = MemberRow(me.uid, me.host, me.port, me.node_id, me.roles)
+        self._secret = secret
+        self._unchanged: dict[int, int] = {}  # for each row, the increments of this node since its counter has moved
+        self._increased_at = -math.inf
+
+    @property
+    def own_row(self) -> MemberRow | None:
+        return self.table.row(self._row.uid)
+
+    @property
+    def members(self) -> list[MemberRow]:
+        """The rows of the nodes that have joined the cluster."""
+        return [row for row in self.table.rows if row.joined]
+
+    def stands_still(self, uid: int) -> bool:
+        return self._unchanged.get(uid, 0) >= STILL_AFTER
+
+    # --- Reads --------------------------------------------------------------------------------------------------------
+
+    def observe(self, began: float, now: float, table: MemberTable, *, increased: bool) -> None:
+        """Take in a table.
+
+        Parameters:
+            began: when the calls of the store began.
+            now: when they ended.
+            table: the table.
+            increased: whether the first call has increased the counter of this node.
+        """
+        before, former_version = {row.uid: row.counter for row in self.table.rows}, self.table.version
+        self.table = table
+        own = self.own_row
+        has_fallen = own is not None and own.counter < before.get(own.uid, -1) + increased
+        self.was_restored = has_fallen or table.version < former_version
+        if own is None or self.was_restored or now - self._increased_at > LATE_AFTER:
+            self.restart_counts()
+        self._unchanged = {
+            row.uid: self._unchanged.get(row.uid, -increased) + increased if row.counter == before.get(row.uid) else 0
+            for row in table.rows
+        }
+        if own is not None and (increased or own.uid not in before):
+            self._increased_at = began
+
+    def restart_counts(self) -> None:
+        """A call of the store has failed or was late. Other nodes may have had the same problem."""
+        self._unchanged.clear()
+
+    def why_down(self, view: MembershipView) -> str:
+        """The reason why this member is down by the table; empty if it is not."""
+        if self.was_restored:
+            return "the store has lost changes, as after the restore of a backup"
+        if self.own_row is None or self.table.cluster != view.cluster:
+            return "it was removed from the table of members in the store"
+        return ""
+
+    # --- Changes ------------------------------------------------------------------------------------------------------
+
+    def founding(self, cluster: int) -> MemberChange | None:
+        """The change that founds a cluster with an id; None while another member may be alive."""
+        if not all(self.stands_still(row.uid) for row in self.members):
+            return None
+        others = [row.uid for row in self.table.rows if row.uid != self._row.uid]
+        change = self._change(self._joined_row(), others, still=[row.uid for row in self.members])
+        return replace(change, cluster=cluster)
+
+    def entry(self) -> MemberChange | None:
+        """The change that adds the row of this node; None if it has one."""
+        return self._change(self._row) if self.own_row is None else None
+
+    def removal(self, uids: Collection[int]) -> MemberChange | None:
+        """The change that deletes some rows whatever their counters do; None if there are no such rows."""
+        found = [row.uid for row in self.table.rows if row.uid in uids]
+        return self._change(removed=found) if found else None
+
+    def change_as_member(self, view: MembershipView, suspects: Suspects) -> MemberChange | None:
+        """The next change of a member that is not down; None if there is none."""
+        if self._row.uid not in {row.uid for row in self.members}:
+            return self._change(self._joined_row())
+        others = [row.uid for row in self.table.rows if row.uid != self._row.uid]
+        if not suspects.uids.isdisjoint(others) and self._is_majority({self._row.uid, *suspects.side}):
+            return self.removal(suspects.uids - {self._row.uid})
+        still = [uid for uid in others if self.stands_still(uid) and (uid in suspects.uids or view.member(uid) is None)]
+        return self._change(removed=still, still=still) if still else None
+
+    def _is_majority(self, side: Collection[int]) -> bool:
+        members = self.members
+        oldest = min(members, key=lambda row: row.joined)
+        return 2 * sum(row.uid in side for row in members) + (oldest.uid in side) > len(members)
+
+    def _joined_row(self) -> MemberRow:
+        return replace(self._row, joined=self.table.version + 1)
+
+    def _change(
+        self, row: MemberRow | None = None, removed: Iterable[int] = (), still: Collection[int] = ()
+    ) -> MemberChange:
+        table = self.table
+        counters = tuple((each.uid, each.counter) for each in table.rows if each.uid in still)
+        return MemberChange(table.version, table.cluster, table.secrets or (self._secret,), row, tuple(removed), counters)

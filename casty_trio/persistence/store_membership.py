@@ -1,0 +1,236 @@
+"""Keeps the membership of a node and the table of members in its store in agreement.
+
+Each second, the node increases the counter in its row and reads the table. It passes the table to `ClusterService`, and
+makes the changes that `TableWatcher` asks for. A node without a cluster finds the members there. A member finds out who is
+down.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final, TypeVar
+
+import trio
+
+from casty_trio.cluster.gossip import new_cluster_id
+from casty_trio.cluster.membership_view import MembershipView
+from casty_trio.cluster.messages import Address
+from casty_trio.cluster.service import ClusterService
+from casty_trio.cluster.table_watcher import INTERVAL, LATE_AFTER, TableWatcher
+from casty_trio.errors import StoreUnavailableError
+from casty_trio.logs import LOG_PERIOD
+from casty_trio.model.member import MemberStatus
+from casty_trio.model.member_table import MemberChange, MemberTable
+from casty_trio.persistence.store import StateStore
+from casty_trio.persistence.store_calls import StoreCalls
+
+T = TypeVar("T")
+
+ROUND_TIMEOUT: Final = 10.0
+"""Seconds after which the calls of one round are cancelled."""
+
+SHORTEST_PAUSE: Final = 0.01
+"""Seconds between two rounds, however often the table is needed."""
+
+REMOVAL_TIMEOUT: Final = 2.0
+"""Seconds for which a node tries to delete its row at its end. If it fails, the others delete it."""
+
+SEEDS_FIRST: Final = 0.5
+"""Seconds for which a node with seeds founds no cluster, because they may show that it has the wrong store."""
+
+REPORT_AFTER: Final = 2.0
+"""Seconds without a cluster after which the node logs what it waits for. It repeats this every `LOG_PERIOD` seconds."""
+
+SECRET_BYTES: Final = 32
+
+
+class StoreMembership:
+    """The task that calls the store for the membership of one node.
+
+    Parameters:
+        cluster: the membership.
+        store: the store of the node. This class uses a connection of its own, so that slow commits do not delay the counter.
+        is_idle: returns whether this node hosts nothing, and has stored all changes.
+        on_late_removal: called when the row of a member has outlasted its membership. It may have changed states meanwhile.
+
+    Attributes:
+        on_read: functions that are called after each read of the table.
+    """
+
+    def __init__(
+        self, cluster: ClusterService, store: StateStore, is_idle: Callable[[], bool], on_late_removal: Callable[[], None]
+    ) -> None:
+        self.on_read: list[Callable[[], None]] = []
+        self._cluster = cluster
+        self._runtime = cluster.runtime
+        self._calls = StoreCalls(cluster.runtime, store.duplicate() or store, is_quiet=True)
+        self._is_idle = is_idle
+        self._on_late_removal = on_late_removal
+        self._scope = trio.CancelScope()
+        self._is_due = trio.Event()
+        self._watcher = self._new_watcher()
+        self._uid = 0  # of the membership that `_watcher` belongs to
+        self._former_uids: set[int] = set()  # of this node, until their rows are deleted
+        self._began = -math.inf  # when this membership has read the table for the first time
+        self._reported_at = -math.inf
+        cluster.on_table_needed = lambda: self._is_due.set()
+        cluster.runtime.shutdown.add_step("connections", self._remove_own_rows)
+
+    @property
+    def table(self) -> MemberTable:
+        """The table of the last read; an empty one before the first."""
+        return self._watcher.table
+
+    def _new_watcher(self) -> TableWatcher:
+        return TableWatcher(self._cluster.self_node, self._runtime.env.token(SECRET_BYTES).hex())
+
+    # --- Rounds -------------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Make a round each second, and whenever the membership needs a new table."""
+        next_increment = -math.inf
+        try:
+            with self._scope:
+                while not (self._cluster.has_left and self._is_idle()):
+                    self._is_due = trio.Event()
+                    increases = trio.current_time() >= next_increment
+                    if increases:
+                        next_increment = trio.current_time() + INTERVAL
+                    if not await self._try_round(increases):
+                        self._watcher.restart_counts()
+                    await trio.sleep(SHORTEST_PAUSE)
+                    with trio.move_on_at(next_increment):
+                        await self._is_due.wait()
+                await self._remove_own_rows()
+            await trio.sleep_forever()  # the store may be that of the durable actors, which need it until the end
+        finally:
+            await self._calls.close()
+
+    async def _try_round(self, increases: bool) -> bool:
+        """Read the table, and change it until nothing is left to do. Returns whether the store has answered."""
+        with suppress(StoreUnavailableError), trio.move_on_after(ROUND_TIMEOUT):
+            change = await self._read(increases)
+            while change is not None:
+                await self._write(change)
+                change = await self._read(increases=False)
+            return True
+        return False
+
+    async def _read(self, increases: bool) -> MemberChange | None:
+        """Read the table, pass it to the membership, and return the next change."""
+        cluster, store, now = self._cluster, self._calls.store, self._runtime.env.now
+        if self._uid != self._runtime.uid:
+            self._former_uids |= {self._uid} - {0}
+            self._uid, self._watcher, self._began = self._runtime.uid, self._new_watcher(), now()
+        began, known = now(), set(cluster.by_uid)
+        increases = increases and self._watcher.own_row is not None
+        if increases:
+            await self._call(partial(store.increase_counter, self._uid))
+        table = await self._call(partial(store.members, self._runtime.name))
+        if self._uid != self._runtime.uid:  # this node has begun to join again, and has requested another round
+            return None
+        self._watcher.observe(began, now(), table, increased=increases)
+        self._former_uids &= {row.uid for row in table.rows}
+        for callback in self.on_read:
+            callback()
+        self._apply(began, known)
+        if increases:
+            cluster.report_still([uid for uid in cluster.by_uid if self._watcher.stands_still(uid)])
+        return self._next_change()
+
+    async def _write(self, change: MemberChange) -> None:
+        cluster, is_member = self._cluster, bool(self._cluster.members)
+        marked = [row for row in self.table.rows if row.uid in change.removed and row.joined]
+        if not await self._call(partial(self._calls.store.change_members, self._runtime.name, change)):
+            await trio.sleep(self._runtime.env.rng.uniform(0, SHORTEST_PAUSE * len(self.table.rows)))  # nodes take turns
+        elif is_member:
+            members = [m for m in cluster.members if m.uid in change.removed and m.status < MemberStatus.EXITING]
+            why = "their counters stand still" if change.counters else "a majority cannot reach them"
+            cluster.log.downing(self._uid, members, f"the store decides: {why}")
+        elif change.counters:
+            text = "the members in the store have stopped without leaving, so this node replaces them: %s"
+            cluster.node.cluster_log.warning(text, ", ".join(map(str, marked)))
+
+    async def _call(self, call: Callable[[], Awaitable[T]]) -> T:
+        return await self._calls.attempt("members", call)
+
+    async def _remove_own_rows(self) -> None:
+        """Delete the rows of this node, so that the next node need not wait until their counters stand still."""
+        self._scope.cancel()
+        store, name, uids = self._calls.store, self._runtime.name, {self._uid, *self._former_uids}
+        deadline = trio.current_time() + REMOVAL_TIMEOUT
+        with suppress(StoreUnavailableError), trio.CancelScope(shield=True, deadline=deadline):
+            while self._uid and not self._calls.problem:
+                self._watcher.table = await self._call(partial(store.members, name))
+                change = self._watcher.removal(uids)
+                if change is None or await self._call(partial(store.change_members, name, change)):
+                    break
+
+    # --- From the table to the membership -----------------------------------------------------------------------------
+
+    def _apply(self, began: float, known: set[int]) -> None:
+        """Pass a new table to the membership. ``known`` are the members of the time when the read ``began``."""
+        cluster, watcher = self._cluster, self._watcher
+        view = cluster.gossip.view
+        if cluster.gossip.ended:
+            return
+        if view is not None and (why := watcher.why_down(view)):
+            cluster.down([self._uid], why)
+        elif watcher.own_row is not None:
+            gone = {uid for uid in cluster.downed if watcher.table.row(uid) is None}
+            cluster.downed -= gone
+            if not gone <= cluster.by_uid.keys():
+                self._on_late_removal()
+            cluster.set_table(watcher.table, began, known)
+        self._log_other_clusters(began)
+
+    def _next_change(self) -> MemberChange | None:
+        cluster, watcher = self._cluster, self._watcher
+        view = cluster.gossip.view
+        if cluster.gossip.ended:
+            return None
+        if view is not None:
+            return self._change_as_member(view)
+        change = watcher.removal(self._former_uids)
+        strangers = self._strangers()
+        waits_for_seeds = cluster.has_seeds and self._runtime.env.now() < self._began + SEEDS_FIRST
+        if change is None and not strangers and not waits_for_seeds:
+            change = watcher.founding(new_cluster_id(self._runtime.env.rng))
+        self._log_waiting(strangers)
+        return change or watcher.entry()
+
+    def _change_as_member(self, view: MembershipView) -> MemberChange | None:
+        removal = self._watcher.removal(self._cluster.downed | self._former_uids)
+        return removal or self._watcher.change_as_member(view, self._cluster.suspects())
+
+    # --- Nodes with other stores --------------------------------------------------------------------------------------
+
+    def _strangers(self) -> list[Address]:
+        """The seeds that run and have no row. If this node founded a cluster, there would be two with different states."""
+        listed = {row.address for row in self.table.rows}
+        return [address for address in self._cluster.running_seeds(LATE_AFTER) if address not in listed]
+
+    def _log_other_clusters(self, began: float) -> None:
+        for address, survey in self._cluster.surveys.items():
+            if survey.cluster not in (0, self.table.cluster) and began - LATE_AFTER < survey.at < began:
+                text = "%s:%d is in a cluster that is not in %r, so the two never merge: give all nodes the same store"
+                self._cluster.node.throttled_log.warning(("other store", *address), text, *address, self._calls.store)
+
+    def _log_waiting(self, strangers: list[Address]) -> None:
+        log, members, now = self._cluster.node.cluster_log, self._watcher.members, self._runtime.env.now()
+        if now < max(self._began + REPORT_AFTER, self._reported_at + LOG_PERIOD) or not (strangers or members):
+            return
+        self._reported_at = now
+        if strangers:
+            text = (
+                "the seed %s:%d runs and is not in %r, so this node founds no cluster: give all nodes the same store. "
+                "Nodes on several machines need PostgreSQL"
+            )
+            log.error(text, *strangers[0], self._calls.store)
+        else:
+            problems = ", ".join(f"{row} ({self._cluster.dial_error(row.address) or 'no answer'})" for row in members[:5])
+            text = "waiting until a member in the store admits this node, or until all of them have stopped: %s"
+            log.warning(text, problems)
