@@ -184,7 +184,8 @@ class PostgresAccess(BulkAccess):
             for row in rows:
                 values = list(row)
                 for place in times:
-                    values[place] = datetime.fromtimestamp(min(values[place], LATEST_TIME), UTC)
+                    if values[place] is not None:
+                        values[place] = datetime.fromtimestamp(min(values[place], LATEST_TIME), UTC)
                 copy.write_row(values)
 
     def set_last_position(self, position: int) -> None:

@@ -23,19 +23,19 @@ from casty_trio.persistence.store import StateStore
 Progress: TypeAlias = Callable[[str, int, int], None]
 """Gets the name of a table, the number of its rows that are copied, and the number of all its rows."""
 
-NOT_COPIED: Final = frozenset({"casty_store", "casty_cluster", "casty_member"})
-"""The id, the secret and the members. Nodes of the source must not mix with nodes of the copy."""
+NOT_COPIED: Final = frozenset({"casty_store", "casty_cluster", "casty_member", "casty_deletion"})
+"""The id, the secret, the members, and the notices for them. Nodes of the source must not mix with nodes of the copy."""
 
 CLAIM_COLUMNS: Final = frozenset({"cluster", "term", "number", "claim", "interrupted"})
 """The columns of ``casty_entity`` that describe its owner. They are 0 in the copy, so any node can claim the row."""
 
-HAS_COMMIT: Final = "(revision, last_commit) <> (0, 0)"
+HAS_COMMIT: Final = "(revision, last_commit) <> (origin, 0)"
 """Other rows of ``casty_entity`` contain only a claim."""
 
 ACTIVITY: Final = frozenset({"casty_message", "casty_running"})
 """The tables that make nodes act by themselves: messages, timers and remembered entities."""
 
-COUNTERS: Final = frozenset({"casty_age"})
+COUNTERS: Final = frozenset({"casty_age", "casty_removed"})
 """The tables that may have rows in an empty store."""
 
 LAYOUT: Final = len(MIGRATIONS)

@@ -89,10 +89,10 @@ async def add_carts(store: StateStore, ids: list[str], state: bytes = b"\0\xff\\
     commits = [
         StateCommit(
             claim,
-            revision=2,
+            revision=9,
             number=2**62 + 1,
             state=state,
-            state_revision=1,
+            state_revision=8,
             events=(claim.entity_id.encode(),),
             tags=(("sales",),),
             at=1_700_000_000.123_456_7,
@@ -109,10 +109,14 @@ async def add_carts(store: StateStore, ids: list[str], state: bytes = b"\0\xff\\
 
 async def fill(store: StateStore) -> None:
     """Use each table and each column."""
+    await store.claim([claim_of("removed")])
+    assert await store.commit([StateCommit(claim_of("removed"), 2, 1, None, 2)]) == [True]
     await store.advance_age(0, 40)
+    assert await store.remove_empty(30, 10) == 1
     await add_carts(store, ["ann", ODD_ID, "deleted"])
     await store.delete("cart", "deleted")
-    [message] = [each for each in await store.messages([("cart", "ann")], 10) if not each.name]
+    [message, timer] = sorted(await store.messages([("cart", "ann")], 10), key=lambda each: each.name)
+    assert await store.commit([StateCommit(claim_of("ann"), 9, 1, failed=(timer.position,))]) == [True]
     await store.record_attempts(claim_of("ann"), message.position, MOST_ATTEMPTS + 1)
     shard = StateClaim("cart/running", "0/1", 7)
     await store.claim([shard])
@@ -130,7 +134,7 @@ def content(name: str) -> dict[str, list[dict[str, Any]]]:
             rows = sorted(database.read(f"SELECT {', '.join(columns)} FROM {table.name}"))
             found[table.name] = [dict(zip(columns, row, strict=True)) for row in rows]
     for row in found["casty_message"]:
-        row["due"] = datetime.fromtimestamp(row["due"], UTC)
+        row |= {column: datetime.fromtimestamp(value, UTC) for column, value in row.items() if isinstance(value, float)}
     return found
 
 
@@ -164,7 +168,8 @@ def test_each_table_and_column_is_copied_or_left_out_on_purpose(tmp_path: Path) 
         columns = {row for row in server.execute(query) if row[0] not in {*NOT_COPIED, "casty_head"}}  # head is only a lock
         sequences = {name for (name,) in server.execute("SELECT sequencename::text FROM pg_sequences")}
     assert columns == {(table.name, column) for table in copied_tables() for column in table.columns}
-    assert sequences == {"casty_event_position", "casty_message_position_seq"}  # see `BulkAccess.set_last_position`
+    copied_sequences = {name for name in sequences if not name.startswith(tuple(NOT_COPIED))}
+    assert copied_sequences == {"casty_event_position", "casty_message_position_seq"}  # see `BulkAccess.set_last_position`
     used = {(table, column) for table, rows in content(path).items() for row in rows for column in row if row[column]}
     assert columns - used == {("casty_entity", column) for column in CLAIM_COLUMNS}
 
@@ -178,7 +183,7 @@ def test_copy_has_another_id_and_neither_members_nor_secret(source: str, target:
 def test_owner_in_the_source_has_no_claim_in_the_copy(source: str, target: str) -> None:
     use(source, lambda store: store.claim([claim_of("only loaded")]))
     copy(source, target)
-    assert use(target, lambda store: store.commit([StateCommit(claim_of(ODD_ID), 3, 1)])) == [False]
+    assert use(target, lambda store: store.commit([StateCommit(claim_of(ODD_ID), 10, 1)])) == [False]
     [state] = use(target, lambda store: store.claim([StateClaim("cart", ODD_ID, 8, cluster=3, token=(1, 1))]))
     assert state is not None
     assert not state.interrupted
