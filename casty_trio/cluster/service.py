@@ -644,7 +644,10 @@ class ClusterService:
         if self.gossip.is_only_member:
             self.gossip.hosting = not self._hosts_nothing()
         if self._has_store and isinstance(message, Survey | SurveyAnswer) and len(self.surveys) < MAX_MEMBERS:
+            last = self.surveys.get(sender.address)
             self.surveys[sender.address] = LastSurvey(self._now(), message.cluster)
+            if not self.members and (last is None or last.cluster != message.cluster):
+                self.on_table_needed()  # the sender may have added its row, or founded the cluster
         self._perform_all(self.gossip.receive(self._now(), sender, message))
         if self.gossip.needs_table and isinstance(message, messages.Join):
             self.on_table_needed()
@@ -768,9 +771,9 @@ class ClusterService:
 
     def _note_for_table(self, old: ClusterState, state: ClusterState) -> None:
         """Have the table read if this node has joined, or if a member is down and may still have a row."""
-        table = self.gossip.table or MemberTable()
-        down = {m.uid for m in state.members if m.status == MemberStatus.DOWN and table.row(m.uid) is not None}
-        if not old.members or not down <= self.downed:
+        before = {member.uid for member in old.members if member.status == MemberStatus.DOWN}
+        down = {member.uid for member in state.members if member.status == MemberStatus.DOWN} - before
+        if down or not old.members:
             self.downed |= down
             self.on_table_needed()
 

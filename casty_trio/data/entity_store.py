@@ -86,7 +86,7 @@ class DurableEntityStore(EntityStore):
 
     async def _claim(self, claim: ShardClaim, former: int = 0) -> StateClaim:
         key = f"{claim.shard}/{self._num_shards}"
-        row = StateClaim(self._kind, key, self._calls.new_number(), claim.cluster, claim.token, former, self._calls.member)
+        row = StateClaim(self._kind, key, self._calls.new_number(), claim.cluster, claim.token, former, claim.member)
         await self._calls.claim(f"shard {claim.shard} of {self._shard_type}", row)
         self._owned[claim.shard] = claim, row
         return row

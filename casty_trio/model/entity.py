@@ -144,11 +144,13 @@ class ShardClaim(msgspec.Struct, frozen=True):
         shard: number of the shard.
         cluster: id of the cluster.
         token: fencing token of the shard; see `EntityInfo`.
+        member: uid of the node; see `StateClaim`.
     """
 
     shard: int
     cluster: int
     token: tuple[int, int]
+    member: int = 0
 
 
 class EntityStore(Protocol):

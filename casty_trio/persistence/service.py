@@ -175,7 +175,7 @@ class PersistenceService:
             cell.ref.accept(MESSAGES_WAITING)  # the restart has ended the timers: set them again, after unstashed messages
             return Behaviors.receive(actor.handle)
         self._loading[cell] = key
-        member = self._calls.member if isinstance(cell, HostedCell) else 0
+        member = self._runtime.uid if isinstance(cell, HostedCell) else 0
         claim = StateClaim(*key, self._calls.new_number(), cluster, token, member=member)
         try:
             while actor is not None and actor.cell.ended and actor.changes:

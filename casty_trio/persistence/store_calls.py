@@ -363,11 +363,6 @@ class StoreCalls:
         """A random number for a claim or a commit."""
         return int.from_bytes(self._runtime.env.token(8), "big") >> 1 | 1
 
-    @property
-    def member(self) -> int:
-        """The `StateClaim.member` for the claims of entities, singletons and shards."""
-        return self._runtime.uid
-
     async def retry_claims(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         """Call `StateStore.claim` until it succeeds."""
         return await self.retry(self._claim_call(claims))

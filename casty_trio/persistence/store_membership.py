@@ -38,9 +38,6 @@ SHORTEST_PAUSE: Final = 0.01
 REMOVAL_TIMEOUT: Final = 2.0
 """Seconds for which a node tries to delete its row at its end. If it fails, the others delete it."""
 
-SEEDS_FIRST: Final = 0.5
-"""Seconds for which a node with seeds founds no cluster, because they may show that it has the wrong store."""
-
 REPORT_AFTER: Final = 2.0
 """Seconds without a cluster after which the node logs what it waits for. It repeats this every `LOG_PERIOD` seconds."""
 
@@ -196,8 +193,7 @@ class StoreMembership:
             return self._change_as_member(view)
         change = watcher.removal(self._former_uids)
         strangers = self._strangers()
-        waits_for_seeds = cluster.has_seeds and self._runtime.env.now() < self._began + SEEDS_FIRST
-        if change is None and not strangers and not waits_for_seeds:
+        if change is None and not strangers and not self._waits_for_seeds():
             change = watcher.founding(new_cluster_id(self._runtime.env.rng))
         self._log_waiting(strangers)
         return change or watcher.entry()
@@ -212,6 +208,12 @@ class StoreMembership:
         """The seeds that run and have no row. If this node founded a cluster, there would be two with different states."""
         listed = {row.address for row in self.table.rows}
         return [address for address in self._cluster.running_seeds(LATE_AFTER) if address not in listed]
+
+    def _waits_for_seeds(self) -> bool:
+        """Whether seeds without a row may still answer. They get the time until the first increment of this node."""
+        own, listed, seeds = self._watcher.own_row, {row.address for row in self.table.rows}, self._cluster.gossip.seeds
+        are_listed = bool(seeds) and listed.issuperset(seeds)
+        return self._cluster.has_seeds and not are_listed and (own is None or not own.counter)
 
     def _log_other_clusters(self, began: float) -> None:
         for address, survey in self._cluster.surveys.items():

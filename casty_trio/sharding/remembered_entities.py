@@ -155,7 +155,7 @@ class RememberedEntities:
         """This node owns a shard from now on."""
         self.release(shard)  # of an earlier ownership
         token = self._router.assignments.fencing_token(shard)
-        self._owned[shard] = _StoredIds(ShardClaim(shard, self._node.cluster.state.cluster, token))
+        self._owned[shard] = _StoredIds(ShardClaim(shard, self._node.cluster.state.cluster, token, self._node.runtime.uid))
         self._call_store(shard)
 
     def release(self, shard: int) -> None:

@@ -1,10 +1,10 @@
-"""Durable entities in simulated clusters: moves, passivation and several databases."""
+"""Durable entities in simulated clusters: moves and passivation."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,14 +28,12 @@ from casty_trio import (
     Settings,
     ShardEnvelope,
     StateClaim,
-    StateCommit,
     StateStore,
     SupervisionStrategy,
     UnknownActorError,
     daemon_id,
 )
 from casty_trio.actors.refs import instance_of
-from casty_trio.serialization.state_codec import encode
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import cluster
 from tests.persistence.accounts import Balance, Command, Deposit, FaultyStore, account, account_entity, deposit
@@ -274,64 +272,6 @@ def open_accounts(system: ClusteredActorSystem) -> None:
     system.spawn(Behaviors.sharded(account_entity, num_shards=4), "account")
 
 
-async def balances(system: ClusteredActorSystem, make: Callable[[ActorRef[int]], Command]) -> dict[str, set[int | str]]:
-    """Send a command to ten accounts. Returns the replies of each node, and the text "refused" for errors."""
-    found: dict[str, set[int | str]] = {}
-    for number in range(10):
-        ref: ActorRef[Command] = system.entity_ref("account", f"{number}")
-        reply: int | str = "refused"
-        with suppress(AskError):
-            reply = await system.ask(ref, make, timeout=30)
-        home = system.entity_home("account", f"{number}")
-        assert home is not None
-        found.setdefault(home.node_id, set()).add(reply)
-    return found
-
-
-@pytest.mark.parametrize("store", [MemoryStore, lambda: None], ids=["another", "none"])
-def test_durable_entities_run_only_on_nodes_with_the_database_of_the_oldest(store: Callable[[], MemoryStore | None]) -> None:
-    """Otherwise, an entity would fail, or lose its state when it moves to a node with another database."""
-
-    async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, begin=open_accounts) as nodes:
-            await nodes.form("n1", store=MemoryStore())
-            nodes.start("n2", store=store())
-            await nodes.wait_formed("n1", "n2")
-            assert await balances(nodes.systems["n2"], deposit(5)) == {"n1": {5}}
-
-    simulate(scenario, 1, quiet=True)
-
-
-def test_durable_entity_fails_with_the_reason_if_no_node_with_the_database_has_its_type() -> None:
-    """Its shard cannot move, so a message that waited for that would time out."""
-
-    async def scenario(sim: Simulation) -> None:
-        async with cluster(sim) as nodes:
-            await nodes.form("n1", store=MemoryStore())
-            nodes.start("n2", begin=open_accounts)
-            await nodes.wait_formed("n1", "n2")
-            system = nodes.systems["n2"]
-            with pytest.raises(ActorFailedError, match="give its system a store"):
-                await system.ask(system.entity_ref("account", "ann"), deposit(5))
-
-    simulate(scenario, 1, quiet=True)
-
-
-def test_error_about_another_database_says_that_a_new_one_is_empty() -> None:
-    """Otherwise, the cluster would continue without its states if the store is changed node by node."""
-
-    async def scenario(sim: Simulation) -> None:
-        async with cluster(sim) as nodes:
-            await nodes.form("n1", store=MemoryStore())
-            nodes.start("n2", begin=open_accounts, store=MemoryStore())
-            await nodes.wait_formed("n1", "n2")
-            system = nodes.systems["n2"]
-            with pytest.raises(ActorFailedError, match="A new database is empty"):
-                await system.ask(system.entity_ref("account", "ann"), deposit(5))
-
-    simulate(scenario, 1, quiet=True)
-
-
 def open_unstored_accounts(system: ClusteredActorSystem) -> None:
     """The same type as in `open_accounts`, in a version of the program in which it is not durable."""
 
@@ -347,13 +287,13 @@ def open_unstored_accounts(system: ClusteredActorSystem) -> None:
 
 
 @asynccontextmanager
-async def node_without_durable_accounts(sim: Simulation, **second: Any) -> AsyncGenerator[ClusteredActorSystem]:
+async def node_without_durable_accounts(sim: Simulation) -> AsyncGenerator[ClusteredActorSystem]:
     """A node that has got the shards of another one, on which the type "account" was durable and ann had 5 euros."""
     async with cluster(sim, store=MemoryStore()) as nodes:
         await nodes.form("n1", begin=open_accounts)
         first = nodes.systems["n1"]
         assert await first.ask(first.entity_ref("account", "ann"), deposit(5)) == 5
-        nodes.start("n2", begin=open_unstored_accounts, **second)
+        nodes.start("n2", begin=open_unstored_accounts)
         await nodes.wait_formed("n1", "n2")
         sim.host("n1").terminate()
         await nodes.wait_formed("n2")
@@ -375,49 +315,6 @@ def test_entity_without_a_stored_state_starts_where_its_type_is_not_durable() ->
     async def scenario(sim: Simulation) -> None:
         async with node_without_durable_accounts(sim) as system:
             assert await system.ask(system.entity_ref("account", "bob"), deposit(5)) == 5
-
-    simulate(scenario, 1, quiet=True)
-
-
-def test_node_without_a_store_warns_if_entities_start_without_their_stored_states(caplog: pytest.LogCaptureFixture) -> None:
-    async def scenario(sim: Simulation) -> None:
-        async with node_without_durable_accounts(sim, store=None) as system:
-            assert await system.ask(system.entity_ref("account", "ann"), deposit(5)) == 5
-
-    simulate(scenario, 1, quiet=True)
-    assert "entities of 'account' start without their stored states" in caplog.text
-
-
-def test_node_with_another_database_starts_no_entity_whose_state_may_be_elsewhere() -> None:
-    async def scenario(sim: Simulation) -> None:
-        async with node_without_durable_accounts(sim, store=MemoryStore()) as system:
-            with pytest.raises(ActorFailedError, match="uses another database than this one"):
-                await system.ask(system.entity_ref("account", "ann"), deposit(5))
-
-    simulate(scenario, 1, quiet=True)
-
-
-@pytest.mark.parametrize("delay", [0, 3])
-def test_entities_of_a_node_without_a_store_move_to_their_states(delay: float) -> None:
-    """D3: also if the other node opens its store only after it has announced that the type is durable."""
-
-    class SlowStore(MemoryStore):
-        async def open(self) -> str:
-            await trio.sleep(delay)
-            return await super().open()
-
-    async def scenario(sim: Simulation) -> None:
-        store, claims = SlowStore(), [StateClaim("account", owner, 1) for owner in OWNERS]
-        await store.claim(claims)
-        await store.commit([StateCommit(claim, 1, 1, encode(("int", 1, 5)), 1) for claim in claims])
-        async with cluster(sim) as nodes:
-            await nodes.form("n1", begin=open_unstored_accounts)
-            nodes.start("n2", begin=open_accounts, store=store)
-            system = await nodes.wait_started("n2")
-            await system.wait_for(2)
-            homes = {owner: system.entity_home("account", owner) for owner in OWNERS}
-            for owner in sorted(OWNERS, key=lambda owner: homes[owner] != system.self_node):
-                assert await system.ask(system.entity_ref("account", owner), deposit(1)) == 6
 
     simulate(scenario, 1, quiet=True)
 
@@ -474,41 +371,6 @@ def test_durable_entity_that_fails_while_its_shard_moves_gets_its_stop_message()
             is_moving.set()
             await nodes.wait_ended("n1")
             assert stopped == ["ann"]
-
-    simulate(scenario, 1, quiet=True)
-
-
-def test_node_with_another_database_does_not_stop_the_entities_of_other_nodes() -> None:
-    async def scenario(sim: Simulation) -> None:
-        async with cluster(sim) as nodes:
-            await nodes.form("n1", "n2", store=MemoryStore(), begin=open_accounts)
-            nodes.start("n3", store=MemoryStore())
-            await nodes.wait_formed("n1", "n2", "n3")
-            await trio.sleep(2)
-            assert await balances(nodes.systems["n1"], deposit(5)) == {"n1": {5}, "n2": {5}}
-
-    simulate(scenario, 1, quiet=True)
-
-
-def test_refused_database_stays_refused_when_its_node_becomes_the_oldest() -> None:
-    """Otherwise, entities would start again without their state while other nodes still have it."""
-
-    async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, begin=open_accounts) as nodes:
-            store = MemoryStore()
-            await nodes.form("n1", store=store)
-            assert await balances(nodes.systems["n1"], deposit(5)) == {"n1": {5}}
-            nodes.start("n2", store=MemoryStore())
-            await nodes.wait_formed("n1", "n2")
-            nodes.start("n3", store=store)
-            await nodes.wait_formed("n1", "n2", "n3")
-            sim.host("n1").terminate()
-            await nodes.wait_formed("n2", "n3")
-            await trio.sleep(2)
-            assert await balances(nodes.systems["n3"], Balance) == {"n3": {5}}
-            sim.host("n3").terminate()
-            await nodes.wait_formed("n2")
-            assert await balances(nodes.systems["n2"], Balance) == {"n2": {"refused"}}
 
     simulate(scenario, 1, quiet=True)
 

@@ -62,37 +62,39 @@ async def test_messages_of_a_failed_handler_are_not_delivered() -> None:
     def entity(entity_id: str) -> Behavior[str]:
         return reader(entity_id, received)
 
-    async with ClusteredActorSystem("news", "127.0.0.1", 0, "n1", store=MemoryStore()) as near:
-        seeds = [near.self_node.address]
-        async with ClusteredActorSystem("news", "127.0.0.1", 0, "n2", seed_nodes=seeds) as far:
-            for name, system in (("near", near), ("far", far)):
-                await system.wait_for(2)
-                for each in ("topic", "same topic"):
-                    system.pubsub.subscribe("news", system.spawn(reader(f"{each} {name}", received)))
-                system.pubsub.put(system.spawn(reader(f"path {name}", received), "reader"))
-            near.spawn(adapted(adapters, received))
-            local = near.spawn(reader("local", received))
-            remote = near.resolve(far.spawn(reader("remote", received)).address)
-            entities = near.spawn(Behaviors.sharded(entity, num_shards=2), "entity")
-            singleton = near.spawn(Behaviors.singleton(reader("singleton", received)), "singleton")
-            broadcast = near.spawn(Behaviors.broadcasted(reader("broadcast", received)), "broadcast")
-            while near.pubsub.count_subscribers("news") < 4:  # noqa: ASYNC110 - until the subscriptions of the other node arrive
+    store = MemoryStore()
+    async with (
+        ClusteredActorSystem("news", "127.0.0.1", 0, "n1", store=store) as near,
+        ClusteredActorSystem("news", "127.0.0.1", 0, "n2", store=store) as far,
+    ):
+        for name, system in (("near", near), ("far", far)):
+            await system.wait_for(2)
+            for each in ("topic", "same topic"):
+                system.pubsub.subscribe("news", system.spawn(reader(f"{each} {name}", received)))
+            system.pubsub.put(system.spawn(reader(f"path {name}", received), "reader"))
+        near.spawn(adapted(adapters, received))
+        local = near.spawn(reader("local", received))
+        remote = near.resolve(far.spawn(reader("remote", received)).address)
+        entities = near.spawn(Behaviors.sharded(entity, num_shards=2), "entity")
+        singleton = near.spawn(Behaviors.singleton(reader("singleton", received)), "singleton")
+        broadcast = near.spawn(Behaviors.broadcasted(reader("broadcast", received)), "broadcast")
+        while near.pubsub.count_subscribers("news") < 4:  # noqa: ASYNC110 - until the subscriptions of the other node arrive
+            await trio.sleep(0.01)
+
+        def send(message: str) -> None:
+            for ref in (local, remote, singleton, broadcast, near.entity_ref("entity", "one"), *adapters):
+                ref.tell(message)
+            entities.tell(ShardEnvelope("two", message))
+            near.pubsub.publish("news", message)
+            near.pubsub.send_to_all("/reader", message)
+            near.receptionist.tell(Find(SERVICE, reply_to=adapters[0]))
+
+        durable = near.spawn(sender(send))
+        for message in ("bad", "good"):
+            durable.tell(message)
+        with trio.fail_after(10):
+            while len(received) < 14:  # noqa: ASYNC110 - they come from two nodes
                 await trio.sleep(0.01)
-
-            def send(message: str) -> None:
-                for ref in (local, remote, singleton, broadcast, near.entity_ref("entity", "one"), *adapters):
-                    ref.tell(message)
-                entities.tell(ShardEnvelope("two", message))
-                near.pubsub.publish("news", message)
-                near.pubsub.send_to_all("/reader", message)
-                near.receptionist.tell(Find(SERVICE, reply_to=adapters[0]))
-
-            durable = near.spawn(sender(send))
-            for message in ("bad", "good"):
-                durable.tell(message)
-            with trio.fail_after(10):
-                while len(received) < 14:  # noqa: ASYNC110 - they come from two nodes
-                    await trio.sleep(0.01)
     assert [each for each in received if "bad" in each] == []
     found = {each.partition(":")[0] for each in received}
     paths = {f"{each} {name}" for each in ("topic", "same topic", "path") for name in ("near", "far")}

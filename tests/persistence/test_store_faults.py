@@ -660,12 +660,12 @@ async def test_store_that_returns_a_wrong_value_counts_as_unavailable(
 
     store = MemoryStore()
     answer.__qualname__ = f"WrongStore.{method}"
-    setattr(store, method, answer)
     async with (
         ClusteredActorSystem("bank", "127.0.0.1", 0, "n1", store=store) as system,
         system.events(StoreUnavailable) as failures,
         trio.open_nursery() as nursery,
     ):
+        setattr(store, method, answer)
         nursery.start_soon(anext, system.persisted_events(int))
         system.spawn(Behaviors.sharded(account_entity, num_shards=1, remember_entities=True), "account")
         system.entity_ref("account", "ann").tell(Balance(system.dead_letters))

@@ -450,22 +450,3 @@ def test_remembered_ids_are_found_with_another_number_of_shards() -> None:
     run_node(body, store, num_shards=7)
     after_restart = run_node(wait, store)
     assert [after_restart.actors(entity_id) for entity_id in IDS] == [0, *[1] * 9]
-
-
-def test_nodes_with_different_stores_log_an_error(caplog: pytest.LogCaptureFixture) -> None:
-    """D2: entities could not be found again after a move."""
-
-    async def scenario(sim: Simulation) -> None:
-        diary = Diary()
-
-        def begin(system: ClusteredActorSystem) -> None:
-            system.spawn(Behaviors.sharded(diary.behavior, num_shards=SHARDS, remember_entities=True), "cart")
-
-        async with cluster(sim, begin=begin) as nodes:
-            await nodes.form("n1", store=FaultyStore())
-            nodes.start("n2", store=FaultyStore())
-            await nodes.wait_formed("n1", "n2")
-            await trio.sleep(15)
-
-    run_cluster(scenario)
-    assert any("uses another database than this one" in each for each in caplog.messages)
