@@ -9,13 +9,13 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, TypeVarTuple, cast, get_args, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, TypeVarTuple, cast, get_args, overload
 
 import msgspec
 
 from casty_trio.errors import AskTimeoutError, UsageError
 from casty_trio.settings import ASK_TIMEOUT, Overflow
-from casty_trio.validation import check_choice, check_count, check_seconds
+from casty_trio.validation import check_choice, check_count, check_number, check_seconds
 
 if TYPE_CHECKING:
     import logging
@@ -93,6 +93,10 @@ class BoundFactory(Protocol[R_co, M_co]):
     def __call__(self, reply_to: ActorRef[R_co], bound: Any = ..., /) -> M_co: ...
 
 
+MOST_OVERDUE: Final = 1e9
+"""Seconds for which a new timer is overdue at most, about 30 years. Databases cannot store all times."""
+
+
 class Timers(ABC, Generic[M_contra]):
     """Timers of an actor, by name; the value of ``ctx.timers``.
 
@@ -104,11 +108,13 @@ class Timers(ABC, Generic[M_contra]):
     def once(self, name: str, delay: float, message: M_contra) -> None:
         """Send a message to this actor after ``delay`` seconds. It replaces an earlier timer of the same name.
 
+        A delay may be negative, as ``due - now`` after the due time. Such timers fire at once, the earliest one first.
+
         Raises:
-            SettingsError: the delay is negative.
+            SettingsError: the delay is not a number.
         """
-        check_seconds(f"the delay of timer {name!r}", delay)
-        self._start(name, delay, message, None)
+        check_number(f"the delay of timer {name!r}", delay, "seconds", -math.inf)
+        self._start(name, max(delay, -MOST_OVERDUE), message, None)
 
     def periodic(self, name: str, interval: float, message: M_contra) -> None:
         """Send a message to this actor every ``interval`` seconds. It replaces an earlier timer of the same name.

@@ -1022,16 +1022,16 @@ class ActorInbox:
                 self.timers[stored.name] = None
             if stored.name and stored.delay:
                 self._cell.extras.timers.restore(stored.name, stored.delay)
+            if stored.is_future:
                 continue
             due += 1
             if self._repeats_left:
                 self._repeated.add(stored.position)
             if stored.position in self._unhandled:
                 continue
-            if not stored.name:  # a failed message that is not due yet holds back the later ones
-                is_blocked = is_blocked or (stored.failures > 0 and stored.delay > 0)
-                if is_blocked:
-                    continue
+            is_blocked = is_blocked or (stored.failures > 0 and stored.delay > 0)
+            if is_blocked:  # a failed message or timer that is not due yet holds back the later ones
+                continue
             items.append(self._decode(stored))
         if due < limit:
             self._repeats_left = 0

@@ -17,7 +17,10 @@ from casty_trio.model.entity import hash_of
 from casty_trio.model.member_table import MemberChange
 from casty_trio.persistence.age import AGE_COUNTER
 from casty_trio.persistence.layout import check_layout
+from casty_trio.persistence.message_order import in_order
 from casty_trio.persistence.store import (
+    FIRST_DUE,
+    KEEP_FIRST_DUE,
     LAST_POSITION,
     MOST_FAILURES,
     MOST_FORGOTTEN,
@@ -70,11 +73,13 @@ CREATE INDEX IF NOT EXISTS casty_tag_position ON casty_tag USING hash (position)
 CREATE TABLE IF NOT EXISTS casty_message (
     position bigserial PRIMARY KEY, kind text NOT NULL, id text NOT NULL, message bytea NOT NULL,
     name text NOT NULL, due timestamptz NOT NULL,
-    failures integer NOT NULL DEFAULT 0, attempts integer NOT NULL DEFAULT 0
+    failures integer NOT NULL DEFAULT 0, attempts integer NOT NULL DEFAULT 0, first_due timestamptz
 );
-CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, position);
-CREATE INDEX IF NOT EXISTS casty_message_waiting ON casty_message (due, position);
-CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, due) WHERE name <> '';
+CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, name, position);
+CREATE INDEX IF NOT EXISTS casty_message_waiting ON casty_message (due, position) WHERE name = '';
+CREATE INDEX IF NOT EXISTS casty_message_timer_due ON casty_message (due, position) WHERE name <> '';
+CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, coalesce(first_due, due), position)
+    WHERE name <> '';
 CREATE TABLE IF NOT EXISTS casty_answer (ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL, kind text, id text);
 CREATE INDEX IF NOT EXISTS casty_answer_actor ON casty_answer (kind, id) WHERE kind IS NOT NULL;
 CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at);
@@ -244,7 +249,7 @@ A position is at least the time in microseconds. After a failover or a restored 
 events, but readers continue after the positions that they have seen. It is also above all stored positions, because logical
 replication does not copy sequences."""
 
-CHANGE_MESSAGES: Final = """
+CHANGE_MESSAGES: Final = f"""
 , own AS MATERIALIZED ( -- the handled and failed messages, if they belong to the committing actor
     SELECT w.position, w.has_failed FROM unnest(?::int[], ?::bigint[], ?::bool[]) AS w(n, position, has_failed)
     JOIN accepted a USING (n)
@@ -257,7 +262,7 @@ CHANGE_MESSAGES: Final = """
 ), removed AS (
     DELETE FROM casty_message WHERE position = ANY(ARRAY(SELECT position FROM ended))
 ), failed AS (
-    UPDATE casty_message SET failures = failures + 1, due = now() + ? * interval '1 second'
+    UPDATE casty_message SET failures = failures + 1, due = now() + ? * interval '1 second', {KEEP_FIRST_DUE}
     WHERE position = ANY(ARRAY(SELECT position FROM own EXCEPT SELECT position FROM ended))
 ), sent AS (
     INSERT INTO casty_message (kind, id, message, name, due)
@@ -382,20 +387,21 @@ REFUSALS: Final = ("22", "23", "54", "P0", "XX001", "XX002")
 triggers, and damaged rows or indexes."""
 
 MESSAGE_COLUMNS: Final = (
+    f"extract(epoch FROM {FIRST_DUE} - now())::float8, "
     "kind, id, message, name, greatest(0, extract(epoch FROM due - now())::float8), position, failures, attempts"
 )
 MESSAGES: Final = f"""
 SELECT m.* FROM unnest(?::text[], ?::text[]) AS w(kind, id) CROSS JOIN LATERAL (
     (
         SELECT {MESSAGE_COLUMNS} FROM casty_message
-        WHERE (kind, id) = (w.kind, w.id) AND failures < ? AND (name = '' OR due <= now())
+        WHERE (kind, id) = (w.kind, w.id) AND failures < ? AND name = ''
         ORDER BY position LIMIT ?
     ) UNION ALL (
         SELECT {MESSAGE_COLUMNS} FROM casty_message
-        WHERE (kind, id) = (w.kind, w.id) AND failures < ? AND name <> '' AND due > now()
-        ORDER BY due LIMIT ?
+        WHERE (kind, id) = (w.kind, w.id) AND failures < ? AND name <> ''
+        ORDER BY {FIRST_DUE}, position LIMIT ?
     )
-) AS m ORDER BY m.position
+) AS m
 """
 
 
@@ -576,8 +582,8 @@ class PostgresStore(SqlStore):
         await self._execute(RELEASE, *_columns(3, [(claim.kind, claim.entity_id, claim.number) for claim in claims]))
 
     async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
-        rows = await self._execute(MESSAGES, *_columns(2, keys), MOST_FAILURES, limit, MOST_FAILURES, limit)
-        return [StoredMessage(*row) for row in rows]
+        rows = await self._execute(MESSAGES, *_columns(2, keys), MOST_FAILURES, limit, MOST_FAILURES, 2 * limit)
+        return in_order(rows, limit)
 
     async def events(self, tag: str | None, after: int, limit: int) -> list[StoredEvent]:
         if tag is None:

@@ -365,7 +365,7 @@ class PersistenceService:
             except CastyError as error:
                 self._runtime.log.error("a stored message for %s cannot be read: %s", cell.path, error)
                 self._runtime.dead_letter(error, cell.ref, "a stored message that cannot be read")
-        if len(stored) >= MOST_MESSAGES:  # there are more if a timer became due during the statement
+        if len(stored) >= MOST_MESSAGES:
             messages.append(MESSAGES_WAITING)
         cell.put_next(messages)
 

@@ -25,7 +25,10 @@ from casty_trio.model.entity import hash_of
 from casty_trio.model.member_table import MemberChange
 from casty_trio.persistence.age import AGE_COUNTER
 from casty_trio.persistence.layout import check_layout, refuse_unknown_layout
+from casty_trio.persistence.message_order import in_order
 from casty_trio.persistence.store import (
+    FIRST_DUE,
+    KEEP_FIRST_DUE,
     LAST_POSITION,
     MOST_FAILURES,
     MOST_FORGOTTEN,
@@ -107,11 +110,13 @@ TABLES: Final = (
     "CREATE INDEX IF NOT EXISTS casty_tag_position ON casty_tag (position)",
     """CREATE TABLE IF NOT EXISTS casty_message (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, message BLOB NOT NULL,
-        name TEXT NOT NULL, due REAL NOT NULL, failures INTEGER NOT NULL DEFAULT 0, attempts INTEGER NOT NULL DEFAULT 0
+        name TEXT NOT NULL, due REAL NOT NULL, failures INTEGER NOT NULL DEFAULT 0, attempts INTEGER NOT NULL DEFAULT 0,
+        first_due REAL
     )""",
-    "CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, position)",
-    "CREATE INDEX IF NOT EXISTS casty_message_due ON casty_message (due)",
-    "CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, due) WHERE name <> ''",
+    "CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, name, position)",
+    "CREATE INDEX IF NOT EXISTS casty_message_due ON casty_message (due) WHERE name = ''",
+    "CREATE INDEX IF NOT EXISTS casty_message_timer_due ON casty_message (due) WHERE name <> ''",
+    f"CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, {FIRST_DUE}) WHERE name <> ''",
     """CREATE TABLE IF NOT EXISTS casty_answer (
         ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL, kind TEXT, id TEXT
     ) WITHOUT ROWID""",
@@ -153,17 +158,16 @@ FROM casty_entity e WHERE empty_since < {AGE_COUNTER} - ? LIMIT ?
 """
 
 OWN_MESSAGES: Final = f"""
-SELECT kind, id, message, name, max(0.0, round(due - :now, 6)) AS delay, position, failures, attempts
+SELECT {FIRST_DUE}, kind, id, message, name, max(0.0, round(due - :now, 6)), position, failures, attempts
 FROM casty_message WHERE kind = :kind AND id = :id AND failures < {MOST_FAILURES}
 """
 
 MESSAGES: Final = f"""
-SELECT * FROM ({OWN_MESSAGES} AND (name = '' OR delay = 0) ORDER BY position LIMIT :limit)
-UNION ALL SELECT * FROM ({OWN_MESSAGES} AND name <> '' AND due > :now AND delay > 0 ORDER BY due LIMIT :limit)
-ORDER BY position
+SELECT * FROM ({OWN_MESSAGES} AND name = '' ORDER BY position LIMIT :limit)
+UNION ALL SELECT * FROM ({OWN_MESSAGES} AND name <> '' ORDER BY {FIRST_DUE}, position LIMIT 2 * :limit)
 """
 """Delays are rounded. Otherwise, a rounding error could leave a tiny delay when a timer is due. The clock of a test would
-never pass it, because such a clock advances only while all tasks sleep. ``due > :now`` lets SQLite use the index."""
+never pass it, because such a clock advances only while all tasks sleep."""
 
 
 class SqliteTables(SqlStore):
@@ -195,7 +199,7 @@ class SqliteTables(SqlStore):
             given = [{"kind": kind, "id": entity_id, "limit": limit, "now": now} for kind, entity_id in keys]
             return [row for each in given for row in database.connection.execute(MESSAGES, each)]
 
-        return [StoredMessage(*row) for row in await self._run(select)]
+        return in_order(await self._run(select), limit)
 
     async def forget_answers(self, age: float) -> None:
         old = f"SELECT ask FROM casty_answer WHERE at < {AGE_COUNTER} - ? LIMIT ?"
@@ -548,7 +552,8 @@ def _commit_messages(database: sqlite3.Connection, commit: StateCommit) -> None:
         database.executemany(delete, [(position, *key) for position in commit.handled])
     if commit.failed:
         update = (
-            "UPDATE casty_message SET failures = failures + 1, due = now() + ? WHERE position = ? AND kind = ? AND id = ?"
+            f"UPDATE casty_message SET failures = failures + 1, due = now() + ?, {KEEP_FIRST_DUE} "
+            "WHERE position = ? AND kind = ? AND id = ?"
         )
         database.executemany(update, [(RETRY_DELAY, position, *key) for position in commit.failed])
     if commit.cancels_timers:

@@ -21,6 +21,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
+from itertools import takewhile
 from queue import SimpleQueue
 from socket import socket, socketpair  # noqa: TID251 - for the thread of a database, which simulations refuse
 from typing import Any, Final, Generic, LiteralString, Protocol, TypeAlias, TypeVar
@@ -51,6 +52,9 @@ MessageId: TypeAlias = int | str
 
 RETRY_DELAY: Final = 1.0
 """Seconds after which an actor gets a stored message again whose handler has failed."""
+
+LONGEST_PAUSE: Final = 2 * RETRY_DELAY
+"""Seconds. If a failed message is due still later, the clock of the store has jumped back, and the message is due now."""
 
 MOST_IDS: Final = 10_000
 """The largest number of remembered entities that one statement reads. Durable actors wait meanwhile."""
@@ -151,7 +155,8 @@ class StoredMessage(msgspec.Struct, frozen=True):
         message: the encoded message.
         name: name of the timer that has sent it; empty for a message of another actor.
         delay: seconds until the timer fires. After a failure of the handler: until the next attempt. The store counts them
-            from the commit, by its own clock, because the clocks of nodes differ.
+            from the commit, by its own clock, because the clocks of nodes differ. A new timer that is overdue has a
+            negative delay.
         position: number of the message among all in the store, in the order of one sender's commits; 0 for a new one.
         failures: how often its handler has failed.
         attempts: see `StateStore.record_attempts`.
@@ -165,6 +170,11 @@ class StoredMessage(msgspec.Struct, frozen=True):
     position: int = 0
     failures: int = 0
     attempts: int = 0
+
+    @property
+    def is_future(self) -> bool:
+        """Whether this is a timer that has not fired yet."""
+        return bool(self.name) and self.delay > 0 and not self.failures
 
 
 class DueMessage(msgspec.Struct, frozen=True):
@@ -377,10 +387,14 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
-        """Return messages that wait for some actors, each given by its kind and id, in the order of their positions.
+        """Return messages that wait for some actors, each given by its kind and id.
 
-        For each actor, these are at most ``limit`` messages of other actors and fired timers, and the next ``limit`` timers
-        that have not fired yet. Messages that are set aside are left out.
+        For each actor, these are its first ``limit`` messages of other actors and fired timers, followed by the next
+        ``limit`` timers that have not fired yet. Messages that are set aside are left out.
+
+        Messages of other actors have the order of their positions, and timers that of their due times. A timer precedes a
+        message only if it was set and was due before the message was stored. A failure does not change this order. If the
+        clock jumps back, messages of other actors stay due.
         """
 
     @abstractmethod
@@ -422,15 +436,16 @@ class StateStore(MemberStore):
     async def take_messages(self, kind: str, entity_id: str, limit: int) -> list[StoredMessage]:
         """Delete and return the next messages for an entity that is not durable.
 
-        The result contains only messages that are due. A timer stays in the store until its time. There are timers if an
-        earlier version of the entity was durable.
+        The result contains those of `messages` that are due. A timer stays in the store until its time. There are timers
+        if an earlier version of the entity was durable.
         """
 
     @abstractmethod
     async def waiting(self, after: DueMessage | None, limit: int) -> list[DueMessage]:
         """Return the next messages that are due, in the order of the times from which they are due.
 
-        All nodes call this method each second, so it must not read the timers that are due later.
+        Messages of other actors are due even if the clock has jumped back to a time before their commit. All nodes call this
+        method each second, so it must not read the timers that are due later.
 
         Parameters:
             after: the last message that the caller has seen, which may be deleted by now; None for none.
@@ -510,6 +525,12 @@ class StateStore(MemberStore):
 COLUMNS: Final = "kind, id, message, name, 0 AS delay, position, failures, attempts"
 """The columns of a `StoredMessage` that is due."""
 
+FIRST_DUE: Final = "coalesce(first_due, due)"
+"""The time at which a message was first due; see `persistence.message_order`."""
+
+KEEP_FIRST_DUE: Final = f"first_due = {FIRST_DUE}"
+"""Belongs to each statement that changes ``due``."""
+
 IS_OWNER: Final = (
     "EXISTS (SELECT 1 FROM casty_entity e WHERE e.kind = ? AND e.id = ? AND (cluster, term, number) = (?, ?, ?))"
 )
@@ -518,6 +539,11 @@ RECORD_MESSAGE: Final = f"""
 UPDATE casty_message SET attempts = ?, failures = coalesce(CAST(? AS integer), failures)
 WHERE position = ? AND kind = ? AND id = ? AND {IS_OWNER} RETURNING 1
 """
+
+DUE_MESSAGES: Final = "name = '' AND (failures = 0 OR due <= now() OR due > now() + '2')"
+"""The messages of other actors that are due. Both databases read the last text as seconds; it is `LONGEST_PAUSE`."""
+
+DUE_TIMERS: Final = "name <> '' AND due <= now()"
 
 ATTEMPTS_OF: Final = "attempts/"
 """The prefix of the rows in the table ``answer`` that contain the attempts of an ask. They expire like its reply."""
@@ -642,19 +668,23 @@ class SqlStore(StateStore):
 
     async def waiting(self, after: DueMessage | None, limit: int) -> list[DueMessage]:
         later, place = ("AND (due, position) > (?, ?)", (after.due, after.position)) if after else ("", ())
+        first: LiteralString = "ORDER BY due, position LIMIT ?"
+        rows = f"SELECT kind, id, due, position FROM casty_message WHERE failures < ? {later}"
         query = (
-            f"SELECT kind, id, due, position FROM casty_message WHERE due <= now() AND failures < ? {later} "
-            "ORDER BY due, position LIMIT ?"
+            f"SELECT * FROM ({rows} AND {DUE_MESSAGES} {first}) AS messages "
+            f"UNION ALL SELECT * FROM ({rows} AND {DUE_TIMERS} {first}) AS timers {first}"
         )
-        return [DueMessage(*row) for row in await self._execute(query, MOST_FAILURES, *place, limit)]
+        given = MOST_FAILURES, *place, limit
+        return [DueMessage(*row) for row in await self._execute(query, *given, *given, limit)]
 
     async def take_messages(self, kind: str, entity_id: str, limit: int) -> list[StoredMessage]:
-        # With "position IN (SELECT ...)", PostgreSQL may read all rows of a table that was empty when it made its plan.
-        due = "FROM casty_message WHERE kind = ? AND id = ? AND failures < ? AND due <= now()"
-        last = f"SELECT max(position) FROM (SELECT position {due} ORDER BY position LIMIT ?) AS taken"
-        given = kind, entity_id, MOST_FAILURES
-        rows = await self._execute(f"DELETE {due} AND position <= ({last}) RETURNING {COLUMNS}", *given, *given, limit)
-        return sorted((StoredMessage(*row) for row in rows), key=lambda message: message.position)
+        due = list(takewhile(lambda message: not message.delay, await self.messages([(kind, entity_id)], limit)))
+        if not due:
+            return []
+        marks: list[LiteralString] = ["?"] * len(due)
+        statement = f"DELETE FROM casty_message WHERE position IN ({', '.join(marks)}) RETURNING position"
+        taken = {position for (position,) in await self._execute(statement, *(message.position for message in due))}
+        return [message for message in due if message.position in taken]  # another owner may have taken some
 
     async def set_aside(self, after: int, limit: int) -> list[StoredMessage]:
         query = f"SELECT {COLUMNS} FROM casty_message WHERE failures >= ? AND position > ? ORDER BY position LIMIT ?"
@@ -662,7 +692,9 @@ class SqlStore(StateStore):
 
     async def resolve(self, position: int, *, retry: bool) -> bool:
         change: LiteralString = (
-            "UPDATE casty_message SET attempts = 0, failures = 0, due = now()" if retry else "DELETE FROM casty_message"
+            f"UPDATE casty_message SET attempts = 0, failures = 0, due = now(), {KEEP_FIRST_DUE}"
+            if retry
+            else "DELETE FROM casty_message"
         )
         statement = f"{change} WHERE position = ? AND failures >= ? RETURNING 1"
         return bool(await self._execute(statement, position, MOST_FAILURES))

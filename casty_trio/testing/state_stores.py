@@ -348,18 +348,18 @@ async def _check_messages(one: StateStore, other: StateStore) -> None:
     await _commit(one, StateCommit(bob, 0, 3, handled=(first,), messages=timers))
     await _commit(one, StateCommit(bob, 0, 3, messages=(to_bob(b"never", "never", LONGEST_TIME),)))
     await _commit(one, StateCommit(bob, 0, 3, cancelled=("never",)))
-    _expect(await texts(), [b"2", b"3", b"late", b"soon", b"now"], "messages() also returns the next timers")
+    _expect(await texts(), [b"2", b"3", b"now", b"soon", b"late"], "messages() also returns the next timers")
     _expect(await texts(limit=1), [b"2", b"soon"], "messages() returns the timers that are due first")
-    late = (await other.messages([key], 100))[2].delay
+    late = (await other.messages([key], 100))[-1].delay
     _require(2e6 - 1e3 < late <= 2e6, f"messages() returns the remaining delay, not {late}")
     await _commit(one, StateCommit(bob, 0, 4, cancelled=("now", "soon"), messages=(to_bob(b"again", "soon", 1e6),)))
-    _expect(await texts(), [b"2", b"3", b"late", b"again"], "a commit replaces and cancels timers")
+    _expect(await texts(), [b"2", b"3", b"again", b"late"], "a commit replaces and cancels timers")
 
     [row] = await other.claim([replace(bob, number=9)])
     _require(row is not None and row.has_messages, "claim() tells whether messages wait")
     refused = StateCommit(bob, 0, 5, handled=(second,), failed=(third,), cancelled=("late",), messages=(to_bob(b"no"),))
     _require(await one.commit([refused]) == [False], "a commit with a former claim is refused")
-    _expect(await texts(), [b"2", b"3", b"late", b"again"], "a refused commit changes no message")
+    _expect(await texts(), [b"2", b"3", b"again", b"late"], "a refused commit changes no message")
 
 
 async def _check_answers(one: StateStore, other: StateStore) -> None:
@@ -426,7 +426,8 @@ async def _check_due_messages(one: StateStore, other: StateStore) -> None:
     messages = *timers, StoredMessage(*key, b"now"), StoredMessage(*key, b"aside")
     await one.claim([bob])
     await _commit(one, StateCommit(bob, 0, 1, messages=messages))
-    soon, _, now, aside = (each.position for each in await other.messages([key], 10))
+    positions = {each.message: each.position for each in await other.messages([key], 10)}
+    soon, now, aside = positions[b"soon"], positions[b"now"], positions[b"aside"]
     for number in range(MOST_FAILURES):
         await _commit(one, StateCommit(bob, 0, 2 + number, failed=(aside,)))
     await trio.sleep(RETRY_DELAY + 0.1)  # until the first timer is due, and the failed message would be
@@ -437,6 +438,25 @@ async def _check_due_messages(one: StateStore, other: StateStore) -> None:
     _expect(await other.waiting(everything[0], 2), everything[1:3], "waiting() continues after a message")
     _require(await one.resolve(aside, retry=False), "resolve() returns True if the message was set aside")
     _expect(await other.set_aside(0, 10), [], "resolve(retry=False) deletes the message")
+
+
+async def _check_order(one: StateStore, other: StateStore) -> None:
+    bob, key = _claim("bob", 1, kind="ordered"), ("ordered", "bob")
+
+    async def texts(limit: int) -> list[bytes]:
+        return [each.message for each in await other.messages([key], limit)]
+
+    await one.claim([bob])
+    timers = (StoredMessage(*key, b"%d" % number, str(number), (number - 10) * 1e8) for number in (4, 2, 5, 3, 1))
+    await _commit(one, StateCommit(bob, 0, 1, messages=(StoredMessage(*key, b"first"), *timers)))
+    await _commit(one, StateCommit(bob, 0, 2, messages=(StoredMessage(*key, b"last"),)))
+    expected = [b"first", b"1", b"2", b"3", b"4", b"5", b"last"]
+    for limit in (10, 2):
+        _expect(await texts(limit), expected[:limit], "timers follow earlier messages, in the order of their due times")
+    first = await one.take_messages(*key, 2)
+    _expect([each.message for each in first], expected[:2], "take_messages() has the order of messages()")
+    await _commit(one, StateCommit(bob, 0, 3, failed=((await other.messages([key], 1))[0].position,)))
+    _expect(await texts(10), expected[2:], "a timer keeps its place after a failure")
 
 
 async def _check_failed_messages(one: StateStore, other: StateStore) -> None:
@@ -651,6 +671,7 @@ CHECKS: Final = (
     _check_age,
     _check_messages,
     _check_due_messages,
+    _check_order,
     _check_failed_messages,
     _check_interruptions,
     _check_attempts,

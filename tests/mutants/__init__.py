@@ -169,6 +169,42 @@ MUTANTS = [
         ("GuardedCoroutine.send", "gate.time_left <= 0", "False"),
     ),
     _mutant(
+        "D4-refused",
+        "a stored message whose change is refused comes again and again",
+        "persistence/test_database_errors.py::test_stored_message_whose_change_is_refused_is_set_aside",
+        ("DurableActor.set_cause_aside", "item is not None", "False"),
+    ),
+    _mutant(
+        "D5-locked",
+        "a locked row counts as refused, and its actor stops",
+        "persistence/test_refused_changes.py::test_actor_whose_row_is_locked_waits_while_others_work",
+        ("BatchQueue.failed", "isinstance(error, RefusalError)", "True"),
+    ),
+    _mutant(
+        "D6-age",
+        "each node adds its time to the age of replies",
+        "persistence/test_age.py::test_reply_stays_for_ten_minutes_with_any_number_of_nodes",
+        ("count_age", "advance(seen, step)", "advance(await advance(0, 0), step)"),
+    ),
+    _mutant(
+        "D7-order",
+        "overdue timers fire in the order of their creation",
+        "persistence/test_message_order.py::test_overdue_timers_fire_in_the_order_of_their_due_times",
+        ("_of_one_actor", "(row.first_due, row.message.position)", "row.message.position"),
+    ),
+    _mutant(
+        "D7-overtake",
+        "a timer overtakes a message that was stored before it was due",
+        "persistence/test_message_order.py::test_timer_fires_between_the_messages_before_and_after_its_due_time",
+        ("_merge", "timers[0].first_due < stored_at", "True"),
+    ),
+    _mutant(
+        "D8-clock",
+        "messages wait after the clock of the store has jumped back",
+        "persistence/test_message_order.py::test_jump_of_the_clock_neither_reorders_nor_delays_messages",
+        ("_without_jump", "message.delay > longest", "False"),
+    ),
+    _mutant(
         "D9-crash",
         "a stored message that has ended its node runs again without a record",
         "persistence/test_poison_messages.py::test_poison_timer_is_reported_and_can_be_sent_again",

@@ -28,6 +28,7 @@ async def test_reply_stays_if_the_clock_of_the_store_jumps_forward(autojump_cloc
 
 @pytest.mark.parametrize("nodes", [1, 4])
 async def test_reply_stays_for_ten_minutes_with_any_number_of_nodes(autojump_clock: MockClock, nodes: int) -> None:
+    """D6."""
     store, began = await store_with_reply(), trio.current_time()
     async with AsyncExitStack() as systems:
         for _ in range(nodes):

@@ -207,11 +207,12 @@ MISTAKES = {
     "removes rows of shards": ("kind LIKE '%/%' OR", ""),
     "forgets removed revisions": ("VALUES (1, max(?,", "VALUES (1, min(?,"),
     "releases claims of new owners": ("claim = ? AND revision = origin", "? <> 0 AND revision = origin"),
-    "finds messages that are set aside": ("due <= now() AND failures < ?", "due <= now() AND ? > 0"),
+    "finds messages that are set aside": ("casty_message WHERE failures < ?", "casty_message WHERE ? > 0"),
+    "reads timers in the order of positions": ("ORDER BY coalesce(first_due, due), position", "ORDER BY position"),
+    "forgets when a failed timer was due": ("first_due = coalesce(first_due, due)", "first_due = NULL"),
     "finds messages in the order of positions": ("ORDER BY due, position LIMIT", "ORDER BY position LIMIT"),
     "finds messages without a limit": ("ORDER BY due, position LIMIT ?", "ORDER BY due, position LIMIT 1000 + ?"),
     "repeats failed messages at once": ("failures + 1, due = now() + ?", "failures + 1, due = now() + 0 * ?"),
-    "repeats messages late after resolve()": ("failures = 0, due = now()", "failures = 0, due = now() + 1000"),
     "keeps released claims": ("UPDATE casty_entity SET claim = 0 WHERE", "UPDATE casty_entity SET claim = claim WHERE"),
     "records attempts of former owners": ("(cluster, term, number) = (?", "(cluster, term, number) >= (?"),
     "keeps attempts after resolve()": ("attempts = 0, failures = 0", "failures = 0"),
@@ -272,7 +273,7 @@ async def postgres_store() -> AsyncGenerator[tuple[PostgresStore, psycopg.Connec
 
 async def test_search_of_sqlite_does_not_read_future_timers() -> None:
     store = MemoryStore()
-    assert "INDEX casty_message_due (due<?)" in await plan_of(store.waiting(None, 10), store, "EXPLAIN QUERY PLAN ")
+    assert "INDEX casty_message_timer_due (due<?)" in await plan_of(store.waiting(None, 10), store, "EXPLAIN QUERY PLAN ")
 
 
 async def test_actor_with_many_stored_messages_does_not_read_them_all_at_once() -> None:
@@ -311,7 +312,7 @@ async def test_search_of_postgres_does_not_read_former_pages_again() -> None:
         )
         connection.execute("ANALYZE")
         last = (await store.waiting(None, 20_000))[-1]
-        assert "Index Cond: ((due <= now()) AND (ROW(due, " in await plan_of(store.waiting(last, 10), store)
+        assert "Index Cond: (ROW(due, " in await plan_of(store.waiting(last, 10), store)
 
 
 @pytest.mark.slow
@@ -546,7 +547,7 @@ async def test_sqlite_store_waits_for_its_file_lock(tmp_path: Path) -> None:
     finished = trio.Event()
 
     async def take() -> None:
-        await store.take_messages("cart", "ann", 10)
+        await store.claim([StateClaim("cart", "ann", 1)])
         finished.set()
 
     async with trio.open_nursery() as nursery:

@@ -256,7 +256,7 @@ def test_timers_are_effects_and_fire_on_demand() -> None:
 
 
 def test_invalid_timer_delays_are_refused() -> None:
-    for act in (lambda ctx: ctx.timers.once("t", -1, 1), lambda ctx: ctx.timers.periodic("t", 0, 1)):
+    for act in (lambda ctx: ctx.timers.once("t", float("nan"), 1), lambda ctx: ctx.timers.periodic("t", 0, 1)):
         with pytest.raises(SettingsError):
             BehaviorTestKit(caller()).run(act)
 
