@@ -176,6 +176,7 @@ class Gossip:
         self._seeds_are_fixed = seeds is not None
         self._former_members = tuple(former_members)
         self._required = required
+        self._moves = moves
         self._leaving = False
         founders = None if seeds is None else self._contacts
         found_after = now + MOVE_TIMEOUT + settings.contact_interval if moves else -math.inf
@@ -264,7 +265,7 @@ class Gossip:
         if own is not None and own.joined:
             return self._found(now, table.cluster)
         if former is not None and former.cluster != table.cluster:
-            self._bootstrap = Bootstrap(self.me, None, now, found_after=math.inf)
+            self._bootstrap = Bootstrap(self.me, None, now, found_after=math.inf, moves=self._moves)
         self._bootstrap.set_seeds(now, self._contacts)
         return []
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -21,6 +22,7 @@ from casty_trio import (
     KeepLease,
     KeepMajority,
     KeepOldest,
+    MemberChange,
     MemoryStore,
     StaleOwnerError,
     StaticQuorum,
@@ -32,6 +34,20 @@ from tests.sim.splits import ExpiringLease, KeepBoth
 NODES = ("n1", "n2", "n3", "n4", "n5")
 SMALL, LARGE = ("n1", "n2"), ("n3", "n4", "n5")
 IDS = ("ann", "bob", "cat", "dan")
+
+
+class SlowToMark(MemoryStore):
+    """A store in which both sides of a partition can commit: it marks members only after a minute, and one at a time."""
+
+    _first_attempt = math.inf
+
+    async def change_members(self, system: str, change: MemberChange) -> bool:
+        if change.removed and change.row is None:
+            self._first_attempt = min(self._first_attempt, trio.current_time())
+            if len(change.removed) > 1 or trio.current_time() < self._first_attempt + 60:
+                raise ConnectionError("the table of members is locked")
+            self._first_attempt = math.inf
+        return await super().change_members(system, change)
 
 
 def counter(name: str | None = None, **keywords: Any) -> Behavior[ActorRef[int]]:
@@ -133,14 +149,30 @@ def test_c9_entities_continue_from_the_changes_of_the_side_that_has_yielded(reme
 
     async def scenario(sim: Simulation) -> None:
         begin = partial(spawn_counters, remember_entities=remember)
-        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=MemoryStore(), begin=begin) as nodes:
+        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), begin=begin) as nodes:
             await nodes.form("n1", "n2", "n3")
             for number, (alone, others) in enumerate([("n3", ("n1", "n2")), ("n2", ("n1", "n3"))][:splits]):
                 await split_until_both_continue(nodes, [alone], others)
                 assert await count(nodes.systems[alone]) == [2 * number + 1] * len(IDS)
                 nodes.heal([alone], others)
-                await nodes.wait_formed("n1", "n2", "n3")
+                await nodes.wait_formed("n1", "n2", "n3", within=90)
                 assert await count(nodes.systems["n1"]) == [2 * number + 2] * len(IDS)
+
+    run(scenario)
+
+
+def test_c9_entities_continue_from_the_changes_of_a_side_that_was_marked_late() -> None:
+    """C9: its nodes have crashed, so none of them joins and reports that it has continued."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), begin=spawn_counters) as nodes:
+            await nodes.form("n1", "n2", "n3")
+            await split_until_both_continue(nodes, ["n3"], ["n1", "n2"])
+            await count(nodes.systems["n1"])
+            assert await count(nodes.systems["n3"]) == [2] * len(IDS)
+            sim.host("n3").crash()
+            await trio.sleep(60)
+            assert await count(nodes.systems["n1"]) == [3] * len(IDS)
 
     run(scenario)
 
@@ -159,14 +191,14 @@ def test_c9_entity_that_only_the_yielding_side_has_remembered_starts_again() -> 
         system.spawn(Behaviors.sharded(entity, num_shards=1, remember_entities=True), "job")
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=MemoryStore(), begin=begin) as nodes:
+        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), begin=begin) as nodes:
             await nodes.form("n1", "n2", "n3")
             await split_until_both_continue(nodes, ["n3"], ["n1", "n2"])
             await trio.sleep(5)
             nodes.systems["n3"].entity_ref("job", "ann").tell("start")
             await trio.sleep(5)
             nodes.heal(["n3"], ["n1", "n2"])
-            await nodes.wait_formed("n1", "n2", "n3")
+            await nodes.wait_formed("n1", "n2", "n3", within=90)
             await trio.sleep(5)
             assert running == ["ann", "ann"]
 
@@ -177,7 +209,7 @@ def test_c9_entities_answer_although_the_side_that_claimed_them_never_returns() 
     """C9: so the other side cannot learn its terms from it."""
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=MemoryStore(), begin=spawn_counters) as nodes:
+        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), begin=spawn_counters) as nodes:
             await nodes.form("n1", "n2", "n3")
             await split_until_both_continue(nodes, ["n3"], ["n1", "n2"])
             await count(nodes.systems["n3"])
@@ -194,7 +226,7 @@ def test_c9_durable_singleton_continues_from_the_changes_of_the_side_that_has_yi
         refs[system.self_node.node_id] = system.spawn(Behaviors.singleton(counter(entity_id="total")), "total")
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=MemoryStore(), begin=begin) as nodes:
+        async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), begin=begin) as nodes:
 
             async def ask(name: str) -> int:
                 return await nodes.systems[name].ask(refs[name], lambda reply_to: reply_to, timeout=20)
@@ -204,7 +236,7 @@ def test_c9_durable_singleton_continues_from_the_changes_of_the_side_that_has_yi
             await split_until_both_continue(nodes, ["n3"], ["n1", "n2"])
             assert await ask("n3") == 2
             nodes.heal(["n3"], ["n1", "n2"])
-            await nodes.wait_formed("n1", "n2", "n3")
+            await nodes.wait_formed("n1", "n2", "n3", within=90)
             assert await ask("n3") == 3
 
     run(scenario)

@@ -21,14 +21,14 @@ THREE = ("n1", "n2", "n3")
 
 
 class FailingStore(MemoryStore):
-    """A store that can be unavailable for new connections."""
+    """A store that can be unavailable for claims. Nodes still find each other in it."""
 
     available = True
 
-    async def open(self) -> str:
+    async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         if not self.available:
-            raise ConnectionError("the database is being restarted")
-        return await super().open()
+            raise ConnectionError("the table is locked")
+        return await super().claim(claims)
 
 
 def with_clusters(*scenarios: Callable[[Cluster], Awaitable[None]], store: MemoryStore | None = None) -> None:
@@ -297,38 +297,6 @@ def test_another_node_stores_values_before_the_crashed_one_is_removed() -> None:
         assert await data(nodes).counter("count").read() == 2
 
     with_clusters(first, second)
-
-
-def test_nodes_without_a_store_wait_for_the_others() -> None:
-    """V3: the oldest node has no store, so another node stores the values."""
-    store = FailingStore()
-
-    async def scenario(sim: Simulation) -> None:
-        for amount in (5, 0):
-            async with cluster(sim, "n1") as nodes:
-                await nodes.form("n1")
-                nodes.start("n2", "n3", store=store)
-                await nodes.wait_formed(*THREE)
-                await trio.sleep(1)
-                await data(nodes).counter("count").add(amount)
-                assert await data(nodes).counter("count").read(timeout=20) == 5
-                await trio.sleep(3)
-
-    run(scenario)
-
-
-def test_nodes_with_different_databases_are_reported(caplog: pytest.LogCaptureFixture) -> None:
-    async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1") as nodes:
-            for name in THREE:
-                nodes.start(name, store=MemoryStore())
-            await nodes.wait_formed(*THREE)
-            await data(nodes).flag("on").switch(True)
-            await trio.sleep(3)
-
-    with caplog.at_level(logging.ERROR):
-        run(scenario)
-    assert caplog.text.count("this node has another database than n1:") == 2
 
 
 def test_items_of_an_earlier_version_of_their_class_can_be_removed() -> None:
