@@ -1,13 +1,14 @@
-"""Asks that change durable entities on one node. Each reply waits until the new state is stored.
+"""Asks that change durable entities, from their node or from a client in another process. Each reply waits for a commit.
 
-python -m tests.bench.programs.durable {sqlite,postgres}
+python -m tests.bench.programs.durable {sqlite,postgres} [client]
 """
 
 from __future__ import annotations
 
 import sys
 import tempfile
-from contextlib import ExitStack
+from collections.abc import AsyncGenerator
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,10 +19,8 @@ from casty_trio import (
     ActorRef,
     Behavior,
     Behaviors,
+    ClusterClient,
     ClusteredActorSystem,
-    PostgresStore,
-    SqliteStore,
-    StateStore,
 )
 from tests.bench.programs.measuring import (
     CALLERS,
@@ -33,6 +32,7 @@ from tests.bench.programs.measuring import (
     print_result,
     timed,
 )
+from tests.bench.programs.serving import server
 from tests.persistence.postgres import postgres_server
 
 
@@ -55,44 +55,70 @@ def add_one(reply_to: ActorRef[int]) -> Add:
     return Add(1, reply_to)
 
 
-async def measure(store: StateStore) -> Result:
-    result: Result = {}
+@asynccontextmanager
+async def open_node(store: str) -> AsyncGenerator[ClusteredActorSystem]:
     async with ClusteredActorSystem("bench", "127.0.0.1", 0, "node-1", store=store) as system:
         system.spawn(Behaviors.sharded(counter), "counter")
+        await system.wait_for(1)
+        yield system
 
-        async def add(ref: ActorRef[Add], count: int) -> None:
-            for _ in range(count):
-                await system.ask(ref, add_one, timeout=60.0)
 
-        refs: list[ActorRef[Add]] = [system.entity_ref("counter", f"counter-{number}") for number in range(2 + CALLERS)]
-        one, busy, *many = refs
-        for ref in refs:
-            await add(ref, 1)  # loads the state
-        for key in ("first_ask_per_s", "ask_per_s"):
-            with timed(result, key, DURABLE_ASKS):
-                await add(one, DURABLE_ASKS)
-        with timed(result, "ask_64_per_s", CALLERS * DURABLE_CALLS):
-            async with trio.open_nursery() as nursery:
-                for ref in many:
-                    nursery.start_soon(add, ref, DURABLE_CALLS)
-        with timed(result, "busy_ask_per_s", CALLERS * DURABLE_BUSY_CALLS):
-            async with trio.open_nursery() as nursery:
-                for _ in range(CALLERS):
-                    nursery.start_soon(add, busy, DURABLE_BUSY_CALLS)
-        total: int = await system.ask(busy, lambda reply_to: Add(0, reply_to))
-        check(total, 1 + CALLERS * DURABLE_BUSY_CALLS)
+async def measure(asker: ClusteredActorSystem | ClusterClient) -> Result:
+    result: Result = {}
+
+    async def add(ref: ActorRef[Add], count: int) -> None:
+        for _ in range(count):
+            await asker.ask(ref, add_one, timeout=60.0)
+
+    refs: list[ActorRef[Add]] = [asker.entity_ref("counter", f"counter-{number}") for number in range(2 + CALLERS)]
+    one, busy, *many = refs
+    for ref in refs:
+        await add(ref, 1)  # loads the state
+    for key in ("first_ask_per_s", "ask_per_s"):
+        with timed(result, key, DURABLE_ASKS):
+            await add(one, DURABLE_ASKS)
+    with timed(result, "ask_64_per_s", CALLERS * DURABLE_CALLS):
+        async with trio.open_nursery() as nursery:
+            for ref in many:
+                nursery.start_soon(add, ref, DURABLE_CALLS)
+    with timed(result, "busy_ask_per_s", CALLERS * DURABLE_BUSY_CALLS):
+        async with trio.open_nursery() as nursery:
+            for _ in range(CALLERS):
+                nursery.start_soon(add, busy, DURABLE_BUSY_CALLS)
+    total: int = await asker.ask(busy, lambda reply_to: Add(0, reply_to))
+    check(total, 1 + CALLERS * DURABLE_BUSY_CALLS)
     return result
 
 
-def main(kind: str) -> None:
+async def measure_on_node(store: str) -> Result:
+    async with open_node(store) as system:
+        return await measure(system)
+
+
+async def measure_from_client(store: str) -> Result:
+    with server("-m", "tests.bench.programs.durable", "serve", store) as port:
+        async with ClusterClient([("127.0.0.1", int(port))], "bench") as client:
+            return await measure(client)
+
+
+async def serve(store: str) -> None:
+    """Run the node for the client, and print its port."""
+    async with open_node(store) as system:
+        print(system.address.port, flush=True)
+        await trio.sleep_forever()
+
+
+def main(kind: str, place: str = "node") -> None:
     with ExitStack() as stack:
-        store: StateStore
         if kind == "sqlite":
-            store = SqliteStore(Path(stack.enter_context(tempfile.TemporaryDirectory())) / "state.db")
+            store = str(Path(stack.enter_context(tempfile.TemporaryDirectory())) / "state.db")
         else:
-            store = PostgresStore(stack.enter_context(postgres_server()).get_uri())
-        print_result(trio.run(measure, store))
+            store = stack.enter_context(postgres_server()).get_uri()
+        print_result(trio.run(measure_from_client if place == "client" else measure_on_node, store))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    if sys.argv[1] == "serve":
+        trio.run(serve, sys.argv[2])
+    else:
+        main(*sys.argv[1:])
