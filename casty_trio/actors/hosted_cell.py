@@ -362,7 +362,8 @@ class HostedCell(ActorCell[Any]):
     # --- The end ------------------------------------------------------------------------------------------------------
 
     async def _stop_children(self, failure: Exception | None) -> None:
-        if self.told_to_stop and failure is None:
+        is_cancelled = trio.current_effective_deadline() == -math.inf  # with the system, so no setting gives it more time
+        if self.told_to_stop and failure is None and not is_cancelled:
             self._report_cancelled_work()
         await super()._stop_children(failure)
 

@@ -681,3 +681,24 @@ def test_wait_for_returns_although_shards_keep_waiting_for_work() -> None:
         await (await cluster.wait_started("n2")).wait_for(2, timeout=30)
 
     run_cluster(1, scenario)
+
+
+def test_cancelled_node_does_not_warn_about_the_work_of_its_entities(caplog: pytest.LogCaptureFixture) -> None:
+    """The program has asked for that. Whether an entity is told to stop before it is cancelled depends on the seed."""
+
+    def entity(entity_id: str) -> Behavior[str]:
+        def receive(ctx: ActorContext[str], message: str) -> None:
+            ctx.pipe_to_self(trio.sleep(100), mapper=str)
+
+        return Behaviors.receive(receive)
+
+    async def scenario(sim: Simulation) -> None:
+        with trio.move_on_after(1):
+            async with ClusteredActorSystem("shop", "n1", 1, "n1", env=sim.env("n1"), insecure=True) as system:
+                system.spawn(Behaviors.sharded(entity), "job")
+                system.entity_ref("job", "ann").tell("start")
+                await trio.sleep_forever()
+
+    for seed in range(20):
+        simulate(scenario, seed)
+    assert "work was cancelled" not in caplog.text
