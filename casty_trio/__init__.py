@@ -157,6 +157,7 @@ from casty_trio.model.lease import (
 )
 from casty_trio.model.member import Member as Member, MemberStatus as MemberStatus
 from casty_trio.model.member_table import MemberChange as MemberChange, MemberRow as MemberRow, MemberTable as MemberTable
+from casty_trio.model.projection import PersistedEvent as PersistedEvent, ProjectionStatus as ProjectionStatus
 from casty_trio.model.pubsub import (
     ClientReceptionist as ClientReceptionist,
     Delivery as Delivery,
@@ -202,10 +203,10 @@ from casty_trio.model.statistics import (
     StoreStatistics as StoreStatistics,
     SystemStatistics as SystemStatistics,
 )
-from casty_trio.persistence.event_reader import PersistedEvent as PersistedEvent
 from casty_trio.persistence.postgres_store import PostgresStore as PostgresStore
 from casty_trio.persistence.sqlite_store import MemoryStore as MemoryStore, SqliteStore as SqliteStore
 from casty_trio.persistence.store import (
+    CoveredEvent as CoveredEvent,
     Deletion as Deletion,
     DueMessage as DueMessage,
     StateClaim as StateClaim,

@@ -21,9 +21,11 @@ order in which they need it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from types import NoneType
 from typing import Any, Final, Literal, TypeVar, cast
 
 import trio
@@ -57,6 +59,7 @@ from casty_trio.model.context import Behavior, Mailbox
 from casty_trio.model.entity import EntityStore, check_entity_message
 from casty_trio.model.events import ClusterState, Event, EventTypes
 from casty_trio.model.member import Member, MemberStatus
+from casty_trio.model.projection import Projection
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.statistics import RegionState, ShardingStatistics
 from casty_trio.persistence.service import PersistenceService
@@ -235,12 +238,23 @@ class ClusterRuntime:
     def spawn(self, behavior: Behavior[Any], name: str | None = None, *, mailbox: Mailbox | None = None) -> ActorRef[Any]:
         """Start an actor at the top of the tree, or a behaviour that spreads over the cluster."""
         if issubclass(type(behavior), Sharded):
-            return self.sharding.spawn(cast("Sharded[Any]", behavior), name, mailbox)
+            return self._spawn_sharded(cast("Sharded[Any]", behavior), name, mailbox)
+        if isinstance(behavior, Projection):
+            actor = self.runtime.require_persistence().projection_actor(name, behavior)
+            behavior = Singleton(actor, behavior.role, stop_message=None, message_types=(NoneType,))  # it takes no messages
         if isinstance(behavior, Broadcasted):
             return spawn_broadcasted(self.cluster, behavior, name, mailbox)
         if isinstance(behavior, Singleton):
             return self._singletons.spawn(behavior, name, mailbox)
         return self.runtime.spawn_cell(behavior, name, mailbox=mailbox).ref
+
+    def _spawn_sharded(self, sharded: Sharded[Any], name: str | None, mailbox: Mailbox | None) -> ActorRef[Any]:
+        if sharded.event_retention < math.inf:
+            self.runtime.require_persistence()
+        ref = self.sharding.spawn(sharded, name, mailbox)
+        if self.runtime.persistence is not None and name is not None:
+            self.runtime.persistence.retain_events(name, sharded.event_retention)
+        return ref
 
     # --- Waiting for the cluster --------------------------------------------------------------------------------------
 

@@ -13,18 +13,18 @@ import cattrs
 import trio
 
 from casty_trio.actors.dead_letters import DeadLetterRef
-from casty_trio.actors.interfaces import PersistenceView
 from casty_trio.actors.refs import LocalRef, ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.system_shutdown import Phase, ShutdownHook, SignalScope, termination_signals
 from casty_trio.cluster.downing import DowningStrategy
 from casty_trio.env import Env
-from casty_trio.errors import DecodeError, UnknownActorError, UsageError
+from casty_trio.errors import DecodeError, UnknownActorError
 from casty_trio.model.address import ActorAddress, AddressMap, check_name
 from casty_trio.model.behavior import Broadcasted, Daemons
 from casty_trio.model.context import Behavior, Mailbox, System, typed_as
 from casty_trio.model.events import ClusterState, Event, EventStream, Lagged
 from casty_trio.model.member import Member
+from casty_trio.model.projection import PersistedEvent, Projection, ProjectionStatus
 from casty_trio.model.pubsub import ClientReceptionist, PubSub
 from casty_trio.model.ref import ActorRef, BroadcastRef, DaemonsRef
 from casty_trio.model.services import Listing, ReceptionistMessage, ServiceKey
@@ -38,9 +38,8 @@ from casty_trio.model.statistics import (
     StoreStatistics,
     SystemStatistics,
 )
-from casty_trio.persistence.event_reader import PersistedEvent
 from casty_trio.persistence.locations import parse_store
-from casty_trio.persistence.store import MOST_KEY_BYTES, StateStore, is_storable
+from casty_trio.persistence.store import StateStore
 from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.serialization import refs
 from casty_trio.serialization.codec import Codec
@@ -48,7 +47,16 @@ from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.settings import ASK_TIMEOUT, AccessSettings, LinkSettings, Settings, SettingsSection, merge_settings
 from casty_trio.tls import Config
 from casty_trio.transport.event_loops import delay_ctrl_c
-from casty_trio.validation import check_count, check_flag, check_given, check_instance, check_types, refuse
+from casty_trio.validation import (
+    check_count,
+    check_event_classes,
+    check_flag,
+    check_given,
+    check_instance,
+    check_text,
+    check_types,
+    refuse,
+)
 
 if TYPE_CHECKING:
     from casty_trio.discovery.lookups import Addresses
@@ -149,6 +157,8 @@ class ActorSystem(System):
             UsageError: ``behavior`` is not a behaviour, or needs another kind of system.
             SettingsError: the handler is not a function, or ``mailbox`` is not a `Mailbox`.
         """
+        if isinstance(behavior, Projection):
+            behavior = self._runtime.require_persistence().projection_actor(name, behavior)
         return self._runtime.spawn_cell(behavior, name, mailbox=mailbox).ref
 
     @typed_as(System.ask)
@@ -327,6 +337,9 @@ class ActorSystem(System):
         All systems with the same store see the same events at the same positions. The iteration waits while the store is
         unavailable, and at an event that a newer version of the program has stored. It ends when the system stops.
 
+        For a read model, use `Behaviors.projection`. An ``event_retention`` does not wait for this iteration. The log has a
+        warning if the retention has deleted events that the iteration has not reached.
+
         Parameters:
             event_types: the classes of the events; others are left out.
             tag: only events with this tag; see `Behaviors.event_sourced`.
@@ -343,13 +356,45 @@ class ActorSystem(System):
             ...     total, position = total + stored.event.amount, stored.position
         """
         self._runtime.check_running()
-        if not event_types or not all(isinstance(each, type) for each in event_types):
-            refuse("event_types", event_types, "classes of events, at least one")
-        if tag is not None and not is_storable(tag):
-            refuse("tag", tag, f"a text of at most {MOST_KEY_BYTES} bytes without NUL characters")
+        check_event_classes(event_types)
         check_count("after", after, 0)
         check_flag("follow", follow)
-        return self._persistence().read_events(event_types, tag, after, follow)
+        return self._runtime.require_persistence().read_events(event_types, tag, after, follow)
+
+    async def projections(self) -> tuple[ProjectionStatus, ...]:
+        """Return the position and the lag of each projection in the store. This waits while the store is unavailable.
+
+        Raises:
+            UsageError: the system has no store.
+            SystemClosedError: outside the system's block.
+
+        Examples:
+            >>> await system.projections()
+            (ProjectionStatus(name='sales', position=17, lag=0.0),)
+        """
+        self._runtime.check_running()
+        return await self._runtime.require_persistence().projections()
+
+    async def reset_projection(self, name: str) -> None:
+        """Let a projection begin again with its ``on_reset`` and the first event; see `Behaviors.projection`.
+
+        The call returns when the reset is stored, and waits while the store is unavailable. A running projection begins
+        again within about a second, on whichever node it runs.
+
+        Parameters:
+            name: the name under which the projection was spawned.
+
+        Raises:
+            UnknownActorError: no projection with this name has run on the store.
+            UsageError: the system has no store.
+            SystemClosedError: outside the system's block.
+
+        Examples:
+            >>> await system.reset_projection("sales")
+        """
+        self._runtime.check_running()
+        check_text("name", name)
+        await self._runtime.require_persistence().reset_projection(name)
 
     def store_statistics(self) -> StoreStatistics:
         """Return counters for the store of durable actors.
@@ -357,12 +402,7 @@ class ActorSystem(System):
         Raises:
             UsageError: the system has no store.
         """
-        return self._persistence().statistics()
-
-    def _persistence(self) -> PersistenceView:
-        if self._runtime.persistence is None:
-            raise UsageError(f"{self.name} has no store: pass one, such as store=SqliteStore('state.db')")
-        return self._runtime.persistence
+        return self._runtime.require_persistence().statistics()
 
     @property
     def event_stream(self) -> EventStream:

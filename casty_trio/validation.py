@@ -130,6 +130,12 @@ def check_hook(what: str, value: object) -> None:
         refuse(what, value, "a function")
 
 
+def check_event_classes(event_types: tuple[object, ...]) -> None:
+    """Check the classes that a reader of stored events selects."""
+    if not event_types or not all(isinstance(each, type) for each in event_types):
+        refuse("event_types", event_types, "classes of events, at least one")
+
+
 def check_text(what: str, value: Any) -> None:
     """Check for a name that can be sent to other nodes: 1 to 255 characters that can be encoded as UTF-8."""
     is_text = isinstance(value, str) and value.encode(errors="ignore").decode() == value

@@ -149,6 +149,12 @@ class ActorRuntime:
             kind = type(self.system).__name__
             raise SystemClosedError(f"{self.name} is used outside its block: write 'async with {kind}(...)'")
 
+    def require_persistence(self) -> PersistenceView:
+        """Return `persistence`, or raise a `UsageError` if the system has no store."""
+        if self.persistence is None:
+            raise UsageError(f"{self.name} has no store: pass one, such as store=SqliteStore('state.db')")
+        return self.persistence
+
     def check_thread(self) -> None:
         """Refuse a call from another thread. Each function that may wake a task calls this first.
 

@@ -28,9 +28,11 @@ from casty_trio.model.failures import describe_error
 from casty_trio.model.shared_data import RESERVED, Entries, Entry, EntryId, ValueName
 from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.model.snapshots import MapSnapshot, SetSnapshot
+from casty_trio.persistence import records
 from casty_trio.persistence.copying import copy_store
 from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.postgres_store import PostgresStore
+from casty_trio.persistence.projections import list_projections, reset_projection
 from casty_trio.persistence.sqlite_store import SqliteStore
 from casty_trio.persistence.store import MOST_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
 from casty_trio.serialization import refs, state_codec
@@ -61,6 +63,7 @@ def add_state_commands(commands: Any) -> None:
         ("events", show_events, "print the events of an actor, or of all, in the order of their commits"),
         ("delete", delete_state, "delete the state and the events of an actor"),
         ("migrate", migrate_tables, "create the tables, or bring them to the layout of this version"),
+        ("projections", show_projections, "print the position and the lag of each projection, or reset one"),
         ("retry", partial(resolve_messages, retry=True), "let actors try again to handle messages that were set aside"),
         ("discard", partial(resolve_messages, retry=False), "delete messages that were set aside"),
     ):
@@ -78,6 +81,10 @@ def add_state_commands(commands: Any) -> None:
             "positions", type=int, nargs="+", metavar="NUMBER", help="numbers of the messages, as 'state ls' prints them"
         )
     parsers["migrate"].add_argument("--sql", action="store_true", help="only print the statements, for an administrator")
+    projections = parsers["projections"].add_mutually_exclusive_group()
+    projections.add_argument("--json", action="store_true", help="as JSON, for programs")
+    projections.add_argument("--reset", metavar="NAME", help="let a projection begin again with the first event")
+    projections.add_argument("--remove", metavar="NAME", help="forget a projection that no node runs any more")
     events = parsers["events"]
     events.add_argument("entity", nargs="?", metavar="TYPE/ID", help="the actor; without it, all")
     events.add_argument("--tag", help="only events with this tag")
@@ -267,6 +274,22 @@ def delete_state(options: argparse.Namespace, env: Env) -> None:
         raise SettingsError(f"{options.store} has no state of {options.entity}")
 
 
+def show_projections(options: argparse.Namespace, env: Env) -> None:
+    """Print the projections of a store, or reset or remove one."""
+
+    async def change(store: StateStore) -> bool:
+        if options.reset is None:
+            return await store.delete(records.PROJECTIONS, options.remove)
+        return await reset_projection(store, options.reset, env.uid())
+
+    if options.reset is None and options.remove is None:
+        found = _run(options, lambda store: list_projections(store, env.wall_time()))
+        rows = [[each.name, str(each.position), f"{each.lag:.1f} s"] for each in found]
+        write_rows(options, "projections", msgspec.to_builtins(found), ["NAME", "POSITION", "LAG"], rows)
+    elif not _run(options, change, writes=True):
+        raise SettingsError(f"the store has no projection {options.reset or options.remove!r}")
+
+
 def resolve_messages(options: argparse.Namespace, env: Env, *, retry: bool) -> None:
     """Let actors get messages again that were set aside, or delete the messages."""
 
@@ -333,7 +356,7 @@ async def _list(
         rows = await store.states(kind, after, BATCH)
         after = (rows[-1].kind, rows[-1].entity_id) if rows else None
         page = sorted(rows, key=lambda each: (each.kind, each.entity_id))  # databases may sort texts in another way
-        add([each for each in page if each.kind != storage.KIND])
+        add([each for each in page if each.kind not in (storage.KIND, *records.KINDS)])
         shared_rows += [each for each in page if each.kind == storage.KIND and each.size]
     messages: list[StoredMessage] = []
     while more := await store.set_aside(messages[-1].position if messages else 0, BATCH):

@@ -16,7 +16,7 @@ import inspect
 import math
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar, Unpack, cast, overload
+from typing import Any, Final, Generic, Never, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 
 import msgspec
 from msgspec.structs import replace
@@ -28,13 +28,15 @@ from casty_trio.model.entity import DAEMONS_MOST, Passivation, ShardEnvelope, da
 from casty_trio.model.events import SpyEvent, Terminated
 from casty_trio.model.lease import Lease
 from casty_trio.model.message_types import factory_message_types, handler_message_types, parameter_types
+from casty_trio.model.projection import PersistedEvent, Projection
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.restart_strategies import SupervisionStrategy
+from casty_trio.model.restart_strategies import Backoff, SupervisionStrategy
 from casty_trio.model.services import ServiceKey, check_key
 from casty_trio.validation import (
     MOST_SHARDS,
     check_callable,
     check_count,
+    check_event_classes,
     check_flag,
     check_given,
     check_hook,
@@ -148,6 +150,7 @@ class Sharded(Behavior[ShardEnvelope[M]], Generic[M], frozen=True, eq=False):
     remember_entities: bool = False
     mailbox: Mailbox | None = None
     handler_timeout: float = math.inf
+    event_retention: float = math.inf
 
 
 class Daemons(Sharded[M], Generic[M], frozen=True, eq=False):
@@ -221,6 +224,7 @@ class Durable(Behavior[M], Generic[M], frozen=True, eq=False):
     entity_id: str | None = None
     snapshot_policy: SnapshotEvery | None = None
     tags: Callable[[Any], Iterable[str]] | None = None
+    event_retention: float = math.inf
 
     def state_types(self) -> tuple[Any, ...]:
         """The types of states in the annotation of the handler; () if it allows any."""
@@ -261,7 +265,7 @@ def behavior_message_types(behavior: Behavior[Any]) -> tuple[Any, ...]:
 def _check_one_actor(behavior: object) -> None:
     """Check for the behaviour of one actor, and not of actors of a whole cluster."""
     check_given("behavior", behavior, Behavior)
-    if issubclass(type(behavior), Sharded | Broadcasted | Singleton):  # `isinstance` would change the type
+    if issubclass(type(behavior), Sharded | Broadcasted | Singleton | Projection):  # `isinstance` would change the type
         refuse("behavior", behavior, "the behaviour of one actor; this one describes actors of a whole cluster")
 
 
@@ -280,6 +284,8 @@ def check_initial_behavior(behavior: Any) -> None:
         raise UsageError(
             f"a {kind.__name__.lower()} behaviour is spawned by a ClusteredActorSystem itself, with no wrapper around it"
         )
+    elif kind is Projection:
+        raise UsageError("a projection is spawned by a system itself, with no wrapper around it: system.spawn(..., name)")
     elif not isinstance(behavior, Behavior):
         raise UsageError(f"{behavior!r} is no behaviour: spawn what Behaviors.receive(...) gives (did you call yours?)")
 
@@ -304,6 +310,7 @@ class _ShardedOptions(TypedDict, total=False):
     stop_message: object
     mailbox: Mailbox | None
     handler_timeout: float
+    event_retention: float
 
 
 class Behaviors:
@@ -424,6 +431,7 @@ class Behaviors:
         entity_id: str | None = None,
         snapshot_policy: SnapshotEvery | None = None,
         tags: Callable[[E], Iterable[str]] | None = None,
+        event_retention: float = math.inf,
     ) -> Behavior[M]:
         """Keep the events of an actor in the store of its system, and compute its state from them.
 
@@ -440,6 +448,8 @@ class Behaviors:
             snapshot_policy: when to store the state itself, so that fewer events are replayed; never by default.
             tags: returns the tags of an event, under which readers find it. They are stored with the event, so a new or
                 changed tag does not apply to earlier events: read these by class, without ``tag=``.
+            event_retention: see `sharded`; only together with ``entity_id``. It applies from the start of the actor until
+                the end of its system.
 
         Raises:
             SettingsError: an argument has the wrong type.
@@ -457,7 +467,50 @@ class Behaviors:
             refuse("on_event", on_event, "a function that is not async")
         check_instance("snapshot_policy", snapshot_policy, SnapshotEvery)
         check_hook("tags", tags)
-        return Durable[M](initial_state, on_command, on_event, entity_id, snapshot_policy, tags)
+        check_seconds("event_retention", event_retention)
+        if entity_id is None and event_retention < math.inf:
+            raise SettingsError("the event_retention of entities belongs to their type: pass it to Behaviors.sharded")
+        return Durable[M](initial_state, on_command, on_event, entity_id, snapshot_policy, tags, event_retention)
+
+    @staticmethod
+    def projection(
+        handler: Callable[[PersistedEvent[Any]], object],
+        *event_types: type,
+        tag: str | None = None,
+        on_reset: Callable[[], object] | None = None,
+        backoff: Backoff = Backoff(1.0, 30.0),  # noqa: B008 - frozen
+        role: str | None = None,
+    ) -> Behavior[Never]:
+        """Pass the events of all event-sourced actors to a function, to keep a read model. Spawn it with a name.
+
+        In a cluster, spawn it on each node: it runs on one of them, as a `singleton`. Its position is stored under its name,
+        so it continues after a move or a restart. The handler gets each event at least once, in the order of the commits.
+        After a crash, it gets the events of about the last second again. See also `ActorSystem.reset_projection`.
+
+        Parameters:
+            handler: function or coroutine function that gets one `PersistedEvent` at a time. If it raises, the projection
+                restarts with the same event, without a limit.
+            event_types: the classes of the events; others are left out.
+            tag: only events with this tag; see `event_sourced`.
+            on_reset: function or coroutine function that empties the read model. It is called before the first event: at the
+                first start, and after a reset.
+            backoff: the delays before restarts.
+            role: only nodes with this role run the projection; the same on every node.
+
+        Raises:
+            SettingsError: an argument has the wrong type.
+
+        Examples:
+            >>> async def add_sale(stored: PersistedEvent[Sold]) -> None:
+            ...     await sales.insert_if_missing(stored.position, stored.event.item)
+            >>> system.spawn(Behaviors.projection(add_sale, Sold, on_reset=sales.clear), "sales")
+        """
+        check_callable("handler", handler)
+        check_event_classes(event_types)
+        check_hook("on_reset", on_reset)
+        check_given("backoff", backoff, Backoff)
+        check_role("role", role)
+        return Projection(handler, event_types, tag, on_reset, backoff, role)
 
     @staticmethod
     def persisted(
@@ -635,6 +688,7 @@ class Behaviors:
         stop_message: object = None,
         mailbox: Mailbox | None = None,
         handler_timeout: float = math.inf,
+        event_retention: float = math.inf,
     ) -> Any:
         """Run one actor for each entity id, distributed over the cluster in ``num_shards`` shards.
 
@@ -669,6 +723,9 @@ class Behaviors:
             handler_timeout: seconds after which an async handler is cancelled. The entity then fails with
                 `HandlerTimeoutError`. Without `supervise`, it starts anew for its waiting messages. By
                 default, there is no limit.
+            event_retention: seconds after which the nodes delete the events of `event_sourced` entities, also of those that
+                do not run. An event stays until its entity has a later snapshot or was deleted, and until each `projection`
+                has passed it. By default, events stay for ever.
 
         Raises:
             SettingsError: an argument has the wrong type or is out of range.
@@ -693,6 +750,7 @@ class Behaviors:
         check_instance("allocation", allocation, AllocationStrategy)
         check_seconds("handler_timeout", handler_timeout, positive=True)
         check_instance("mailbox", mailbox, Mailbox)
+        check_seconds("event_retention", event_retention)
         return Sharded[Any](
             factory,
             num_shards,
@@ -707,6 +765,7 @@ class Behaviors:
             remember_entities=remember_entities,
             mailbox=mailbox,
             handler_timeout=handler_timeout,
+            event_retention=event_retention,
         )
 
     @staticmethod

@@ -16,6 +16,7 @@ class StoreStatistics(msgspec.Struct, frozen=True):
         commit_seconds: time that these commits took together.
         poison_messages: number of asks, stored messages and timers that this system has set aside, because their handlers
             had blocked or ended a node.
+        deleted_events: number of events that this system has deleted, because their ``event_retention`` was over.
     """
 
     actors: int
@@ -24,6 +25,7 @@ class StoreStatistics(msgspec.Struct, frozen=True):
     stored: int
     commit_seconds: float
     poison_messages: int = 0
+    deleted_events: int = 0
 
 
 class DetectorStatistics(msgspec.Struct, frozen=True):

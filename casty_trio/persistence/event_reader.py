@@ -8,19 +8,20 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Self, TypeVar
 
-import msgspec
 import trio
 
 from casty_trio.errors import DecodeError, StateVersionError, SystemClosedError
 from casty_trio.logs import ThrottledLogger
-from casty_trio.persistence.store import StoredEvent
+from casty_trio.model.projection import PersistedEvent
+from casty_trio.persistence.records import DELETED_EVENTS, decode_record
+from casty_trio.persistence.store import MOST_KEY_BYTES, StateStore, StoredEvent, is_storable
 from casty_trio.persistence.store_calls import EVENT_BATCH, StoreCalls, checked_list
 from casty_trio.serialization.state_codec import StateCodec, decode_row
 from casty_trio.serialization.type_inspection import fields_of, fits_typed_dict, is_data, runtime_class, subclasses
 from casty_trio.serialization.type_names import wire_name
-from casty_trio.validation import is_typed_dict
+from casty_trio.validation import is_typed_dict, refuse
 
 T = TypeVar("T")
 
@@ -32,26 +33,13 @@ NEWER_INTERVAL: Final = 1.0
 
 UNKNOWN: Final = "readers skip events stored as %r: none of their classes has this name; see @message if it was renamed"
 NEWER: Final = "readers wait: an event of the class %r is stored in a newer version; update this node"
+MISSED: Final = "a reader after position %d may miss events: the event_retention of %s has deleted some up to position %d"
 
 
-class PersistedEvent(msgspec.Struct, Generic[T], frozen=True):
-    """An event of `ActorSystem.persisted_events`.
-
-    Attributes:
-        event: the event itself.
-        position: number of the event among all events of the store, with gaps. Continue with ``after=position``.
-        shard_type: name of the sharded type; empty for an actor that is no entity.
-        entity_id: id of the entity, or of the actor.
-        revision: number of the event among those of its actor, from 1. `Behaviors.deleted()` leaves a gap.
-        at: time of the commit, in seconds since 1970.
-    """
-
-    event: T
-    position: int
-    shard_type: str
-    entity_id: str
-    revision: int
-    at: float
+def check_tag(tag: str | None) -> None:
+    """Raise a `SettingsError` if no store can keep the tag that a reader selects."""
+    if tag is not None and not is_storable(tag):
+        refuse("tag", tag, f"a text of at most {MOST_KEY_BYTES} bytes without NUL characters")
 
 
 class EventReader(AsyncIterator[PersistedEvent[T]]):
@@ -65,7 +53,8 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
         after: position of the last event that the program has handled; 0 for none.
         follow: whether to wait for new events after the newest one.
         log: gets a warning for each class whose events cannot be read here. If the class is unknown, they are skipped. If a
-            newer version of the program has stored them, the reader waits until the node is updated.
+            newer version of the program has stored them, the reader waits until the node is updated. It also gets a
+            warning if a retention has deleted events that the reader has not reached.
     """
 
     def __init__(
@@ -93,6 +82,12 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
         self._follow = follow
         self._log = log
         self._found: deque[StoredEvent] = deque()
+        self._missed: dict[str, int] = {}  # the highest deleted position in the log, for each kind
+
+    @property
+    def position(self) -> int:
+        """The position up to which all events were returned or skipped."""
+        return self._after
 
     def __aiter__(self) -> Self:
         return self
@@ -135,15 +130,26 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
         Raises:
             StopAsyncIteration: the system has stopped, or the reader has reached the newest event and does not follow.
         """
-        query = partial(checked_list, self._calls.store.events, self._tag, self._after, EVENT_BATCH, of=StoredEvent)
         try:
-            self._found.extend(await self._calls.retry(query))
+            await self._calls.retry(partial(self._query, self._calls.store))
         except SystemClosedError:
             raise StopAsyncIteration from None
         if not self._found:
             if not self._follow:
                 raise StopAsyncIteration
             await trio.sleep(INTERVAL)
+
+    async def _query(self, store: StateStore) -> None:
+        last = 0 if self._tag is None else await store.last_position()
+        found = await checked_list(store.events, self._tag, self._after, EVENT_BATCH, of=StoredEvent)
+        deleted = decode_record(await store.read(*DELETED_EVENTS), dict[str, int]) or {}
+        for kind, position in deleted.items():
+            if position > max(self._after, self._missed.get(kind, 0)):
+                self._missed[kind] = position
+                self._log.warning(("missed", kind, self._after), MISSED, self._after, kind or "an actor", position)
+        self._found.extend(found)
+        if not found:  # otherwise, a projection with a rare tag would hold back the retention
+            self._after = max(self._after, last)
 
     def _take_first(self) -> None:
         self._after = self._found.popleft().position

@@ -27,6 +27,7 @@ from casty_trio.persistence.store import (
     REMOVE_DELETIONS,
     REMOVED_REVISION,
     RETRY_DELAY,
+    CoveredEvent,
     DatabaseConnection,
     SqlStore,
     StateClaim,
@@ -367,6 +368,27 @@ ORDER BY position
 """
 """For a join, the planner would read all events from the first one."""
 
+COVERED_EVENTS: Final = """
+SELECT v.* FROM (SELECT ?::text AS kind, unnest(?::text[]) AS id) AS w CROSS JOIN LATERAL (
+    SELECT position, id, at FROM casty_event
+    WHERE (kind, id) = (w.kind, w.id)
+        AND revision <= (SELECT state_revision FROM casty_entity e WHERE (e.kind, e.id) = (w.kind, w.id))
+    ORDER BY revision LIMIT ?
+) AS v
+"""
+
+DELETE_EVENTS: Final = """
+WITH removed AS (
+    DELETE FROM casty_event
+    WHERE position = ANY(ARRAY(SELECT position FROM casty_event WHERE position = ANY(?::bigint[]) FOR UPDATE SKIP LOCKED))
+    RETURNING position
+), untagged AS (
+    DELETE FROM casty_tag WHERE position = ANY(ARRAY(SELECT position FROM removed))
+)
+SELECT count(*) FROM removed
+"""
+"""Skips the events that another node is deleting, so that two nodes cannot wait for each other."""
+
 FORGET: Final = f"""
 DELETE FROM casty_answer
 WHERE ask = ANY(ARRAY(
@@ -584,6 +606,13 @@ class PostgresStore(SqlStore):
     async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
         rows = await self._execute(MESSAGES, *_columns(2, keys), MOST_FAILURES, limit, MOST_FAILURES, 2 * limit)
         return in_order(rows, limit)
+
+    async def covered_events(self, kind: str, ids: Sequence[str], limit: int) -> list[CoveredEvent]:
+        return [CoveredEvent(*row) for row in await self._execute(COVERED_EVENTS, kind, list(ids), limit)]
+
+    async def delete_events(self, positions: Sequence[int]) -> int:
+        [(count,)] = await self._execute(DELETE_EVENTS, list(positions))
+        return int(count)
 
     async def events(self, tag: str | None, after: int, limit: int) -> list[StoredEvent]:
         if tag is None:

@@ -12,7 +12,7 @@ starts these entities if necessary. If an entity is not durable, its messages ar
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -32,6 +32,7 @@ from casty_trio.errors import (
     OutcomeUnknownError,
     StaleOwnerError,
     StoreUnavailableError,
+    UnknownActorError,
     UsageError,
 )
 from casty_trio.logs import ThrottledLogger, family_of
@@ -40,12 +41,15 @@ from casty_trio.model.context import Behavior
 from casty_trio.model.entity import EntityInfo
 from casty_trio.model.events import StateRecovered, StateRecoveryFailed
 from casty_trio.model.failures import UnstorableIdError
+from casty_trio.model.projection import Projection, ProjectionStatus
 from casty_trio.model.statistics import StoreStatistics
 from casty_trio.persistence.age import count_age
 from casty_trio.persistence.attempts import Attempts
 from casty_trio.persistence.cleanup import Cleanup
 from casty_trio.persistence.durable_actor import MOST_MESSAGES, Change, ChangeQueue, DurableActor, DurableState, Key
-from casty_trio.persistence.event_reader import EventReader
+from casty_trio.persistence.event_reader import EventReader, check_tag
+from casty_trio.persistence.projections import list_projections, projection_actor, reset_projection
+from casty_trio.persistence.retention import EventRetention
 from casty_trio.persistence.snapshot_cache import origin_of
 from casty_trio.persistence.store import (
     DueMessage,
@@ -126,6 +130,7 @@ class PersistenceService:
         self._calls = calls
         self._runtime = runtime
         self._throttled_log = ThrottledLogger(runtime.log, runtime.env.now)
+        self._retention = EventRetention(runtime, calls, self._throttled_log)
         self._codec = codec
         self._message_codec = message_codec
         self._actors: dict[Key, DurableActor] = {}
@@ -148,12 +153,37 @@ class PersistenceService:
     def statistics(self) -> StoreStatistics:
         """See `ActorSystem.store_statistics`."""
         waiting = sum(len(actor.changes) for actor in self._changed)
-        poison = self.attempts.poison_messages
-        return StoreStatistics(len(self._actors), waiting, self._commits, self._stored, self._commit_time, poison)
+        poison, deleted = self.attempts.poison_messages, self._retention.deleted
+        return StoreStatistics(len(self._actors), waiting, self._commits, self._stored, self._commit_time, poison, deleted)
 
-    def read_events(self, types: tuple[type, ...], tag: str | None, after: int, follow: bool) -> AsyncIterator[Any]:
+    # --- Events -------------------------------------------------------------------------------------------------------
+
+    def read_events(self, types: tuple[type, ...], tag: str | None, after: int, follow: bool) -> EventReader[Any]:
         """See `ActorSystem.persisted_events`."""
+        check_tag(tag)
         return EventReader[Any](self._calls, self._codec, types, tag, after, follow, self._throttled_log)
+
+    def retain_events(self, shard_type: str, seconds: float) -> None:
+        """Apply the ``event_retention`` of a sharded type."""
+        self._retention.keep(shard_type, "", seconds)
+
+    def projection_actor(self, name: str | None, projection: Projection) -> Behavior[Any]:
+        """Return the behaviour that runs a projection."""
+        if name is None:
+            raise UsageError("a projection needs a name, under which its position is stored")
+        read_after = partial(self.read_events, projection.event_types, projection.tag, follow=True)
+        read_after(0)  # checks the classes and the tag now: the actor may start much later
+        runtime = self._runtime
+        return projection_actor(name, projection, self._calls, read_after, lambda: runtime.uid if runtime.clustered else 0)
+
+    async def projections(self) -> tuple[ProjectionStatus, ...]:
+        """See `ActorSystem.projections`."""
+        return await self._calls.retry(lambda: list_projections(self._store, self._runtime.env.wall_time()))
+
+    async def reset_projection(self, name: str) -> None:
+        """See `ActorSystem.reset_projection`."""
+        if not await self._calls.retry(partial(reset_projection, self._store, name, self._calls.new_number())):
+            raise UnknownActorError(f"no projection with the name {name!r} has run on this store")
 
     # --- Actors -------------------------------------------------------------------------------------------------------
 
@@ -194,6 +224,8 @@ class PersistenceService:
             del self._loading[cell]
         self._actors[key] = cell.extras.durable = actor
         cell.ref.add_watcher(actor)
+        if behavior.entity_id is not None:
+            self._retention.keep(*key, behavior.event_retention)
         self._runtime.publish(StateRecovered, cell.ref, trio.current_time() - began, events)
         if stored.has_messages:
             await actor.inbox.read()

@@ -36,6 +36,7 @@ from casty_trio.persistence.store import (
     REMOVED_REVISION,
     RETRY_DELAY,
     UNCHANGED,
+    CoveredEvent,
     DatabaseConnection,
     SqlStore,
     StateClaim,
@@ -169,6 +170,12 @@ UNION ALL SELECT * FROM ({OWN_MESSAGES} AND name <> '' ORDER BY {FIRST_DUE}, pos
 """Delays are rounded. Otherwise, a rounding error could leave a tiny delay when a timer is due. The clock of a test would
 never pass it, because such a clock advances only while all tasks sleep."""
 
+COVERED_EVENTS: Final = """
+SELECT position, id, at FROM casty_event
+WHERE kind = :kind AND id = :id AND revision <= (SELECT state_revision FROM casty_entity WHERE kind = :kind AND id = :id)
+ORDER BY revision LIMIT :limit
+"""
+
 
 class SqliteTables(SqlStore):
     """Reads and writes the tables of a database, for both stores."""
@@ -192,6 +199,23 @@ class SqliteTables(SqlStore):
 
     async def release(self, claims: Sequence[StateClaim]) -> None:
         await self._transaction(lambda database: _release(database, claims))
+
+    async def covered_events(self, kind: str, ids: Sequence[str], limit: int) -> list[CoveredEvent]:
+        given = [{"kind": kind, "id": entity_id, "limit": limit} for entity_id in ids]
+
+        def select(database: Database) -> list[CoveredEvent]:
+            return [CoveredEvent(*row) for each in given for row in database.connection.execute(COVERED_EVENTS, each)]
+
+        return await self._run(select)
+
+    async def delete_events(self, positions: Sequence[int]) -> int:
+        rows = [(position,) for position in positions]
+
+        def delete(database: sqlite3.Connection) -> int:
+            database.executemany("DELETE FROM casty_tag WHERE position = ?", rows)
+            return database.executemany("DELETE FROM casty_event WHERE position = ?", rows).rowcount
+
+        return await self._transaction(delete)
 
     async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
         def select(database: Database) -> list[tuple[Any, ...]]:

@@ -271,6 +271,14 @@ class StoredEvent(msgspec.Struct, frozen=True):
     event: bytes
 
 
+class CoveredEvent(msgspec.Struct, frozen=True):
+    """An event that its actor does not need to start, without its content. The attributes are those of `StoredEvent`."""
+
+    position: int
+    entity_id: str
+    at: float
+
+
 class StateSummary(msgspec.Struct, frozen=True):
     """One actor in the list of `StateStore.states`. ``size`` is the length of its state in bytes."""
 
@@ -384,6 +392,18 @@ class StateStore(MemberStore):
             after: position of the last event that the caller has seen; 0 for none.
             limit: the largest number of events.
         """
+
+    @abstractmethod
+    async def last_position(self) -> int:
+        """Return the highest position of an event; 0 if there is none."""
+
+    @abstractmethod
+    async def covered_events(self, kind: str, ids: Sequence[str], limit: int) -> list[CoveredEvent]:
+        """Return the first events of some actors up to their ``state_revision``, at most ``limit`` for each actor."""
+
+    @abstractmethod
+    async def delete_events(self, positions: Sequence[int]) -> int:
+        """Delete at most 1 000 events with their tags. Returns how many there were. Positions are not used again."""
 
     @abstractmethod
     async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
@@ -624,6 +644,10 @@ class SqlStore(StateStore):
             )
             rows = await self._execute(query, tag, after, limit)
         return [StoredEvent(*row) for row in rows]
+
+    async def last_position(self) -> int:
+        [(position,)] = await self._execute("SELECT coalesce(max(position), 0) FROM casty_event")
+        return int(position)
 
     async def members(self, system: str) -> MemberTable:
         found = await self._execute(MEMBERS, system)

@@ -17,6 +17,7 @@ from casty_trio.persistence.store import (
     MOST_FAILURES,
     MOST_KEY_BYTES,
     RETRY_DELAY,
+    CoveredEvent,
     StateClaim,
     StateCommit,
     StateStore,
@@ -310,6 +311,26 @@ async def _check_events(one: StateStore, other: StateStore) -> None:
     await one.delete("ledger", "bob")
     _expect(await other.replay("ledger", "bob", 0, 10), [], "delete() deletes the events")
     _require(len(await other.events("money", 0, 10)) == 2, "delete() deletes the events for readers, too")
+
+
+async def _check_old_events(one: StateStore, other: StateStore) -> None:
+    ann, bob = _claim("ann", 1, kind="old"), _claim("bob", 2, kind="old")
+    await one.claim([ann, bob])
+    await _commit(one, StateCommit(bob, 1, 1, b"s", 1, (b"b1",), ((),), at=2.5))
+    await _commit(one, StateCommit(ann, 3, 1, b"s", 2, (b"a1", b"a2", b"a3"), (("old",),) * 3, at=1.5))
+    [b1], [a1, a2, a3] = [await other.replay("old", entity_id, 0, 10) for entity_id in ("bob", "ann")]
+    _expect(await other.last_position(), a3.position, "last_position() returns the position of the last event")
+    for limit, events in ((10, [b1, a1, a2]), (1, [b1, a1])):
+        found = sorted(await other.covered_events("old", ["ann", "bob", "nobody"], limit), key=lambda each: each.position)
+        expected = [CoveredEvent(each.position, each.entity_id, each.at) for each in events]
+        _expect(found, expected, "covered_events() returns the first events of each actor up to its state_revision")
+    for count in (2, 0):
+        _expect(await one.delete_events([a1.position, b1.position]), count, "delete_events() counts the deleted events")
+    _expect(await other.replay("old", "ann", 0, 10), [a2, a3], "delete_events() deletes only the given events")
+    _expect(await other.events("old", 0, 1), [a2], "delete_events() deletes their tags")
+    await one.delete_events([a3.position])
+    await _commit(one, StateCommit(ann, 4, 2, events=(b"a4",), tags=((),)))
+    _require(await other.last_position() > a3.position, "the position of a deleted event is not used again")
 
 
 async def _check_lists(one: StateStore, other: StateStore) -> None:
@@ -666,6 +687,7 @@ CHECKS: Final = (
     _check_similar_keys,
     _check_deletion,
     _check_events,
+    _check_old_events,
     _check_lists,
     _check_answers,
     _check_age,

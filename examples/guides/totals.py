@@ -1,19 +1,20 @@
 """A read model: a table with the number of sold items, computed from the events of all tills.
 
-The table and the position of the last event change in one transaction. So the program continues after a restart, and counts
-no event twice, also if several readers run at the same time.
+A projection passes the events to the table, and continues after a restart. After a crash, it repeats the last events. So the
+table remembers the positions that it has counted.
 """
 
 from __future__ import annotations
 
 import sqlite3
 import tempfile
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
 import trio
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, SqliteStore
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, PersistedEvent, SqliteStore
 
 
 @dataclass(frozen=True)
@@ -42,52 +43,48 @@ def till(name: str) -> Behavior[Sell]:
     return Behaviors.event_sourced(initial_state=0, on_command=on_command, on_event=on_event, entity_id=name)
 
 
-def open_table(path: Path) -> sqlite3.Connection:
-    table = sqlite3.connect(path)
-    table.execute("PRAGMA journal_mode = WAL")  # otherwise, each event waits for the disk, and readers block each other
-    table.execute("PRAGMA synchronous = NORMAL")
-    table.execute("CREATE TABLE IF NOT EXISTS totals (item TEXT PRIMARY KEY, sold INTEGER)")
-    table.execute("CREATE TABLE IF NOT EXISTS progress (position BIGINT)")
-    table.execute("INSERT INTO progress SELECT 0 WHERE NOT EXISTS (SELECT * FROM progress)")
-    table.commit()
-    return table
+class Totals:
+    """The read model."""
 
+    def __init__(self, path: Path) -> None:
+        self._database = sqlite3.connect(path)
+        self._database.execute("CREATE TABLE IF NOT EXISTS totals (item TEXT PRIMARY KEY, sold INTEGER)")
+        self._database.execute("CREATE TABLE IF NOT EXISTS counted (position BIGINT PRIMARY KEY)")
 
-def position_of(table: sqlite3.Connection) -> int:
-    [(position,)] = table.execute("SELECT position FROM progress")
-    return int(position)
-
-
-async def keep_totals(system: ActorSystem, table: sqlite3.Connection) -> None:
-    """Update the table until the system stops."""
-    seen = position_of(table)
-    async for stored in system.persisted_events(Sold, after=seen):
-        sold, new = stored.event, stored.position
-        with table:  # one transaction
-            is_next = table.execute(
-                "UPDATE progress SET position = ? WHERE position >= ? AND position < ?", (new, seen, new)
-            ).rowcount
-            if is_next:  # otherwise another reader has counted it, or the table was reset
-                table.execute(
+    def add(self, stored: PersistedEvent[Sold]) -> None:
+        with self._database as database:  # one transaction
+            if database.execute("INSERT OR IGNORE INTO counted VALUES (?)", (stored.position,)).rowcount:
+                database.execute(
                     "INSERT INTO totals VALUES (?, ?) ON CONFLICT (item) DO UPDATE SET sold = sold + excluded.sold",
-                    (sold.item, sold.count),
+                    (stored.event.item, stored.event.count),
                 )
-        seen = new
+
+    def clear(self) -> None:
+        with self._database as database:
+            database.execute("DELETE FROM totals")
+            database.execute("DELETE FROM counted")
+
+    def rows(self) -> list[tuple[str, int]]:
+        return self._database.execute("SELECT item, sold FROM totals ORDER BY item").fetchall()
+
+    def close(self) -> None:
+        self._database.close()
+
+
+async def wait_caught_up(system: ActorSystem) -> None:
+    while [each.lag for each in await system.projections()] != [0]:  # noqa: ASYNC110 - only for the output
+        await trio.sleep(0.1)
 
 
 async def sell(folder: Path, sales: list[tuple[str, str, int]]) -> None:
-    table = open_table(folder / "totals.db")
-    expected = position_of(table) + len(sales)
-    async with ActorSystem("shop", store=SqliteStore(folder / "shop.db")) as system, trio.open_nursery() as nursery:
-        nursery.start_soon(keep_totals, system, table)
-        tills = {name: system.spawn(till(name), name) for name in ("north", "south")}
-        for name, item, count in sales:
-            print(await system.ask(tills[name], lambda r, item=item, count=count: Sell(item, count, r)))
-        while position_of(table) < expected:  # noqa: ASYNC110 - SQLite has no notifications
-            await trio.sleep(0.05)
-        nursery.cancel_scope.cancel()
-    print("totals:", ", ".join(f"{sold} {item}" for item, sold in table.execute("SELECT * FROM totals ORDER BY item")))
-    table.close()
+    with closing(Totals(folder / "totals.db")) as totals:
+        async with ActorSystem("shop", store=SqliteStore(folder / "shop.db")) as system:
+            system.spawn(Behaviors.projection(totals.add, Sold, on_reset=totals.clear), "totals")
+            tills = {name: system.spawn(till(name), name) for name in ("north", "south")}
+            for name, item, count in sales:
+                print(await system.ask(tills[name], lambda r, item=item, count=count: Sell(item, count, r)))
+            await wait_caught_up(system)
+        print("totals:", ", ".join(f"{sold} {item}" for item, sold in totals.rows()))
 
 
 if __name__ == "__main__":

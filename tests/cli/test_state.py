@@ -36,6 +36,7 @@ from casty_trio.persistence.store import MOST_FAILURES, StateClaim, StateCommit,
 from casty_trio.serialization.state_codec import encode
 from tests.cli import program
 from tests.persistence.postgres import new_database
+from tests.persistence.tills import Sales, sell, till
 
 
 @dataclass(frozen=True)
@@ -103,6 +104,34 @@ def test_actors_are_listed(store: str, capsys: pytest.CaptureFixture[str]) -> No
     assert [row[:2] for row in rows] == [["ENTITY", "REVISION"], ["/main", "2"], ["cart/a/b", "1"], ["cart/ann", "1"]]
     listed = json.loads(run(capsys, "ls", store, "cart", "--json"))["states"]
     assert [(each["type"], each["id"], each["revision"]) for each in listed] == [("cart", "a/b", 1), ("cart", "ann", 1)]
+
+
+@pytest.mark.parametrize("is_postgres", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_projection_is_listed_reset_and_removed(
+    is_postgres: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    store, sales = new_database() if is_postgres else str(tmp_path / "shop.db"), Sales()
+
+    async def project() -> None:
+        async with ActorSystem(store=store) as system:
+            sell(system.spawn(till("a")), 1, 3)
+            system.spawn(sales.projection(), "sales")
+            while len(sales.numbers) < 3:  # noqa: ASYNC110 - there is no reply to wait for
+                await trio.sleep(0.01)
+
+    def listed() -> list[tuple[str, bool, bool]]:
+        found = json.loads(run(capsys, "projections", store, "--json"))["projections"]
+        return [(each["name"], each["position"] > 0, each["lag"] > 0) for each in found]
+
+    trio.run(project)
+    assert listed() == [("sales", True, False)]
+    assert "sales" in run(capsys, "projections", store)
+    assert "sales" not in run(capsys, "ls", store)
+    run(capsys, "projections", store, "--reset", "sales")
+    assert listed() == [("sales", False, True)]
+    run(capsys, "projections", store, "--remove", "sales")
+    assert listed() == []
+    assert main(("state", "projections", store, "--reset", "sales")) == 1
 
 
 def test_actors_are_printed_while_the_others_are_read(

@@ -18,6 +18,7 @@ from casty_trio import (
     ActorSystem,
     AskError,
     AskTimeoutError,
+    Behaviors,
     MailboxFullError,
     MemoryStore,
     NotConnectedError,
@@ -52,25 +53,19 @@ def test_every_expected_output_belongs_to_an_example() -> None:
     assert {path.with_suffix(".py") for path in EXAMPLES.rglob("*.out")} <= set(programs())
 
 
-async def test_table_that_is_reset_while_a_reader_runs_counts_each_event_once(autojump_clock: MockClock) -> None:
-    table = totals.open_table(Path(":memory:"))
-    async with ActorSystem(store=MemoryStore()) as system, trio.open_nursery() as nursery:
+async def test_table_of_totals_counts_each_event_once(autojump_clock: MockClock) -> None:
+    table = totals.Totals(Path(":memory:"))
+    async with ActorSystem(store=MemoryStore()) as system:
+        system.spawn(Behaviors.projection(table.add, totals.Sold, on_reset=table.clear), "totals")
         ref = system.spawn(totals.till("north"))
-
-        async def sell(count: int) -> None:
-            _: str = await system.ask(ref, lambda reply_to: totals.Sell("tea", count, reply_to))
-            await trio.sleep(1)
-
-        nursery.start_soon(totals.keep_totals, system, table)
-        await sell(1)
-        with table:
-            table.execute("UPDATE progress SET position = 0")
-            table.execute("DELETE FROM totals")
-        await sell(10)
-        nursery.start_soon(totals.keep_totals, system, table)
-        await sell(100)
-        assert table.execute("SELECT * FROM totals").fetchall() == [("tea", 111)]
-        nursery.cancel_scope.cancel()
+        for count in (1, 10, 100):
+            _: str = await system.ask(ref, lambda reply_to, count=count: totals.Sell("tea", count, reply_to))
+            await trio.sleep(2)
+            if count == 10:
+                await system.reset_projection("totals")
+        async for stored in system.persisted_events(totals.Sold, follow=False):  # as after a crash
+            table.add(stored)
+    assert table.rows() == [("tea", 111)]
     table.close()
 
 

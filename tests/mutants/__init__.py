@@ -235,6 +235,30 @@ MUTANTS = [
         ("copy_store", "writer.write_alone(names, mark_incomplete)", "None"),
     ),
     _mutant(
+        "D11-snapshot",
+        "a snapshot of another version is used",
+        "persistence/test_snapshots.py::test_snapshot_of_another_version_is_built_again_once",
+        ("PersistenceService._recover", "actor.state.is_outdated(stored.state)", "False"),
+    ),
+    _mutant(
+        "D11-event",
+        "on_event gets the original of a new event",
+        "persistence/test_snapshots.py::test_on_event_gets_a_new_event_as_a_replay_gives_it",
+        ("DurableState._persist", "self._codec.encode_with_copy", "lambda event: (self._codec.encode(event), event)"),
+    ),
+    _mutant(
+        "D12",
+        "a projection skips the event at which its handler has failed",
+        "persistence/test_projections.py::test_projection_gets_the_event_again_at_which_its_handler_has_failed",
+        ("ProjectionRun._position", "self._unhandled - 1", "self._unhandled"),
+    ),
+    _mutant(
+        "D13",
+        "the retention deletes events that a projection has not handled",
+        "persistence/test_retention.py::test_retention_waits_for_a_projection_that_is_behind",
+        ("EventRetention._delete", "min(last, projection.position)", "last"),
+    ),
+    _mutant(
         "W3-secret",
         "any proof of the shared secret is accepted",
         "transport/test_secret.py::test_wrong_or_missing_secret_is_refused_on_both_sides",

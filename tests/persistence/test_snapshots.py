@@ -65,7 +65,7 @@ def define(name: str, **fields: Any) -> Any:
 
 
 async def test_snapshot_of_another_version_is_built_again_once() -> None:
-    """D10."""
+    """D11."""
     store = MemoryStore()
     await run(store, total(), 1, 2, 3, 4)
     assert await run(store, total()) == (10, 1)
@@ -168,7 +168,7 @@ class Noted:
     ids=["offset", "list for a tuple", "int for a float"],
 )
 async def test_on_event_gets_a_new_event_as_a_replay_gives_it(event: Noted) -> None:
-    """D10."""
+    """D11."""
     store, behavior = MemoryStore(), journal("", lambda state, event: repr(event))
     before, _ = await run(store, behavior, event)
     assert await run(store, behavior) == (before, 1)

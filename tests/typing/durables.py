@@ -76,6 +76,10 @@ def events() -> None:
 
 
 async def read(system: ActorSystem) -> None:
+    def add_to_table(stored: PersistedEvent[Added | str]) -> None: ...
+
+    system.spawn(Behaviors.projection(add_to_table, Added, str), "table")
+    Behaviors.projection(add_to_table, Added(1))  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
     async for stored in system.persisted_events(Added, tag="money", after=5):
         assert_type(stored, PersistedEvent[Added])
         assert_type(stored.event.amount, int)
