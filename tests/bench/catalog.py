@@ -87,6 +87,8 @@ OURS_CROWD = Program("casty_trio", "crowd")
 OURS_IMPORTS = Program("casty_trio", "importing")
 OURS_DURABLE = Program("casty_trio", "durable", ("sqlite",))
 OURS_DURABLE_POSTGRES = Program("casty_trio", "durable", ("postgres",))
+OURS_DURABLE_CLIENT = Program("casty_trio", "durable", ("sqlite", "client"))
+OURS_DURABLE_POSTGRES_CLIENT = Program("casty_trio", "durable", ("postgres", "client"))
 OURS_DURABLE_READS = Program("casty_trio", "durable_reads")
 LIMIT_MESSAGES = Program("limit", "local.py", ("messages",))
 LIMIT_ACTORS = Program("limit", "local.py", ("actors",))
@@ -99,6 +101,8 @@ XOSCAR_LOCAL = Program("xoscar", "xoscar_actors", ("local",))
 XOSCAR_REMOTE = Program("xoscar", "xoscar_actors", ("remote",))
 CASTY_DURABLE = Program("casty", "casty_durable", ("sqlite",))
 CASTY_DURABLE_POSTGRES = Program("casty", "casty_durable", ("postgres",))
+CASTY_DURABLE_CLIENT = Program("casty", "casty_durable", ("sqlite", "client"))
+CASTY_DURABLE_POSTGRES_CLIENT = Program("casty", "casty_durable", ("postgres", "client"))
 
 # Programs that are compared run one after the other, so that a slow minute of the machine affects both.
 PROGRAMS = (
@@ -133,6 +137,10 @@ PROGRAMS = (
     LIMIT_DURABLE,
     OURS_DURABLE_POSTGRES,
     CASTY_DURABLE_POSTGRES,
+    OURS_DURABLE_CLIENT,
+    CASTY_DURABLE_CLIENT,
+    OURS_DURABLE_POSTGRES_CLIENT,
+    CASTY_DURABLE_POSTGRES_CLIENT,
     OURS_DURABLE_READS,
 )
 
@@ -265,6 +273,20 @@ CROWD_ROWS = (
 """The costs of many clients. They are not compared with other programs, either."""
 
 DURABLE_ROWS = (
+    *(
+        row(
+            f"{name}_client_{store.lower()}",
+            f"from a client: {title}, {store}",
+            None,
+            casty_trio=(ours, key),
+            casty=(theirs, key),
+        )
+        for store, ours, theirs in (
+            ("SQLite", OURS_DURABLE_CLIENT, CASTY_DURABLE_CLIENT),
+            ("PostgreSQL", OURS_DURABLE_POSTGRES_CLIENT, CASTY_DURABLE_POSTGRES_CLIENT),
+        )
+        for name, title, key in (("durable_ask", "one caller", ASK), ("durable_ask_64", "64 callers on 64 entities", ASK_64))
+    ),
     row(
         "durable_ask",
         "one caller, SQLite",

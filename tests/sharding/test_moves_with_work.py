@@ -27,7 +27,7 @@ from casty_trio import (
 )
 from casty_trio.model.entity import shard_of
 from casty_trio.settings import Overflow
-from casty_trio.testing import Conditions
+from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import PORT, Cluster
 from tests.sharding.test_moves import collect_events
 from tests.sharding.test_several_nodes import run_cluster
@@ -688,7 +688,7 @@ def test_cancelled_node_does_not_warn_about_the_work_of_its_entities(caplog: pyt
 
     def entity(entity_id: str) -> Behavior[str]:
         def receive(ctx: ActorContext[str], message: str) -> None:
-            ctx.pipe_to_self(trio.sleep(100), mapper=str)
+            ctx.pipe_to_self(trio.Event().wait(), mapper=str)
 
         return Behaviors.receive(receive)
 

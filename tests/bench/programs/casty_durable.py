@@ -1,11 +1,12 @@
 """The durable counter on casty, with ``durable="write"``. It needs Python 3.12 and its own environment.
 
-python -m tests.bench.programs.casty_durable {sqlite,postgres}
+python -m tests.bench.programs.casty_durable {sqlite,postgres} [client]
 """
 
 import asyncio
 import importlib
 import os
+import socket
 import sys
 import tempfile
 from contextlib import ExitStack
@@ -39,37 +40,59 @@ async def counter(ctx: casty.Context[int, Add]) -> None:
         message.reply_to.tell(ctx.state.value)
 
 
-async def measure(url: str) -> Result:
+async def measure(asker: Any) -> Result:
     result: Result = {}
-    async with stores.SQL(url) as store, casty.ActorSystem(store=store) as system:
 
-        async def add(ref: Any, count: int) -> None:
-            for _ in range(count):
-                await ref.ask(Add(1))
+    async def add(ref: Any, count: int) -> None:
+        for _ in range(count):
+            await ref.ask(Add(1))
 
-        one, busy, *many = [system.ref(counter, f"counter-{number}") for number in range(2 + CALLERS)]
-        for ref in (one, busy, *many):
-            await add(ref, 1)
-        for key in ("first_ask_per_s", "ask_per_s"):
-            with timed(result, key, DURABLE_ASKS):
-                await add(one, DURABLE_ASKS)
-        with timed(result, "ask_64_per_s", CALLERS * PEER_DURABLE_CALLS):
-            await asyncio.gather(*(add(ref, PEER_DURABLE_CALLS) for ref in many))
-        with timed(result, "busy_ask_per_s", CALLERS * PEER_DURABLE_CALLS):
-            await asyncio.gather(*(add(busy, PEER_DURABLE_CALLS) for _ in range(CALLERS)))
-        check(await busy.ask(Add(0)), 1 + CALLERS * PEER_DURABLE_CALLS)
+    one, busy, *many = [asker.ref(counter, f"counter-{number}") for number in range(2 + CALLERS)]
+    for ref in (one, busy, *many):
+        await add(ref, 1)
+    for key in ("first_ask_per_s", "ask_per_s"):
+        with timed(result, key, DURABLE_ASKS):
+            await add(one, DURABLE_ASKS)
+    with timed(result, "ask_64_per_s", CALLERS * PEER_DURABLE_CALLS):
+        await asyncio.gather(*(add(ref, PEER_DURABLE_CALLS) for ref in many))
+    with timed(result, "busy_ask_per_s", CALLERS * PEER_DURABLE_CALLS):
+        await asyncio.gather(*(add(busy, PEER_DURABLE_CALLS) for _ in range(CALLERS)))
+    check(await busy.ask(Add(0)), 1 + CALLERS * PEER_DURABLE_CALLS)
     return result
 
 
-def main(kind: str) -> None:
+async def measure_on_node(url: str) -> Result:
+    async with stores.SQL(url) as store, casty.ActorSystem(store=store) as system:
+        return await measure(system)
+
+
+async def measure_from_client(url: str) -> Result:
+    with server("-m", "tests.bench.programs.casty_durable", "serve", url) as address:
+        async with casty.Client(seeds=(address,)) as client:
+            return await measure(client)
+
+
+async def serve(url: str) -> None:
+    """Run the node for the client, and print its address."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    async with stores.SQL(url) as store, casty.ActorSystem(cluster=casty.Cluster(bind=address), store=store):
+        print(address, flush=True)
+        await asyncio.Event().wait()
+
+
+def main(kind: str, place: str = "node") -> None:
     with ExitStack() as stack:
         if kind == "sqlite":
             url = f"sqlite://{stack.enter_context(tempfile.TemporaryDirectory())}/state.db?mode=rwc"
         else:  # only the other environment can start a server
             url = stack.enter_context(server("-m", "tests.persistence.postgres", python=os.environ["BENCH_PYTHON"]))
             url = url.replace("@/", "@localhost/")  # casty requires a host, also for a Unix socket
-        print_result(asyncio.run(measure(url)))
+        print_result(asyncio.run(measure_from_client(url) if place == "client" else measure_on_node(url)))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    if sys.argv[1] == "serve":
+        asyncio.run(serve(sys.argv[2]))
+    else:
+        main(*sys.argv[1:])
