@@ -37,19 +37,22 @@ TIMEOUT: Final = 5
 MOST_ATTEMPTS: Final = 20
 """How often a call reads a lease of Kubernetes again because somebody else has changed it at the same time."""
 
+BEGIN: Final = f"SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = '{TIMEOUT}s';"
+"""The start of each message to PostgreSQL. Settings of the session would reach other clients of a pooler."""
+
 TABLE: Final = """
 SELECT pg_advisory_xact_lock(7215110332);
-CREATE TABLE IF NOT EXISTS lease (name text PRIMARY KEY, holder text NOT NULL, until timestamptz NOT NULL);
+CREATE TABLE IF NOT EXISTS casty_lease (name text PRIMARY KEY, holder text NOT NULL, until timestamptz NOT NULL);
 """
 
 ACQUIRE: Final = """
-INSERT INTO lease (name, holder, until) VALUES (%s, %s, now() + %s * interval '1 second')
+INSERT INTO casty_lease AS lease (name, holder, until) VALUES (%s, %s, now() + %s * interval '1 second')
 ON CONFLICT (name) DO UPDATE SET holder = excluded.holder, until = excluded.until
 WHERE lease.holder = excluded.holder OR lease.until < now()
 RETURNING holder
 """
 
-RELEASE: Final = "DELETE FROM lease WHERE name = %s AND holder = %s RETURNING holder"
+RELEASE: Final = "DELETE FROM casty_lease WHERE name = %s AND holder = %s RETURNING holder"
 
 
 def _check(name: str, ttl: float, env: Env | None) -> None:
@@ -60,7 +63,7 @@ def _check(name: str, ttl: float, env: Env | None) -> None:
 
 
 class PostgresLease(Lease):
-    """A lease in a row of PostgreSQL. The first call creates the table ``lease``.
+    """A lease in a row of PostgreSQL. The first call creates the table ``casty_lease``.
 
     It needs psycopg: ``pip install 'casty-trio[postgres]'``.
 
@@ -105,13 +108,14 @@ class PostgresLease(Lease):
             "keepalives_interval": 1,
         }
         with self._psycopg.connect(autocommit=True, **self._parameters | limits) as connection:
-            connection.execute(f"SET statement_timeout = '{TIMEOUT}s'")
+            cursor = self._psycopg.ClientCursor(connection)  # other cursors cannot send several statements with arguments
             try:
-                return bool(connection.execute(statement, arguments).fetchall())
+                cursor.execute(BEGIN + statement, arguments)
             except self._psycopg.errors.UndefinedTable:
-                with connection.transaction():
-                    connection.execute(TABLE)
-                return bool(connection.execute(statement, arguments).fetchall())
+                cursor.execute(BEGIN + TABLE + statement, arguments)
+            while cursor.nextset():
+                pass
+            return bool(cursor.fetchall())
 
 
 class EtcdLease(Lease):

@@ -40,8 +40,8 @@ SELECT set_config(name, value, {is_local}) FROM (VALUES
 3. A crash of the server must not lose a confirmed change.
 4. These are the usual values. With others, values would change on their way."""
 
-TABLE_NAME: Final = re.compile(r"(?<!INDEX )(?<!INDEX IF NOT EXISTS )(?<!CONSTRAINT )\bcasty_\w+")
-"""A name that gets the schema. A new index or constraint always belongs to the schema of its table."""
+TABLE_NAME: Final = re.compile(r'"[^"\n]*"|(?<!INDEX )(?<!INDEX IF NOT EXISTS )(?<!CONSTRAINT )\b(casty_\w+)')
+"""A quoted name, which stays as it is, or one that gets the schema. A new index or constraint has that of its table."""
 
 
 class PostgresConnection:
@@ -122,7 +122,7 @@ def qualify(statement: str, schema: str) -> str:
         >>> qualify("CREATE INDEX casty_tag_position ON casty_tag (position)", "bank")
         'CREATE INDEX casty_tag_position ON "bank".casty_tag (position)'
     """
-    return TABLE_NAME.sub(lambda name: f"{quote(schema)}.{name[0]}", statement)
+    return TABLE_NAME.sub(lambda name: f"{quote(schema)}.{name[1]}" if name[1] else name[0], statement)
 
 
 @lru_cache(maxsize=256)

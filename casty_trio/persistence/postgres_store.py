@@ -11,6 +11,8 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, LiteralString
 
+from msgspec.structs import replace
+
 from casty_trio.connection_strings import parse_dsn, split_schema
 from casty_trio.errors import UsageError
 from casty_trio.model.entity import hash_of
@@ -100,8 +102,10 @@ CREATE SEQUENCE IF NOT EXISTS casty_event_position;
 INSERT INTO casty_head DEFAULT VALUES ON CONFLICT DO NOTHING;
 """
 
-MIGRATIONS: Final = (TABLES,)
-"""See `persistence.layout`. They run again if somebody has emptied the tables, so each must do no harm the second time."""
+MIGRATIONS: Final = (TABLES.replace(" text", ' text COLLATE "C"'),)
+"""See `persistence.layout`. They run again if somebody has emptied the tables, so each must do no harm the second time.
+
+Texts are sorted by their bytes. Other orders differ between operating systems, and an index that has moved misses rows."""
 
 CHANGE_MEMBERS: Final = """
 WITH raised AS (
@@ -132,22 +136,36 @@ IS_NOT_DOWN: Final = "(w.member = 0 OR (SELECT true FROM casty_member WHERE uid 
 CLAIM: Final = f"""
 WITH w AS MATERIALIZED (
     SELECT * FROM unnest(?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[])
-        AS w(kind, id, cluster, term, number, claim, former, member)
+        WITH ORDINALITY AS w(kind, id, cluster, term, number, claim, former, member, n)
     WHERE {IS_NOT_DOWN}
+), claimed AS (
+    INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim, revision, state_revision, origin, empty_since)
+    SELECT kind, id, cluster, term, number, w.claim, origin, origin, origin, {AGE_COUNTER}
+    FROM w LEFT JOIN LATERAL ( -- another node may remove this row meanwhile, and this statement would miss its revision
+        SELECT revision, claim FROM casty_entity x WHERE (x.kind, x.id) = (w.kind, w.id) LIMIT 1
+    ) AS seen ON true, greatest(seen.revision, {REMOVED_REVISION}) AS origin
+    WHERE w.former = 0 OR seen.claim IN (w.former, w.claim) ORDER BY kind, id
+    ON CONFLICT (kind, id) DO UPDATE
+    SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, claim = excluded.claim,
+        interrupted = e.claim <> 0, empty_since = CASE WHEN e.empty_since IS NOT NULL THEN excluded.empty_since END
+    WHERE (e.cluster <> excluded.cluster OR (e.term, e.number) <= (excluded.term, excluded.number))
+        AND EXISTS (
+            SELECT FROM w WHERE (w.kind, w.id) = (e.kind, e.id) AND (w.former = 0 OR e.claim IN (w.former, w.claim))
+        )
+    RETURNING kind, id, revision, last_commit, state, state_revision, interrupted
 )
-INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim, revision, state_revision, origin, empty_since)
-SELECT kind, id, cluster, term, number, w.claim, origin, origin, origin, {AGE_COUNTER}
-FROM w LEFT JOIN LATERAL ( -- another node may remove this row meanwhile, and this statement would miss its revision
-    SELECT revision, claim FROM casty_entity x WHERE (x.kind, x.id) = (w.kind, w.id) LIMIT 1
-) AS seen ON true, greatest(seen.revision, {REMOVED_REVISION}) AS origin
-WHERE w.former = 0 OR seen.claim IN (w.former, w.claim) ORDER BY kind, id
-ON CONFLICT (kind, id) DO UPDATE
-SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, claim = excluded.claim,
-    interrupted = e.claim <> 0, empty_since = CASE WHEN e.empty_since IS NOT NULL THEN excluded.empty_since END
-WHERE (e.cluster <> excluded.cluster OR (e.term, e.number) <= (excluded.term, excluded.number))
-    AND EXISTS (SELECT FROM w WHERE (w.kind, w.id) = (e.kind, e.id) AND (w.former = 0 OR e.claim IN (w.former, w.claim)))
-RETURNING kind, id, revision, last_commit, state, state_revision, interrupted,
-    (SELECT 1 FROM casty_message m WHERE (m.kind, m.id) = (e.kind, e.id) LIMIT 1) IS NOT NULL -- EXISTS may read all rows
+SELECT w.n - 1, is_large, revision, last_commit, CASE WHEN NOT is_large THEN state END, state_revision, interrupted,
+    (SELECT 1 FROM casty_message m WHERE (m.kind, m.id) = (w.kind, w.id) LIMIT 1) IS NOT NULL -- EXISTS may read all rows
+FROM claimed JOIN w USING (kind, id), LATERAL (SELECT length(state) > ?::int) AS size(is_large)
+"""
+"""Returns neither ids nor large states: the rows stay locked until the result has left the server."""
+
+CLAIM_BYTES: Final = 16 * 1024
+"""The size of all states that `CLAIM` returns. They have to fit into the buffers of the socket."""
+
+CLAIMED_STATES: Final = """
+SELECT w.n, e.state FROM unnest(?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[]) AS w(n, kind, id, claim, revision)
+JOIN casty_entity e USING (kind, id, claim, revision)
 """
 
 RELEASE: Final = """
@@ -390,19 +408,20 @@ SELECT count(*) FROM removed
 """Skips the events that another node is deleting, so that two nodes cannot wait for each other."""
 
 FORGET: Final = f"""
-DELETE FROM casty_answer
-WHERE ask = ANY(ARRAY(
-    SELECT ask FROM casty_answer WHERE at < {AGE_COUNTER} - ?::bigint ORDER BY at LIMIT ?
-))
-RETURNING 1
+WITH removed AS (
+    DELETE FROM casty_answer
+    WHERE ask = ANY(ARRAY(SELECT ask FROM casty_answer WHERE at < {AGE_COUNTER} - ?::bigint ORDER BY at LIMIT ?))
+    RETURNING 1
+)
+SELECT count(*) FROM removed
 """
 
-SKIP_MESSAGES: Final = """
-SELECT setval('casty_message_position_seq', last) FROM (SELECT max(position) AS last FROM casty_message) AS stored
-WHERE CASE WHEN last IS NOT NULL AND has_sequence_privilege('casty_message_position_seq', 'UPDATE')
-    THEN last > coalesce(pg_sequence_last_value('casty_message_position_seq'), 0) END
+RAISE_SEQUENCE: Final = """
+SELECT setval('{table}_position_seq', last) FROM (SELECT max(position) AS last FROM {table}) AS stored
+WHERE CASE WHEN last IS NOT NULL AND has_sequence_privilege('{table}_position_seq', 'UPDATE')
+    THEN last > coalesce(pg_sequence_last_value('{table}_position_seq'), 0) END
 """
-"""Raises the sequence above the stored messages, because logical replication does not copy sequences."""
+"""Raises the sequence of a table above its rows, because logical replication does not copy sequences."""
 
 REFUSALS: Final = ("22", "23", "54", "P0", "XX001", "XX002")
 """The beginnings of the SQLSTATE codes about data: invalid values, violated constraints, exceeded limits, exceptions of
@@ -531,7 +550,8 @@ class PostgresStore(SqlStore):
             self._set_schema(connection)
             migrate(connection, MIGRATIONS)
         store_id = self._check_tables(connection)
-        connection.execute(SKIP_MESSAGES)
+        for table in ("casty_message", "casty_deletion"):
+            connection.execute(RAISE_SEQUENCE.format(table=table))
         return store_id
 
     def _check_tables(self, connection: PostgresConnection) -> str:
@@ -559,9 +579,13 @@ class PostgresStore(SqlStore):
 
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         given = [(c.kind, c.entity_id, c.cluster, *c.token, c.number, c.former, c.member) for c in claims]
-        rows = await self._execute(CLAIM, *_columns(8, given))
-        found = {(kind, entity_id): claimed_state(*stored) for kind, entity_id, *stored in rows}
-        return [found.get((claim.kind, claim.entity_id)) for claim in claims]
+        rows = await self._execute(CLAIM, *_columns(8, given), CLAIM_BYTES // max(1, len(claims)))
+        found = {n: claimed_state(*stored) for n, _, *stored in rows}
+        if large := {n: found.pop(n) for n, is_large, *_ in rows if is_large}:
+            keys = [(n, claims[n].kind, claims[n].entity_id, claims[n].number, row.revision) for n, row in large.items()]
+            states = await self._execute(CLAIMED_STATES, *_columns(5, keys))  # without rows that have the next owner by now
+            found |= {n: replace(large[n], state=state) for n, state in states}
+        return [found.get(n) for n in range(len(claims))]
 
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         changes = [(n, *_row_change(commit)) for n, commit in enumerate(commits)]
@@ -627,7 +651,7 @@ class PostgresStore(SqlStore):
         )
 
     async def forget_answers(self, age: float) -> None:
-        while len(await self._execute(FORGET, age, MOST_FORGOTTEN)) == MOST_FORGOTTEN:
+        while await self._execute(FORGET, age, MOST_FORGOTTEN) == [(MOST_FORGOTTEN,)]:
             pass
 
     async def delete(self, kind: str, entity_id: str) -> bool:

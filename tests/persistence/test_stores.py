@@ -457,7 +457,7 @@ async def test_postgres_deletes_many_old_answers_in_several_statements() -> None
 
         async def execute_counted(statement: LiteralString, *arguments: object) -> list[Any]:
             rows = await execute(statement, *arguments)
-            deleted.append(len(rows))
+            deleted.append(rows[0][0])
             return rows
 
         with patch.object(store, "_execute", execute_counted):

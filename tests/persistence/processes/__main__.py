@@ -20,7 +20,7 @@ from tests.persistence.processes.steps import Bank, run, run_transfers
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """The command line."""
     parser = argparse.ArgumentParser("python -m tests.persistence.processes", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--store", choices=["sqlite", "postgres"], default="sqlite")
+    parser.add_argument("--store", choices=["sqlite", "postgres", "pgbouncer"], default="sqlite")
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--transfers", action="store_true", help="transfer money, and allow no failed ask")
     parser.add_argument("--seed", type=int, default=0, help="chooses the faults")

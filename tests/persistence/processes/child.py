@@ -7,7 +7,7 @@ import sys
 
 import trio
 
-from casty_trio import Behaviors, ClusteredActorSystem, PostgresStore, SqliteStore
+from casty_trio import Behaviors, ClusteredActorSystem
 from tests.cluster.chaos.child import Child, make
 from tests.persistence.processes.deposits import KINDS, NUM_SHARDS
 from tests.persistence.processes.transfers import wallet
@@ -19,8 +19,7 @@ class DurableChild(Child):
     """A node with a store. The option `store` is a connection string or a path."""
 
     def make(self) -> ClusteredActorSystem:
-        store: str = self.options["store"]
-        return make(self.options, store=PostgresStore(store) if store.startswith("postgres") else SqliteStore(store))
+        return make(self.options, store=self.options["store"])
 
     def populate(self, system: ClusteredActorSystem) -> None:
         for name, entity in KINDS.items():

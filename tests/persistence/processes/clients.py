@@ -63,6 +63,11 @@ class Clients:
         counts = [sum(map(len, each.values())) for each in (self.confirmed, self.unclear)]
         return f"{counts[0]} confirmed and {counts[1]} unclear deposits"
 
+    @property
+    def confirmations(self) -> int:
+        """The number of confirmed deposits."""
+        return sum(map(len, self.confirmed.values()))
+
     @asynccontextmanager
     async def connect(self, cluster: Processes) -> AsyncGenerator[None]:
         """Connect to the nodes."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
@@ -15,11 +15,10 @@ from typing import Any, Final, Generic, Literal, TypeVar
 import trio
 
 from tests.cluster.chaos.processes import Processes, processes
-from tests.persistence.postgres import postgres_server
+from tests.persistence.postgres import crash, pgbouncer, postgres_server, query, with_standby
 from tests.persistence.processes.child import MODULE
 from tests.persistence.processes.clients import Clients
 from tests.persistence.processes.transfers import TransferClients
-from tests.remote.nodes import until
 
 __all__ = ["ENTITIES", "NODES", "Bank", "StoreName", "open_bank", "run", "run_transfers"]
 
@@ -39,7 +38,8 @@ SETTINGS: Final[dict[str, dict[str, Any]]] = {
 FAULTS: Final = ("kill some", "kill some", "kill all", "pause", "stop store", "crash store")
 """The last two need a server."""
 
-StoreName = Literal["sqlite", "postgres"]
+StoreName = Literal["sqlite", "postgres", "pgbouncer", "standby"]
+"""The last two are PostgreSQL behind PgBouncer in transaction mode, and with a synchronous standby."""
 
 
 C = TypeVar("C", Clients, TransferClients)
@@ -54,13 +54,13 @@ class Bank(Generic[C]):
         fault_counts: how often each fault was caused.
     """
 
-    def __init__(self, cluster: Processes, nodes: Sequence[str], store: str, server: Any, clients: C) -> None:
+    def __init__(self, cluster: Processes, nodes: Sequence[str], store: str, servers: Sequence[Any], clients: C) -> None:
         self.nodes: Sequence[str] = nodes
         self.clients: C = clients
         self.fault_counts: Counter[str] = Counter()
         self._cluster = cluster
         self._store = store
-        self._server = server
+        self._servers = list(servers)
 
     async def start(self, names: Sequence[str]) -> None:
         """Start nodes, and wait until all agree."""
@@ -70,7 +70,7 @@ class Bank(Generic[C]):
 
     async def cause_fault(self, rng: Random) -> None:
         """Cause a random fault, and wait until the cluster is complete again."""
-        match rng.choice(FAULTS[: 4 if self._server is None else 6]):
+        match rng.choice(FAULTS[: 6 if self._servers else 4]):
             case "kill some":
                 await self.kill(rng.sample(self.nodes, rng.choice([1, 2])), rng.choice([0.0, 5.0]))
             case "kill all":
@@ -78,7 +78,7 @@ class Bank(Generic[C]):
             case "pause":
                 await self.pause(rng.choice(self.nodes), rng.choice([2.0, 12.0]))
             case fault:
-                await self.restart_store(rng.choice([0.0, 3.0]), crash=fault == "crash store")
+                await self.restart_store(rng.choice([0.0, 3.0]), crashes=fault == "crash store")
 
     async def kill(self, names: Sequence[str], pause: float = 0.0) -> None:
         """Kill nodes, and start them again."""
@@ -96,36 +96,46 @@ class Bank(Generic[C]):
         self._cluster.signal(name, signal.SIGCONT)
         await self._cluster.agreed(*self.nodes, within=FORMING)
 
-    async def restart_store(self, pause: float = 0.0, *, crash: bool = False) -> None:
+    async def restart_store(self, pause: float = 0.0, *, crashes: bool = False) -> None:
         """Stop the database server, or kill it so that it has to recover, and start it again."""
         self.fault_counts["restarts of the store"] += 1
-        if crash:
-            os.kill(self._server.get_pid(), signal.SIGQUIT)
-            lock = self._server.pgdata / "postmaster.pid"
-            await until(lambda: not lock.exists())  # a server that starts earlier would find this one and give up
-        else:
-            await trio.to_thread.run_sync(self._server.stop)
+        server = self._servers[0]
+        await trio.to_thread.run_sync(partial(crash, server) if crashes else server.stop)
         await trio.sleep(pause)
-        await trio.to_thread.run_sync(self._server.ensure_postgres_running)
+        await trio.to_thread.run_sync(server.ensure_postgres_running)
+
+    async def promote_standby(self, pause: float) -> None:
+        """Kill the primary. After a pause in which nodes reach only the standby, promote it."""
+        self.fault_counts["promotions"] += 1
+        await trio.to_thread.run_sync(crash, self._servers.pop(0))
+        await trio.sleep(pause)
+        await trio.to_thread.run_sync(query, self._servers[0].get_uri(), "SELECT pg_promote()")
 
 
 @contextmanager
-def _open_store(name: StoreName) -> Generator[tuple[str, Any]]:
-    """Yield the connection string or path of a new store, and its server if it has one."""
-    if name == "sqlite":
-        with TemporaryDirectory(prefix="bank") as folder:
-            yield str(Path(folder) / "bank.db"), None
-    else:
-        with postgres_server(fsync=False) as server:
-            yield server.get_uri(), server
+def _open_store(name: StoreName) -> Generator[tuple[str, list[Any]]]:
+    """Yield the connection string or path of a new store, and its servers. The first one is the primary."""
+    match name:
+        case "sqlite":
+            with TemporaryDirectory(prefix="bank") as folder:
+                yield str(Path(folder) / "bank.db"), []
+        case "postgres":
+            with postgres_server(fsync=False) as server:
+                yield server.get_uri(), [server]
+        case "pgbouncer":
+            with postgres_server(fsync=False) as server, pgbouncer(server.get_uri()) as pooled:
+                yield pooled, [server]
+        case "standby":
+            with with_standby() as (primary, standby, both):
+                yield both, [primary, standby]
 
 
 @asynccontextmanager
 async def open_bank(store: StoreName, clients: C, seed: int = 0, nodes: Sequence[str] = NODES) -> AsyncGenerator[Bank[C]]:
     """Start a store and the nodes, and connect the clients."""
-    with _open_store(store) as (location, server):
+    with _open_store(store) as (location, servers):
         async with processes(len(nodes), seed=seed, module=MODULE) as cluster:
-            bank = Bank(cluster, nodes, location, server, clients)
+            bank = Bank(cluster, nodes, location, servers, clients)
             await bank.start(nodes)
             async with bank.clients.connect(cluster):
                 yield bank
@@ -139,8 +149,8 @@ async def run_transfers(store: StoreName, seconds: float, seed: int, report: Cal
         async with bank.clients.load():
             while trio.current_time() < end:
                 next_fault = trio.current_time() + FAULT_INTERVAL
-                if store == "postgres" and rng.random() < 0.5:
-                    await bank.restart_store(rng.choice([0.0, 3.0]), crash=rng.random() < 0.5)
+                if store != "sqlite" and rng.random() < 0.5:
+                    await bank.restart_store(rng.choice([0.0, 3.0]), crashes=rng.random() < 0.5)
                 else:
                     await bank.kill([rng.choice(bank.nodes)], rng.choice([0.0, 5.0]))
                 report(f"{dict(bank.fault_counts)}: {bank.clients!r}")
