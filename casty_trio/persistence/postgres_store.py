@@ -580,8 +580,8 @@ class PostgresStore(SqlStore):
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         given = [(c.kind, c.entity_id, c.cluster, *c.token, c.number, c.former, c.member) for c in claims]
         rows = await self._execute(CLAIM, *_columns(8, given), CLAIM_BYTES // max(1, len(claims)))
-        found = {n: claimed_state(*stored) for n, _, *stored in rows}
-        if large := {n: found.pop(n) for n, is_large, *_ in rows if is_large}:
+        found: dict[int, StoredState] = {n: claimed_state(*stored) for n, _, *stored in rows}
+        if large := {int(n): found.pop(n) for n, is_large, *_ in rows if is_large}:
             keys = [(n, claims[n].kind, claims[n].entity_id, claims[n].number, row.revision) for n, row in large.items()]
             states = await self._execute(CLAIMED_STATES, *_columns(5, keys))  # without rows that have the next owner by now
             found |= {n: replace(large[n], state=state) for n, state in states}

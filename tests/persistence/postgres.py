@@ -81,7 +81,7 @@ def postgres_server(*, fsync: bool = True, standby_of: str | None = None) -> Gen
         if standby_of is not None:
             if server.system_user is not None:
                 shutil.chown(folder, server.system_user)
-            backup = [server.bin_path / "pg_basebackup", "-d", standby_of, "-D", folder, "-RN", "--checkpoint=fast"]
+            backup = [f"{server.bin_path}/pg_basebackup", "-d", standby_of, "-D", str(folder), "-RN", "--checkpoint=fast"]
             subprocess.run(backup, user=server.system_user, cwd=folder, check=True, capture_output=True)
             (folder / ".s.PGSQL.5432.lock").unlink(missing_ok=True)  # that of the primary
         server.start()

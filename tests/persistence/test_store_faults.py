@@ -149,7 +149,7 @@ async def test_call_of_a_hanging_disk_times_out(tmp_path: Path, monkeypatch: pyt
 
 async def test_calls_that_have_waited_for_a_hanging_one_fail_with_the_same_reason() -> None:
     release, failures = threading.Event(), list[Exception]()
-    connection = DatabaseConnection[Any]("SlowSQL", lambda: SimpleNamespace(close=release.set), 0.1)
+    connection = DatabaseConnection[Any]("SlowSQL", lambda read_only: SimpleNamespace(close=release.set), 0.1)
     await connection.open(lambda connected: None)
 
     async def call() -> None:
@@ -168,7 +168,7 @@ async def test_calls_that_have_waited_for_a_hanging_one_fail_with_the_same_reaso
 async def test_connection_that_is_late_is_closed() -> None:
     may_connect, is_closed = threading.Event(), threading.Event()
 
-    def connect() -> Any:
+    def connect(read_only: bool) -> Any:
         may_connect.wait(10)
         return SimpleNamespace(close=is_closed.set)
 
@@ -181,7 +181,7 @@ async def test_connection_that_is_late_is_closed() -> None:
 
 async def test_connection_is_closed_although_the_caller_does_not_wait_for_a_slow_call() -> None:
     is_closed = threading.Event()
-    connection = DatabaseConnection[Any]("SlowSQL", lambda: SimpleNamespace(close=is_closed.set), 10)
+    connection = DatabaseConnection[Any]("SlowSQL", lambda read_only: SimpleNamespace(close=is_closed.set), 10)
     await connection.open(lambda connected: None)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(connection.run, lambda connected: threading.Event().wait(0.1))
@@ -194,7 +194,7 @@ async def test_connection_is_closed_although_the_caller_does_not_wait_for_a_slow
 async def test_connection_that_is_late_is_not_prepared() -> None:
     may_connect, is_closed, prepared = threading.Event(), threading.Event(), list[object]()
     connection = DatabaseConnection[Any](
-        "SlowSQL", lambda: may_connect.wait(10) and SimpleNamespace(close=is_closed.set), 0.01
+        "SlowSQL", lambda read_only: may_connect.wait(10) and SimpleNamespace(close=is_closed.set), 0.01
     )
     with pytest.raises(TimeoutError):
         await connection.open(prepared.append)
@@ -204,7 +204,7 @@ async def test_connection_that_is_late_is_not_prepared() -> None:
 
 
 async def test_failure_to_disconnect_is_raised() -> None:
-    connection = DatabaseConnection[Any]("BadSQL", lambda: SimpleNamespace(close=lambda: 1 / 0), 10)
+    connection = DatabaseConnection[Any]("BadSQL", lambda read_only: SimpleNamespace(close=lambda: 1 / 0), 10)
     await connection.open(lambda connected: None)
     with pytest.raises(ZeroDivisionError):
         await connection.close()
@@ -212,7 +212,7 @@ async def test_failure_to_disconnect_is_raised() -> None:
 
 async def test_connection_that_the_program_forgets_is_closed() -> None:
     is_closed = threading.Event()
-    connection = DatabaseConnection[Any]("SQL", lambda: SimpleNamespace(close=is_closed.set), 10)
+    connection = DatabaseConnection[Any]("SQL", lambda read_only: SimpleNamespace(close=is_closed.set), 10)
     await connection.open(lambda connected: None)
     del connection
     gc.collect()
