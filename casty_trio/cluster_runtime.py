@@ -70,8 +70,9 @@ from casty_trio.registry.barriers import BarrierService
 from casty_trio.registry.broadcast import AllMembersRef, spawn_broadcasted
 from casty_trio.registry.receptionist import ReceptionistService
 from casty_trio.registry.topics import TopicService
+from casty_trio.remote.addresses import NodeAddresses
 from casty_trio.remote.connection import PeerConnection
-from casty_trio.remote.node import Node, NodeAddresses
+from casty_trio.remote.node import Node
 from casty_trio.remote.peers import Peer
 from casty_trio.serialization import refs
 from casty_trio.serialization.codec import Codec

@@ -18,10 +18,11 @@ import sys
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
+from ipaddress import ip_address
 from types import FrameType
 from typing import Protocol, TypeVar, cast
 from weakref import WeakSet
@@ -64,6 +65,8 @@ UID_BITS = 48
 
 MAX_UNSENT = 128 * 1024
 """Maximum number of unsent bytes that the kernel buffers for a connection. The default of the system is megabytes."""
+
+LOOPBACK = "127.0.0.1"
 
 OBSERVER_STOP_TIMEOUT = 5.0
 """Seconds to wait for the end of an observer thread, which may hang in a logging handler."""
@@ -134,6 +137,19 @@ class Env(ABC):
         """
         await anyio.lowlevel.checkpoint()
         return (host,)
+
+    def host_name(self) -> str:
+        """Return the name of this machine."""
+        return "localhost"
+
+    async def own_address(self, servers: Sequence[str]) -> str:
+        """Return the address from which this machine reaches some hosts; a loopback address if all are on loopback.
+
+        Raises:
+            OSError: no host is known and has a route.
+        """
+        await anyio.lowlevel.checkpoint()
+        return LOOPBACK
 
     def variable(self, name: str) -> str | None:
         """Return the value of an environment variable; None if it is not set."""
@@ -211,6 +227,12 @@ class RealEnv(Env):
             raise OSError(f"the look-up of {host!r} failed: {error}") from error
         return tuple(dict.fromkeys(str(place[0]) for *_, place in found))
 
+    def host_name(self) -> str:
+        return socket.gethostname()
+
+    async def own_address(self, servers: Sequence[str]) -> str:
+        return await self.run_sync(partial(_own_address, servers)) if servers else LOOPBACK
+
     def variable(self, name: str) -> str | None:
         return os.environ.get(name)
 
@@ -254,6 +276,23 @@ def limit_unsent(stream: ByteStream, most: int = MAX_UNSENT) -> None:
     if raw_socket is not None and option is not None:
         with suppress(OSError):  # it is no TCP socket, or the connection is already lost
             raw_socket.setsockopt(socket.IPPROTO_TCP, option, most)
+
+
+def _own_address(servers: Sequence[str]) -> str:
+    """Ask the routing table for the source address of each route. Connecting a UDP socket sends nothing."""
+    sources: list[str] = []
+    failure: Exception | None = None
+    for server in servers:
+        try:
+            for family, kind, _, _, place in socket.getaddrinfo(server, 1, type=socket.SOCK_DGRAM):
+                with suppress(OSError), socket.socket(family, kind) as probe:  # this machine may have no IPv6
+                    probe.connect(place)
+                    sources.append(probe.getsockname()[0])
+        except (OSError, ValueError) as error:
+            failure = error
+    if not sources:
+        raise OSError(f"this machine does not reach {', '.join(servers)}: {failure or 'there is no route'}")
+    return next((source for source in sources if not ip_address(source).is_loopback), LOOPBACK)
 
 
 async def _no_signals() -> AsyncIterator[int]:

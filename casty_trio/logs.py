@@ -50,8 +50,14 @@ class PrefixedLog(logging.LoggerAdapter[logging.Logger]):
     """
 
     def __init__(self, logger: logging.Logger, key: str, prefix: str) -> None:
+        super().__init__(logger)
+        self._key = key
+        self.set_prefix(prefix)
+
+    def set_prefix(self, prefix: str) -> None:
+        """Change the prefix of further records."""
         self._prefix = _one_line(prefix, MAX_NAME)
-        super().__init__(logger, {key: self._prefix})
+        self.extra = {self._key: self._prefix}
 
     def log(
         self,

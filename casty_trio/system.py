@@ -60,6 +60,7 @@ from casty_trio.validation import (
 
 if TYPE_CHECKING:
     from casty_trio.discovery.lookups import Addresses
+    from casty_trio.transport.session import Secrets
 
 M = TypeVar("M")
 R = TypeVar("R")
@@ -437,11 +438,15 @@ class ActorSystem(System):
 class ClusteredActorSystem(ActorSystem):
     """An actor system that is a node of a cluster. Other nodes and clients connect to it over TCP.
 
+    With a store, a node needs no other argument: all nodes with the same name and store form one cluster.
+
     Parameters:
         name: name of the cluster, the same on all nodes and clients.
         host: address of the node for other nodes and clients. The node also listens on it, unless ``bind_host`` is given.
+            By default, the address from which this machine reaches the server of ``store``; without a server, loopback.
         port: port of the node, in the same way; 0 for a free port, which `address` contains.
-        node_id: id of the node in the cluster.
+        node_id: id of the node in the cluster. By default, the id in the certificate of ``tls``; otherwise ``host`` or the
+            name of the machine, followed by the port.
         seed_nodes: host and port of some nodes of the cluster, the same list on each node. Or an async function that returns
             them, such as those in `casty_trio.discovery`; it is called repeatedly. Without seed nodes, the node founds
             a cluster. With a function, it founds none before the function has returned some nodes.
@@ -464,8 +469,10 @@ class ClusteredActorSystem(ActorSystem):
             on in simulations, off otherwise.
         tls: certificate of this node, and the trusted authorities. Then all nodes and clients need a certificate.
         secret: secret that all nodes and clients of the cluster share: at least 32 random bytes, or 43 characters of text,
-            as ``python -m casty_trio secret`` generates them.
-        insecure: whether to allow listening on other addresses than loopback without authentication.
+            as ``python -m casty_trio secret`` generates them. To change it, pass a list of the new one and the old one.
+            Without ``secret`` and ``tls``, a node with a store requires the random secret that the first node has stored.
+        insecure: whether to accept nodes and clients without ``tls``, ``secret`` or the stored secret. A node also does so
+            if you pass a loopback address as ``host``.
         link: settings of the connections. They replace that section of ``settings``.
         access: limits for incoming connections and for each client. They replace that section of ``settings``.
         settings: all other `Settings`, or one section of them.
@@ -487,9 +494,9 @@ class ClusteredActorSystem(ActorSystem):
     def __init__(
         self,
         name: str,
-        host: str,
-        port: int,
-        node_id: str,
+        host: str | None = None,
+        port: int = 0,
+        node_id: str | None = None,
         *,
         seed_nodes: Addresses | None = None,
         roles: Iterable[str] | None = None,
@@ -503,7 +510,7 @@ class ClusteredActorSystem(ActorSystem):
         converter: cattrs.Converter | None = None,
         check_serialization: bool | None = None,
         tls: Config | None = None,
-        secret: str | bytes | None = None,
+        secret: Secrets | None = None,
         insecure: bool = False,
         link: LinkSettings | None = None,
         access: AccessSettings | None = None,
@@ -513,18 +520,25 @@ class ClusteredActorSystem(ActorSystem):
     ) -> None:
         # Programs with a local system do not need these, which are a third of the package.
         from casty_trio.cluster_runtime import ClusterRuntime
-        from casty_trio.remote.node import NodeAddresses
+        from casty_trio.remote.addresses import NodeAddresses
         from casty_trio.transport.connection import Connector
+        from casty_trio.transport.session import StoredSecret
 
-        addresses = NodeAddresses(host, port, bind_host, bind_port)
-        check_name(node_id, "node")
+        store = None if store is None else parse_store(store)
+        if node_id is None and isinstance(tls, Config):
+            node_id = tls.node_id(check_name(name, "system"))
+        addresses = NodeAddresses(host, port, node_id, bind_host, bind_port, None if store is None else store.servers)
         check_instance("converter", converter, cattrs.Converter)
         check_flag("insecure", insecure)
         if check_serialization is not None:
             check_flag("check_serialization", check_serialization)
-        runtime = ActorRuntime(self, name, merge_settings(settings, link=link, access=access), env, node_id)
-        limits = runtime.all_settings.link
-        connector = Connector(tls, secret, name, "node", node_id, env=runtime.env, limits=limits, address_map=address_map)
+        runtime = ActorRuntime(self, name, merge_settings(settings, link=link, access=access), env, name)
+        env, limits = runtime.env, runtime.all_settings.link
+        runtime.rename(addresses.id_at(port, env))
+        stored = None if store is None else StoredSecret(is_required=not (insecure or addresses.is_on_loopback))
+        connector = Connector(
+            tls, secret, name, "node", runtime.node_id, env=env, limits=limits, address_map=address_map, stored=stored
+        )
         self._runtime = runtime
         self._cluster = ClusterRuntime(
             runtime,
@@ -538,7 +552,7 @@ class ClusteredActorSystem(ActorSystem):
             on_downed=on_downed,
             check_serialization=runtime.env.check_serialization if check_serialization is None else check_serialization,
             insecure=insecure,
-            store=None if store is None else parse_store(store),
+            store=store,
         )
 
     @delay_ctrl_c
@@ -548,7 +562,8 @@ class ClusteredActorSystem(ActorSystem):
         A node with a store and without seeds waits here until it is a member, but at most 15 seconds.
 
         Raises:
-            OSError: the address is in use, or does not belong to this machine.
+            OSError: the address is in use, or does not belong to this machine. Without ``host``, also if the server of the
+                store is unknown.
             WaitTimeoutError: fewer than ``required_quorum`` members were up in time. The node has left the cluster again.
             SystemClosedError: the system was started before. Create a new one.
         """
@@ -579,7 +594,7 @@ class ClusteredActorSystem(ActorSystem):
 
     @property
     def node_id(self) -> str:
-        """The id of the node."""
+        """The id of the node. With ``port=0``, the default id contains the port from the start of the block."""
         return self._runtime.node_id
 
     @property

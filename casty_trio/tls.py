@@ -103,6 +103,13 @@ class Config:
         """When the certificate that is in use expires, in seconds since 1970."""
         return self._loaded.expires_at
 
+    def node_id(self, system: str) -> str | None:
+        """Return the id of the node that the certificate is for; None if it names no node of this system."""
+        from urllib.parse import unquote  # it would delay the start of all programs
+
+        prefix = f"{certificate_uri(system, 'node')}/"
+        return next((unquote(uri.removeprefix(prefix)) for uri in self._loaded.uris if uri.startswith(prefix)), None)
+
     def check_own(self, system: str, role: str, node_id: str = "") -> None:
         """Check that peers will accept the certificate.
 

@@ -124,6 +124,11 @@ class ActorRuntime:
         """Whether the system is inside its block."""
         return self._nursery_manager is not None and not self._closed
 
+    def rename(self, node_id: str) -> None:
+        """Change the id of the node before its start. The default id contains the port, which may not be known earlier."""
+        self.node_id = node_id
+        self.log.set_prefix(node_id)
+
     def check_can_open(self) -> None:
         """Refuse a second block, and a block on another event loop.
 

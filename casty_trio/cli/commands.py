@@ -13,7 +13,6 @@ import logging
 import os
 import signal
 import sys
-from base64 import urlsafe_b64encode
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -35,7 +34,7 @@ from casty_trio.cluster.downing import DowningStrategy, KeepLease, KeepMajority,
 from casty_trio.connection_strings import may_contain_password, safe_repr
 from casty_trio.discovery import DISCOVERIES, from_text
 from casty_trio.discovery.lookups import DEFAULT_PORT, ask_once, parse_address
-from casty_trio.env import Env, RealEnv
+from casty_trio.env import LOOPBACK, Env, RealEnv
 from casty_trio.errors import CastyError, DiscoveryError, SettingsError
 from casty_trio.logs import PrefixedLog, library_logger
 from casty_trio.model.address import format_address
@@ -49,7 +48,7 @@ from casty_trio.serialization.wrapped_types import wrapper_of
 from casty_trio.settings import Settings
 from casty_trio.system import ClusteredActorSystem, shutdown_on_signals
 from casty_trio.tls import Config
-from casty_trio.transport.session import LEAST_BYTES
+from casty_trio.transport.session import LEAST_BYTES, secret_text
 from casty_trio.validation import import_extra, refuse
 
 ClientCommand = Callable[..., Awaitable[int | None]]  # takes the parsed arguments and an `Env`
@@ -60,7 +59,7 @@ CERTIFICATE_DAYS = 90
 FROZEN_AFTER = 30.0
 """The default of ``--frozen-after``, in seconds. The other nodes have removed a blocked node by then."""
 
-OPTIONS = {"insecure=True": "--insecure", "bind_host=": "--bind-host="}
+OPTIONS = {"insecure=True": "--insecure", "bind_host=": "--bind-host=", "secret=[new, old]": "--secret-file twice"}
 """Python arguments in error texts, and the options to print instead."""
 
 DISCOVERY = f"such as dns:shop.internal?port=25520; the kinds are {', '.join(DISCOVERIES)}"
@@ -111,7 +110,7 @@ def _parser() -> argparse.ArgumentParser:
     def client_command(name: str, run: ClientCommand, help_text: str, *, has_json: bool = True) -> argparse.ArgumentParser:
         command = commands.add_parser(name, help=help_text)
         command.set_defaults(run=partial(trio.run, run))
-        _add_cluster_options(command, "--contact", "one of its nodes; may be repeated", required=True)
+        _add_cluster_options(command, "--contact", "one of its nodes; may be repeated", "finds the nodes and their secret")
         command.add_argument(
             "--timeout", type=float, default=5.0, metavar="SECONDS", help="time limit (default: %(default)s)"
         )
@@ -148,14 +147,14 @@ def _add_node(commands: Any) -> None:
     parser.set_defaults(run=_node)
     program = "function that is called with the running system; it may be async, and has to return"
     parser.add_argument("program", nargs="?", metavar="MODULE:FUNCTION", help=program)
-    _add_cluster_options(parser, "--seed", "a seed node; may be repeated", required=False)
-    host = "address for other nodes, and to listen on (default: %(default)s)"
-    parser.add_argument("--host", default="127.0.0.1", help=host)
+    _add_cluster_options(parser, "--seed", "a seed node; may be repeated", "keeps durable actors and the members")
+    host = f"address for other nodes, and to listen on (default: {LOOPBACK}; with --store alone, the one that reaches it)"
+    parser.add_argument("--host", help=host)
     parser.add_argument("--bind-host", metavar="HOST", help="address to listen on, if it is not --host")
-    port = "port for other nodes, and to listen on; 0 for a free one (default: %(default)s)"
-    parser.add_argument("--port", type=int, default=DEFAULT_PORT, help=port)
+    port = f"port for other nodes, and to listen on; 0 for a free one (default: {DEFAULT_PORT}; with --store alone, 0)"
+    parser.add_argument("--port", type=int, help=port)
     parser.add_argument("--bind-port", type=int, metavar="PORT", help="port to listen on, if it is not --port")
-    parser.add_argument("--node-id", metavar="ID", help="id of the node (default: HOST-PORT)")
+    parser.add_argument("--node-id", metavar="ID", help="id of the node (default: that of --cert, or HOST-PORT)")
     quorum = "number of nodes that must run before the program is called, and before they found a cluster by --discovery"
     parser.add_argument("--required-quorum", type=int, metavar="NUMBER", help=quorum)
     downing = "which side of a split network continues: 'majority', 'oldest', 'none', or the one that gets a lease, such as"
@@ -168,7 +167,6 @@ def _add_node(commands: Any) -> None:
     parser.add_argument("--ready-file", type=Path, metavar="FILE", help=ready_file)
     role = "a role of the node, or several with commas; may be repeated"
     parser.add_argument("--role", type=_split, action="extend", default=[], metavar="NAME", help=role)
-    parser.add_argument("--store", help=f"keeps the state of durable actors: {STORE}")
     parser.add_argument("--config", type=Path, metavar="FILE", help="TOML file with the settings of the node")
     insecure = "accept connections from other machines without authentication"
     parser.add_argument("--insecure", action="store_true", help=insecure)
@@ -197,15 +195,17 @@ def _add_cert(commands: Any) -> None:
         kind.add_argument("--days", type=int, default=days, help="days until it expires (default: %(default)s)")
 
 
-def _add_cluster_options(parser: argparse.ArgumentParser, nodes: str, nodes_help: str, *, required: bool) -> None:
+def _add_cluster_options(parser: argparse.ArgumentParser, nodes: str, nodes_help: str, store_help: str) -> None:
     """Add the options of all commands that connect to a cluster. ``nodes`` is the name of the option for addresses."""
     parser.add_argument("--system", required=True, metavar="NAME", help="the cluster's name")
-    place = parser.add_mutually_exclusive_group(required=required)
+    parser.add_argument("--store", help=f"{store_help}: {STORE}")
+    place = parser.add_mutually_exclusive_group()
     place.add_argument(nodes, type=address, action="append", default=[], metavar="HOST:PORT", help=nodes_help)
     place.add_argument("--discovery", metavar="KIND:NAME", help=f"finds such nodes: {DISCOVERY}")
     secret = parser.add_mutually_exclusive_group()
-    secret.add_argument("--secret-file", type=Path, metavar="FILE", help="file with the shared secret")
-    secret.add_argument("--secret-env", metavar="VARIABLE", help="environment variable with the shared secret")
+    twice = "with the shared secret; give it twice while the secret is being changed"
+    secret.add_argument("--secret-file", type=Path, action="append", default=[], metavar="FILE", help=f"file {twice}")
+    secret.add_argument("--secret-env", action="append", default=[], metavar="VARIABLE", help=f"variable {twice}")
     parser.add_argument("--cert", type=Path, metavar="FILE", help="certificate of this node or client")
     parser.add_argument("--key", type=Path, metavar="FILE", help="private key of the certificate")
     parser.add_argument("--ca", type=Path, metavar="FILE", help="certificates of the trusted authorities")
@@ -239,18 +239,17 @@ def _credentials(options: argparse.Namespace, env: Env) -> dict[str, Any]:
         SettingsError: a secret is missing or empty, or the certificates cannot be used.
         OSError: a file cannot be read.
     """
-    if options.secret_file is not None:
-        secret, where = options.secret_file.read_text(encoding="utf-8").strip(), f"--secret-file {options.secret_file}"
-    elif options.secret_env is not None:
-        secret, where = (env.variable(options.secret_env) or "").strip(), f"--secret-env {options.secret_env}"
-    else:
-        secret, where = env.variable("CASTY_SECRET"), "CASTY_SECRET"
-    if secret == "":
-        raise SettingsError(f"{where}: there is no secret")
+    secrets = {f"--secret-file {path}": path.read_text(encoding="utf-8") for path in options.secret_file}
+    secrets |= {f"--secret-env {name}": env.variable(name) or "" for name in options.secret_env}
+    if not secrets and (default := env.variable("CASTY_SECRET")) is not None:
+        secrets["CASTY_SECRET"] = default
+    for where, secret in secrets.items():
+        if not secret.strip():
+            raise SettingsError(f"{where}: there is no secret")
     files = (options.cert, options.ca, options.key)
     if any(files) and not all(files):
         raise SettingsError("--cert, --key and --ca belong together: give all three, or none")
-    return {"secret": secret, "tls": Config.from_paths(*files) if all(files) else None}
+    return {"secret": list(secrets.values()) or None, "tls": Config.from_paths(*files) if all(files) else None}
 
 
 # Commands that connect to a cluster as a client
@@ -259,9 +258,12 @@ def _credentials(options: argparse.Namespace, env: Env) -> dict[str, Any]:
 def _client(
     options: argparse.Namespace, env: Env, *, contacts: Iterable[tuple[str, int]] = (), messages: Iterable[object] = ()
 ) -> ClusterClient:
+    if not options.contact and options.discovery is None and options.store is None:
+        raise SettingsError("the command has to find the cluster: pass --store, --contact or --discovery")
     return ClusterClient(
-        contacts or options.contact or from_text(options.discovery),
+        contacts or options.contact or (None if options.discovery is None else from_text(options.discovery)),
         options.system,
+        store=None if options.store is None else create_store(options.store),
         messages=messages,
         connect_timeout=options.timeout,
         env=env,
@@ -490,7 +492,7 @@ def _downing(text: str) -> DowningStrategy | None:
 
 
 def _secret(options: argparse.Namespace, env: Env) -> None:
-    sys.stdout.write(urlsafe_b64encode(env.token(LEAST_BYTES)).decode().rstrip("=") + "\n")
+    sys.stdout.write(f"{secret_text(env.token(LEAST_BYTES))}\n")
 
 
 def _cert(options: argparse.Namespace, env: Env) -> None:
@@ -514,15 +516,16 @@ def _node(options: argparse.Namespace, env: Env) -> None:
         raise SettingsError(
             "--discovery needs --required-quorum: more than half of all nodes, so that they form one cluster"
         )
-    node_id = options.node_id or f"{options.host}-{options.port}".replace(":", "-")
+    # Seeds and clients without the store have to know the address in advance.
+    host, port = (None, 0) if options.store and not options.seed and not options.discovery else (LOOPBACK, DEFAULT_PORT)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")  # unless the program has done it
     for library in ("azure", "httpx"):  # they log each request
         logging.getLogger(library).setLevel(logging.WARNING)
     system = ClusteredActorSystem(
         options.system,
-        options.host,
-        options.port,
-        node_id,
+        host if options.host is None else options.host,
+        port if options.port is None else options.port,
+        options.node_id or None,
         bind_host=options.bind_host,
         bind_port=options.bind_port,
         seed_nodes=options.seed or (from_text(options.discovery) if options.discovery else None),

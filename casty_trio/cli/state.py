@@ -23,19 +23,21 @@ from casty_trio.data import storage
 from casty_trio.data.storage import decode_values
 from casty_trio.env import Env
 from casty_trio.errors import CastyError, DecodeError, SettingsError
-from casty_trio.model.address import ActorAddress
+from casty_trio.model.address import ActorAddress, format_address
 from casty_trio.model.failures import describe_error
 from casty_trio.model.shared_data import RESERVED, Entries, Entry, EntryId, ValueName
 from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.model.snapshots import MapSnapshot, SetSnapshot
 from casty_trio.persistence import records
 from casty_trio.persistence.copying import copy_store
+from casty_trio.persistence.directory import existing_table, rotate_secret
 from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.postgres_store import PostgresStore
 from casty_trio.persistence.projections import list_projections, reset_projection
 from casty_trio.persistence.sqlite_store import SqliteStore
 from casty_trio.persistence.store import MOST_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
 from casty_trio.serialization import refs, state_codec
+from casty_trio.transport.session import LEAST_BYTES, secret_text
 from casty_trio.validation import check_given
 
 T = TypeVar("T")
@@ -64,13 +66,15 @@ def add_state_commands(commands: Any) -> None:
         ("delete", delete_state, "delete the state and the events of an actor"),
         ("migrate", migrate_tables, "create the tables, or bring them to the layout of this version"),
         ("projections", show_projections, "print the position and the lag of each projection, or reset one"),
+        ("members", list_members, "print the table of members, also while no node runs"),
+        ("rotate-secret", replace_secret, "replace the stored secret, while nodes and clients run"),
         ("retry", partial(resolve_messages, retry=True), "let actors try again to handle messages that were set aside"),
         ("discard", partial(resolve_messages, retry=False), "delete messages that were set aside"),
     ):
         parser = parsers[name] = kinds.add_parser(name, help=help_text)
         parser.add_argument("store", metavar="STORE", help=STORE)
         parser.set_defaults(run=run)
-        if name in ("ls", "show", "events"):
+        if name in ("ls", "show", "events", "members"):
             parser.add_argument("--json", action="store_true", help="as JSON, for programs")
     _add_copy(kinds)
     parsers["ls"].add_argument("type", nargs="?", metavar="TYPE", help="a sharded type; without it, all")
@@ -80,6 +84,8 @@ def add_state_commands(commands: Any) -> None:
         parsers[name].add_argument(
             "positions", type=int, nargs="+", metavar="NUMBER", help="numbers of the messages, as 'state ls' prints them"
         )
+    for name in ("members", "rotate-secret"):
+        parsers[name].add_argument("--system", required=True, metavar="NAME", help="the cluster's name")
     parsers["migrate"].add_argument("--sql", action="store_true", help="only print the statements, for an administrator")
     projections = parsers["projections"].add_mutually_exclusive_group()
     projections.add_argument("--json", action="store_true", help="as JSON, for programs")
@@ -179,6 +185,21 @@ def copy_state(options: argparse.Namespace, env: Env) -> None:
     sys.stdout.write(f"copied {source!r} to {target!r}\n")
     if members:
         sys.stdout.write(f"members of the source: {members}. If they still run, their later changes are not in the copy.\n")
+
+
+def list_members(options: argparse.Namespace, env: Env) -> None:
+    """Print the rows of the table of members. The counter of a running node increases every second."""
+    rows = _run(options, lambda store: existing_table(store, options.system)).rows
+    table = [[row.node_id, format_address(*row.address), "yes" if row.joined else "no", str(row.counter)] for row in rows]
+    write_rows(options, "members", msgspec.to_builtins(rows), ["NODE", "ADDRESS", "JOINED", "COUNTER"], sorted(table))
+
+
+def replace_secret(options: argparse.Namespace, env: Env) -> None:
+    """Replace the stored secret of a cluster by a new random one."""
+    secret = secret_text(env.token(LEAST_BYTES))
+    for row in _run(options, lambda store: rotate_secret(store, options.system, secret), writes=True):
+        sys.stderr.write(f"{_printable(str(row))} has not read the new secret: it has died, or does not reach the store\n")
+    sys.stdout.write("the secret was replaced; open connections continue\n")
 
 
 def list_states(options: argparse.Namespace, env: Env) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
+from os import PathLike
 from types import TracebackType, UnionType
 from typing import Any, Self, TypeVar, overload
 
@@ -19,12 +20,12 @@ import msgspec
 from msgspec.structs import replace
 
 from casty_trio.client.actors import ClientActors, report_end
-from casty_trio.client.contact_points import SERVING, ContactFinder, accepting_members
+from casty_trio.client.contact_points import SERVING, Contact, ContactFinder, accepting_members
 from casty_trio.client.refs import ClientData, ClientEntityRef, ClientRef, ClientRefs, ClientRegionRef, PathRef
 from casty_trio.client.runtime import ClientRuntime, NodeAsk
 from casty_trio.client.streams import ContactStream, Stream, StreamRouter
 from casty_trio.client.topics import FollowedTopics
-from casty_trio.discovery.lookups import Addresses
+from casty_trio.discovery.lookups import Addresses, Lookup
 from casty_trio.env import Env, default_env
 from casty_trio.errors import (
     ConnectError,
@@ -32,6 +33,7 @@ from casty_trio.errors import (
     ProtocolError,
     ReplyDecodeError,
     RequestRefusedError,
+    SettingsError,
     ShardCountError,
     SystemClosedError,
 )
@@ -47,6 +49,8 @@ from casty_trio.model.pubsub import Topic, actor_path, topic_name
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import Listing, ServiceEntry, ServiceKey, check_key, listing_of
 from casty_trio.model.shared_data import SharedData
+from casty_trio.persistence.directory import StoreDirectory
+from casty_trio.persistence.store import StateStore
 from casty_trio.serialization.codec import Codec, Serializer, as_converter
 from casty_trio.settings import ASK_TIMEOUT, LinkSettings, Settings, SettingsSection, merge_settings
 from casty_trio.tls import Config
@@ -56,6 +60,7 @@ from casty_trio.transport.event_loops import BlockTaskGroup, delay_ctrl_c
 from casty_trio.transport.event_subscriptions import ListingIterators
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import MOST_SERVICES, PUBLISH, RECEPTIONIST, SEND, SEND_LOCALLY, SEND_TO_ALL
+from casty_trio.transport.session import Secrets, StoredSecret
 from casty_trio.validation import (
     MOST_SHARDS,
     check_addresses,
@@ -112,8 +117,8 @@ class ClusterClient(Asker):
         contact_points: host and port of one or more nodes. Each client tries them in its own order, so many clients with the
             same list spread over the nodes. The last `contact_points` of an earlier client are a good choice. Or an async
             function that returns them, such as those in `casty_trio.discovery`. It is called when the client knows no node,
-            or can reach none.
-        system_name: the name of the cluster.
+            or can reach none. By default, the client finds the nodes in ``store``.
+        system_name: the name of the cluster. It is required.
         client_host: the host that this client reports in handshakes. Nothing listens there.
         client_port: the port that it reports.
         advertised_host: replaces ``client_host``.
@@ -123,7 +128,9 @@ class ClusterClient(Asker):
         messages: message types to register at the start. Types in the annotations of messages are registered automatically.
         converter: a cattrs converter with hooks for types that neither msgspec nor cattrs support.
         tls: the certificate of this client and the authorities that it trusts, if the nodes have ``tls``.
-        secret: the ``secret`` of the cluster, if it has one.
+        secret: the ``secret`` of the nodes, if they have one; or a list of the new one and the old one.
+        store: the ``store`` of the nodes. The client reads their addresses there, and their secret unless it has ``tls`` or
+            ``secret``. It connects to the database only when it knows no node that accepts it, and changes nothing.
         connect_timeout: the seconds that entering the block may take.
         link: limits and timeouts of connections; replaces the section in ``settings``.
         settings: all `Settings`, or one section of them, such as `ClientSettings`. A client uses ``client`` and ``link``,
@@ -134,14 +141,15 @@ class ClusterClient(Asker):
     Examples:
         >>> async with ClusterClient(contact_points=[("127.0.0.1", 25520)], system_name="shop") as client:
         ...     total = await client.ask(client.entity_ref("cart", "user-1"), GetTotal)
+        >>> async with ClusterClient(system_name="shop", store="postgresql://shop@db/shop") as client: ...
     """
 
     __slots__ = ("__weakref__", "_new_parts", "_parts")
 
     def __init__(
         self,
-        contact_points: Addresses,
-        system_name: str,
+        contact_points: Addresses | None = None,
+        system_name: str = "",
         client_host: str = "127.0.0.1",
         client_port: int = 0,
         *,
@@ -152,7 +160,8 @@ class ClusterClient(Asker):
         messages: Iterable[object] | None = None,
         converter: cattrs.Converter | None = None,
         tls: Config | None = None,
-        secret: str | bytes | None = None,
+        secret: Secrets | None = None,
+        store: StateStore | str | PathLike[str] | None = None,
         connect_timeout: float = 10.0,
         link: LinkSettings | None = None,
         settings: Settings | SettingsSection | None = None,
@@ -172,13 +181,16 @@ class ClusterClient(Asker):
         env = env if env is not None else default_env.get()()
         settings = merge_settings(settings, link=link)
         codec = Codec(check_types("messages", messages), converter=converter)
-        connector = Connector(tls, secret, system_name, "client", env=env, limits=settings.link, address_map=address_map)
-        contacts = contact_points if callable(contact_points) else check_addresses("contact_points", contact_points)
-        if contacts == ():
-            refuse("contact_points", contact_points, "at least one pair of host and port: a node of the cluster")
+        given = _check_contact_points(contact_points, has_store=store is not None)
 
         def new_parts() -> ClientParts:
-            runtime = ClientRuntime(system_name, (host, port), codec, settings, env, connector)
+            limits, stored = settings.link, None if store is None else StoredSecret()
+            connector = Connector(
+                tls, secret, system_name, "client", env=env, limits=limits, address_map=address_map, stored=stored
+            )
+            directory = None if store is None else StoreDirectory(store, system_name, env, connector.use_stored_secrets)
+            runtime = ClientRuntime(system_name, (host, port), codec, settings, env, connector, directory)
+            contacts = given if directory is None else partial(_find_in_store, directory, given)
             return ClientParts(runtime, ContactFinder(runtime, contacts), connect_timeout)
 
         self._new_parts = new_parts
@@ -194,7 +206,7 @@ class ClusterClient(Asker):
         """Connect, and wait for the state of the cluster.
 
         Raises:
-            ConnectError: no contact point answered within ``connect_timeout``.
+            ConnectError: no contact point answered within ``connect_timeout``, or the store has named none.
             HandshakeError: all contact points refuse this client permanently, for example because of another system name,
                 protocol version or secret. It is the error of the first one; the errors of the others are its notes.
             SystemClosedError: the client has connected before, or is just connecting. Create a new one.
@@ -596,6 +608,25 @@ class ClusterClient(Asker):
             overflowed=parts.actors.overflowed,
             topics=len(parts.topics),
         )
+
+
+def _check_contact_points(given: Addresses | None, *, has_store: bool) -> tuple[Contact, ...] | Lookup:
+    if given is None and has_store:
+        return ()
+    if given is None:
+        raise SettingsError(
+            "a client has to find its cluster: pass contact_points=[(host, port)], or the store= of the nodes"
+        )
+    contacts = given if callable(given) else check_addresses("contact_points", given)
+    if contacts == ():
+        refuse("contact_points", given, "at least one pair of host and port: a node of the cluster")
+    return contacts
+
+
+async def _find_in_store(directory: StoreDirectory, given: tuple[Contact, ...] | Lookup) -> Iterable[Contact]:
+    """Read the store. The contact points of the program replace its addresses, and then it provides only the secret."""
+    stored = await directory.addresses()
+    return await given() if callable(given) else given or stored
 
 
 class ClientParts:

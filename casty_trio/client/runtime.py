@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, ClassVar, Final, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 import anyio
 import msgspec
@@ -57,6 +57,9 @@ from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.session import Dial, Identity, Offer, uid_of
 from casty_trio.validation import check_given, check_seconds, message_factory_error
 
+if TYPE_CHECKING:
+    from casty_trio.persistence.directory import StoreDirectory
+
 log: Log = library_logger("client")
 
 
@@ -84,6 +87,7 @@ class ClientRuntime:
         settings: Settings,
         env: Env,
         connector: Connector,
+        directory: StoreDirectory | None,
     ) -> None:
         self.system_name: str = system_name
         self._place = place
@@ -93,6 +97,7 @@ class ClientRuntime:
         self.events: ClientEventStream = ClientEventStream(self)
         self.asks: ClientAsks = ClientAsks(self)
         self._connector = connector
+        self._directory = directory
         self.thread: int = 0
         self._is_loop_running: Callable[[], bool] = lambda: False
         self.closed_reason: str = "the client is used outside its block: write 'async with ClusterClient(...) as client'"
@@ -183,10 +188,18 @@ class ClientRuntime:
         """Open a connection to a node; see `Connector.dial`.
 
         A stranger may have got the address of a former member. So the node has to be in the cluster of the last contact,
-        unless ``any_cluster`` is set.
+        unless ``any_cluster`` is set. If the node refuses the stored secret, that may have been replaced.
         """
         admit = None if any_cluster else self._refuse_stranger
-        return await self._connector.dial(self.identity, *address, admit, Dial(int(address in self.direct)))
+        dial = partial(self._connector.dial, self.identity, *address, admit, Dial(int(address in self.direct)))
+        if self._directory is not None:
+            secrets = self._directory.secrets
+            try:
+                return await dial()
+            except HandshakeError as error:
+                if error.code != "authentication" or not await self._directory.has_newer_secrets(secrets):
+                    raise
+        return await dial()
 
     def _refuse_stranger(self, offer: Offer) -> HandshakeError | None:
         if offer.cluster == self.cluster:

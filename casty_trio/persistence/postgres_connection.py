@@ -23,6 +23,7 @@ from typing import Any, Final
 import psycopg
 from psycopg.abc import Buffer
 from psycopg.adapt import Dumper, Loader
+from psycopg.conninfo import make_conninfo
 
 SETTINGS: Final = """
 SELECT set_config(name, value, {is_local}) FROM (VALUES
@@ -108,6 +109,18 @@ class PostgresConnection:
 
     def _is_standby(self) -> bool:
         return self._send("SELECT pg_is_in_recovery()") == [(True,)]
+
+
+def servers_of(parameters: Mapping[str, Any]) -> list[str]:
+    """Return the hosts that libpq would connect to, except Unix sockets. This blocks for the look-up of a name."""
+    # libpq reads ``PGHOST`` and its service file only when it starts a connection.
+    attempt = psycopg.pq.PGconn.connect_start(make_conninfo(**parameters).encode())
+    try:
+        options = {option.keyword: option.val for option in attempt.info}
+    finally:
+        attempt.finish()
+    hosts = (options.get(b"hostaddr") or options.get(b"host") or b"").decode().split(",")
+    return [host for host in hosts if host and not host.startswith(("/", "@"))]
 
 
 def quote(name: str) -> str:

@@ -568,6 +568,11 @@ class PostgresStore(SqlStore):
         self._has_tables = False  # another system may use this store, with new tables
         await self._connection.close()
 
+    def servers(self) -> Sequence[str]:
+        from casty_trio.persistence.postgres_connection import servers_of
+
+        return servers_of(parse_dsn(self._dsn))
+
     def duplicate(self) -> PostgresStore:
         return PostgresStore(self._dsn, schema=self._schema)
 

@@ -332,6 +332,13 @@ class StateStore(MemberStore):
     async def close(self) -> None:
         """Disconnect. `open` may be called again."""
 
+    def servers(self) -> Sequence[str]:
+        """Return the hosts of the database; by default none, which means that it is on this machine. This may block.
+
+        A node without ``host=`` uses the address from which it reaches these hosts.
+        """
+        return ()
+
     def duplicate(self) -> StateStore | None:
         """Return a new, closed store for the same database; by default None, which means that there is none.
 

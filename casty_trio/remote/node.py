@@ -42,6 +42,7 @@ from casty_trio.logs import LOG_PERIOD, PrefixedLog, ThrottledLogger, library_lo
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.failures import circular_ask_error, describe_error, escaped, leaf_errors, no_actor_error
 from casty_trio.model.ref import ActorRef
+from casty_trio.remote.addresses import NodeAddresses
 from casty_trio.remote.admission import (
     KEY_LENGTH,
     AdmissionControl,
@@ -68,13 +69,9 @@ from casty_trio.transport import messages as wire
 from casty_trio.transport.connection import RETRY, Connector, Link, describe_dial_error, dial_error_cause
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.session import PERMANENT, UNTRUSTED, Dial, Identity, Offer
-from casty_trio.validation import check_host, check_port, refuse
 
 ACCEPT_PAUSE: Final = 0.1
 """Seconds to wait after the operating system could not accept a connection, for example without file descriptors."""
-
-ANY_ADDRESS: Final = ("", "0.0.0.0", "::")
-"""Hosts on which a node can listen, and at which no other node can reach it."""
 
 CIRCULAR_ASK_INTERVAL: Final = 0.2
 """Seconds between two looks at the open asks. An ask is followed when it is seen for the second time."""
@@ -93,32 +90,6 @@ MAX_SENT_REFS: Final = 10_000
 
 REFUSED: Final = object()
 """Stands for a message that could not be decoded."""
-
-
-class NodeAddresses:
-    """The addresses of a node; see `ClusteredActorSystem`.
-
-    Attributes:
-        bind_host: the host on which it listens.
-        bind_port: the port on which it listens; 0 for a free one.
-        host: the host at which other nodes reach it.
-        port: the port at which other nodes reach it; 0 if that is the port on which it listens, and that is not known yet.
-
-    Raises:
-        SettingsError: an address is not valid.
-    """
-
-    def __init__(self, host: str, port: int, bind_host: str | None = None, bind_port: int | None = None) -> None:
-        self.host: str = host
-        self.port: int = port
-        self.bind_host: str = bind_host if bind_host is not None else host
-        self.bind_port: int = bind_port if bind_port is not None else port
-        check_host("host", host)
-        check_port("port", port)
-        check_host("bind_host", self.bind_host)
-        check_port("bind_port", self.bind_port)
-        if host in ANY_ADDRESS:
-            refuse("host", host, f"the address at which others reach this node, and bind_host={host!r} beside it")
 
 
 class Node:
@@ -154,7 +125,8 @@ class Node:
         check_serialization: bool,
         insecure: bool,
     ) -> None:
-        check_listener(addresses.bind_host, authenticated=connector.authenticated, insecure=insecure)
+        if addresses.bind_host is not None:  # the default is loopback, or the node has a stored secret
+            check_listener(addresses.bind_host, authenticated=connector.authenticated, insecure=insecure)
         self.runtime: ActorRuntime = runtime
         self.node_id: str = runtime.node_id
         self.cluster: ClusterHooks = cluster
@@ -204,15 +176,18 @@ class Node:
         """Listen, start the runtime of the actors, and accept connections.
 
         Raises:
-            OSError: the address is in use or not available. A note names the node.
+            OSError: the address is in use or not available, or its default cannot be found. A note has the details.
             UsageError: Trio does not run here.
         """
         runtime = self.runtime
         runtime.check_can_open()  # before the address is found to be in use
-        listener = await self._listen()
+        runtime.host = await self._addresses.find_host(runtime.env)
+        listener = await self._listen(runtime.host if self._addresses.bind_host is None else self._addresses.bind_host)
         try:
-            if not self._addresses.port:
-                runtime.port = runtime.env.local_port(listener)
+            runtime.port = self._addresses.port or runtime.env.local_port(listener)
+            self.node_id = self._addresses.id_at(runtime.port, runtime.env)
+            runtime.rename(self.node_id)
+            self.cluster_log.set_prefix(self.node_id)
             await runtime.open()
         except BaseException:
             with trio.CancelScope(shield=True, deadline=trio.current_time()):
@@ -224,8 +199,8 @@ class Node:
             runtime.start_service(self.connector.watch_certificate, "certificate")
         self.cluster_log.info("listening; other nodes and clients reach this node at %s:%d", *self.address)
 
-    async def _listen(self) -> Listener[ByteStream]:
-        host, port = self._addresses.bind_host, self._addresses.bind_port
+    async def _listen(self, host: str) -> Listener[ByteStream]:
+        port = self._addresses.bind_port
         try:
             listener = await self.runtime.env.listen(host, port)
         except OSError as error:
@@ -258,6 +233,7 @@ class Node:
         async with anyio.create_task_group() as tasks:
             with self._accepting:
                 async with listener:
+                    await self.connector.wait_for_secrets()
                     while True:
                         try:
                             await listener.serve(self._welcome, tasks)

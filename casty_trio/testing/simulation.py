@@ -17,7 +17,7 @@ from __future__ import annotations
 import gc
 import random
 import sys
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from math import inf, nextafter
 from struct import Struct
@@ -122,6 +122,13 @@ class SimulatedEnv(Env):
     async def listen(self, host: str, port: int) -> Listener[ByteStream]:
         await trio.lowlevel.checkpoint()
         return self._network.listen(self.name, host, port)
+
+    def host_name(self) -> str:
+        return self.name
+
+    async def own_address(self, servers: Sequence[str]) -> str:
+        await trio.lowlevel.checkpoint()
+        return self.name
 
     async def run_sync(self, function: Callable[[], T]) -> T:
         # A thread would end at a different virtual time in each run.

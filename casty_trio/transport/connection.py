@@ -21,7 +21,7 @@ from __future__ import annotations
 import errno
 import os
 from collections import OrderedDict, deque
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -68,9 +68,11 @@ from casty_trio.transport.session import (
     Dial,
     Identity,
     Offer,
+    Secrets,
     Session,
     SessionState,
     SharedSecret,
+    StoredSecret,
 )
 from casty_trio.validation import check_instance
 
@@ -922,13 +924,14 @@ class Connector:
 
     Parameters:
         tls: the certificate and the trusted authorities. Peers need a certificate, too.
-        secret: the shared secret. Peers need the same one.
+        secret: one or two shared secrets. Peers need one of them.
         system: the name of the cluster.
         role: ``"node"`` or ``"client"``.
         node_id: the id of a node.
         env: connects to hosts, reads files, and creates nonces.
         limits: sizes and timeouts of connections.
         address_map: converts the address of a node into the one to connect to.
+        stored: used if there is neither ``tls`` nor ``secret``; see `use_stored_secrets`.
 
     Attributes:
         authenticated: whether peers without a certificate or secret are refused.
@@ -940,7 +943,7 @@ class Connector:
     def __init__(
         self,
         tls: Config | None,
-        secret: str | bytes | None,
+        secret: Secrets | None,
         system: str,
         role: str,
         node_id: str = "",
@@ -948,13 +951,17 @@ class Connector:
         env: Env,
         limits: LinkSettings,
         address_map: AddressMap | None = None,
+        stored: StoredSecret | None = None,
     ) -> None:
         check_instance("tls", tls, Config)
         if tls is not None:
             tls.check_own(system, role, node_id)
-        self.authenticated: bool = tls is not None or secret is not None
+        self._stored = stored if tls is None and secret is None else None
+        needs_stored = self._stored is not None and self._stored.is_required
+        self.authenticated: bool = tls is not None or secret is not None or needs_stored
+        self._secrets_read = anyio.Event() if needs_stored else None  # None if there is nothing to wait for
         self._tls = tls
-        self._authenticator = Authenticator() if secret is None else SharedSecret(secret)
+        self._authenticator = (self._stored or Authenticator()) if secret is None else SharedSecret(secret)
         self._env = env
         self._limits = limits
         self._address_map = checked_address_map(address_map)
@@ -963,6 +970,19 @@ class Connector:
     def certificate_expires_at(self) -> float | None:
         """When the own certificate expires, in seconds since 1970; None without TLS."""
         return self._tls.expires_at if self._tls is not None else None
+
+    def use_stored_secrets(self, secrets: Sequence[str]) -> None:
+        """Use the secrets that were read from the store, unless the program has passed a certificate or a secret."""
+        if self._stored is not None:
+            self._stored.update(secrets)
+        if secrets and self._secrets_read is not None:
+            self._secrets_read.set()
+            self._secrets_read = None
+
+    async def wait_for_secrets(self) -> None:
+        """Wait until the stored secrets have been read, if peers need them."""
+        if self._secrets_read is not None:
+            await self._secrets_read.wait()
 
     async def watch_certificate(self) -> None:
         """Notice that the own certificate has changed or ends soon, also while there are no new connections."""
@@ -990,6 +1010,7 @@ class Connector:
         session, timeout = self._session(identity, admit, numbers, dialer=True), self._limits.handshake_timeout
         host, port = self._address_map(host, port)
         with anyio.move_on_after(timeout):
+            await self.wait_for_secrets()
             stream = await self._env.connect(host, port)
             return await open_link(stream, session, self._secure(dialer=True))
         late = f"{host}:{port} did not answer within {timeout:g} s; {session.state.value}"

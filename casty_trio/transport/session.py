@@ -25,7 +25,8 @@ from __future__ import annotations
 
 import enum
 import hmac
-from collections.abc import Callable, Mapping
+from base64 import urlsafe_b64encode
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import pbkdf2_hmac, sha256
 from typing import Annotated, Final, Literal
@@ -181,7 +182,13 @@ class _OnlyVersions(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Authenticator:
-    """Accepts every peer: for loopback, and for connections whose peer TLS has authenticated. Subclasses demand a proof."""
+    """Accepts every peer: for loopback, and for connections whose peer TLS has authenticated. Subclasses demand a proof.
+
+    Attributes:
+        remedy: tells the operator what to do about a wrong proof. The peer gets this text, too.
+    """
+
+    remedy: str = "both ends need the same credentials"
 
     def prove(self, transcript: bytes, side: Side) -> bytes:
         """Return the proof of a side over a transcript, at most 1024 bytes. Must not block."""
@@ -189,7 +196,7 @@ class Authenticator:
 
     def verify(self, transcript: bytes, proof: bytes, side: Side) -> bool:
         """Whether a proof is right. Compare in constant time."""
-        return proof == b""  # a peer with a secret expects one from this end, so refuse it at once
+        return True
 
 
 _unpack_versions: Final[StrictDecoder[_OnlyVersions]] = strict_decoder(_OnlyVersions, "an offer")
@@ -221,18 +228,26 @@ LEAST_TEXT: Final = 43
 LEAST_DISTINCT: Final = 8
 """The smallest number of different bytes in a secret. Random secrets have more, also in hexadecimal."""
 
+MOST_SECRETS: Final = 2
+"""The number of secrets that can be valid at a time: the new one and the old one."""
+
+Secrets = str | bytes | Sequence[str | bytes]
+"""The argument ``secret`` of nodes and clients: one secret, or two while it is being changed."""
+
+_MAC_SIZE: Final = sha256().digest_size
 _LABEL: Final = b"casty_trio proof of the "
 _REMEDY: Final = "make one with 'python -m casty_trio secret', and keep it in a file or the environment"
 
 
 class SharedSecret(Authenticator):
-    """Proves that both ends have the same secret, without sending it.
+    """Proves that both ends have a secret in common, without sending it.
 
-    A proof is an HMAC-SHA256 over the transcript and the side that proves. So a peer cannot send a proof back, and the
-    nonces in the transcript make earlier proofs invalid.
+    A proof has an HMAC-SHA256 for each secret, over the transcript and the side that proves. So a peer cannot send a proof
+    back, and the nonces in the transcript make earlier proofs invalid.
 
     Parameters:
-        secret: at least 32 random bytes, or 43 characters of text. White space around a text is removed.
+        secret: at least 32 random bytes, or 43 characters of text; or a list of two such secrets. White space around a text
+            is removed.
 
     Raises:
         SettingsError: the secret is too short, or not random. The error does not contain it.
@@ -246,17 +261,62 @@ class SharedSecret(Authenticator):
         False
     """
 
-    def __init__(self, secret: str | bytes) -> None:
-        # This object stores the keyed hash instead of the key, so a dump of its attributes does not show the secret.
-        self._keyed = hmac.new(_key(secret), digestmod=sha256)
+    remedy: str = (
+        "both ends need the same secret. To change it, restart all nodes with secret=[new, old], and then with the new one"
+    )
+
+    def __init__(self, secret: Secrets) -> None:
+        secrets = [secret] if isinstance(secret, str | bytes | bytearray) or not isinstance(secret, Sequence) else secret
+        if not 1 <= len(secrets) <= MOST_SECRETS:
+            raise SettingsError(f"secret is a list of {len(secrets)} secrets: pass one, or the new one and the old one")
+        # This object stores keyed hashes instead of the keys, so a dump of its attributes does not show a secret.
+        self._keyed = [hmac.new(_key(each), digestmod=sha256) for each in secrets]
 
     def prove(self, transcript: bytes, side: Side) -> bytes:
-        mac = self._keyed.copy()
-        mac.update(_LABEL + side.encode() + b"\0" + transcript)
-        return mac.digest()
+        macs = [keyed.copy() for keyed in self._keyed]
+        for mac in macs:
+            mac.update(_LABEL + side.encode() + b"\0" + transcript)
+        return b"".join(mac.digest() for mac in macs)
 
     def verify(self, transcript: bytes, proof: bytes, side: Side) -> bool:
-        return hmac.compare_digest(self.prove(transcript, side), proof)
+        expected = _split_proof(self.prove(transcript, side))
+        return any(hmac.compare_digest(ours, theirs) for ours in expected for theirs in _split_proof(proof))
+
+
+class StoredSecret(Authenticator):
+    """The secrets in the `MemberTable` of a store. Until `update` has set them, no proof is right.
+
+    Parameters:
+        is_required: whether peers need a secret. Otherwise, this end only proves it, for the peers that require it.
+    """
+
+    remedy: str = (
+        "its secret is not the stored one, so both ends probably have different stores, or only one of them has secret="
+    )
+
+    def __init__(self, *, is_required: bool = True) -> None:
+        self.is_required: bool = is_required
+        self._shared: SharedSecret | None = None
+
+    def update(self, secrets: Sequence[str]) -> None:
+        """Use other secrets in the next handshakes. A table that was emptied has none, and changes nothing."""
+        if secrets:
+            self._shared = SharedSecret(secrets)
+
+    def prove(self, transcript: bytes, side: Side) -> bytes:
+        return b"" if self._shared is None else self._shared.prove(transcript, side)
+
+    def verify(self, transcript: bytes, proof: bytes, side: Side) -> bool:
+        return not self.is_required or (self._shared is not None and self._shared.verify(transcript, proof, side))
+
+
+def secret_text(random_bytes: bytes) -> str:
+    """Return `LEAST_BYTES` random bytes as a secret for files, variables and stores."""
+    return urlsafe_b64encode(random_bytes).decode().rstrip("=")
+
+
+def _split_proof(proof: bytes) -> list[bytes]:
+    return [proof[start : start + _MAC_SIZE] for start in range(0, MOST_SECRETS * _MAC_SIZE, _MAC_SIZE) if proof[start:]]
 
 
 def _key(secret: str | bytes) -> bytes:
@@ -563,9 +623,8 @@ class Session:
     def _admit_peer(self, proof: bytes, uid_secret: bytes = b"") -> None:
         """Check the proofs of the peer, and ask the owner of the session whether it may connect."""
         if not self._authenticator.verify(self._transcript, proof, self._peer_side):
-            raise HandshakeError(
-                "authentication", "the peer did not prove that it may connect: both ends need the same secret"
-            )
+            remedy = self._authenticator.remedy if proof else "it has no secret. Give both ends the same secret= or store="
+            raise HandshakeError("authentication", f"the peer did not prove that it may connect: {remedy}")
         offer = self._candidate
         assert offer is not None  # the transcript contains it
         if offer.role == "client" and offer.uid >= FIRST_PROVED_UID and offer.uid != uid_of(uid_secret):

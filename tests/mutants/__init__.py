@@ -262,7 +262,7 @@ MUTANTS = [
         "W3-secret",
         "any proof of the shared secret is accepted",
         "transport/test_secret.py::test_wrong_or_missing_secret_is_refused_on_both_sides",
-        ("SharedSecret.verify", "hmac.compare_digest(...)", "len(self.prove(transcript, side)) == len(proof)"),
+        ("SharedSecret.verify", "hmac.compare_digest(...)", "len(ours) == len(theirs)"),
     ),
     _mutant(
         "W3-side",
