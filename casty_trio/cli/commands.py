@@ -109,7 +109,7 @@ def _parser() -> argparse.ArgumentParser:
 
     def client_command(name: str, run: ClientCommand, help_text: str, *, has_json: bool = True) -> argparse.ArgumentParser:
         command = commands.add_parser(name, help=help_text)
-        command.set_defaults(run=partial(trio.run, run))
+        command.set_defaults(run=partial(_run_client_command, command, run))
         _add_cluster_options(command, "--contact", "one of its nodes; may be repeated", "finds the nodes and their secret")
         command.add_argument(
             "--timeout", type=float, default=5.0, metavar="SECONDS", help="time limit (default: %(default)s)"
@@ -255,11 +255,17 @@ def _credentials(options: argparse.Namespace, env: Env) -> dict[str, Any]:
 # Commands that connect to a cluster as a client
 
 
+def _run_client_command(
+    parser: argparse.ArgumentParser, run: ClientCommand, options: argparse.Namespace, env: Env
+) -> int | None:
+    if not options.contact and options.discovery is None and options.store is None:
+        parser.error("one of the arguments --store --contact --discovery is required")
+    return trio.run(run, options, env)
+
+
 def _client(
     options: argparse.Namespace, env: Env, *, contacts: Iterable[tuple[str, int]] = (), messages: Iterable[object] = ()
 ) -> ClusterClient:
-    if not options.contact and options.discovery is None and options.store is None:
-        raise SettingsError("the command has to find the cluster: pass --store, --contact or --discovery")
     return ClusterClient(
         contacts or options.contact or (None if options.discovery is None else from_text(options.discovery)),
         options.system,

@@ -33,7 +33,6 @@ from casty_trio.errors import (
     ProtocolError,
     ReplyDecodeError,
     RequestRefusedError,
-    SettingsError,
     ShardCountError,
     SystemClosedError,
 )
@@ -614,9 +613,7 @@ def _check_contact_points(given: Addresses | None, *, has_store: bool) -> tuple[
     if given is None and has_store:
         return ()
     if given is None:
-        raise SettingsError(
-            "a client has to find its cluster: pass contact_points=[(host, port)], or the store= of the nodes"
-        )
+        refuse("contact_points", given, "addresses, each a host and a port, unless the client has the store= of the nodes")
     contacts = given if callable(given) else check_addresses("contact_points", given)
     if contacts == ():
         refuse("contact_points", given, "at least one pair of host and port: a node of the cluster")

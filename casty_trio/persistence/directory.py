@@ -9,6 +9,7 @@ from typing import Final
 
 import anyio
 import trio
+from trio.lowlevel import in_trio_task
 
 from casty_trio.env import Env
 from casty_trio.errors import CastyError, DiscoveryError, SettingsError
@@ -16,7 +17,6 @@ from casty_trio.model.failures import describe_error
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.store import StateStore
-from casty_trio.transport.event_loops import in_trio_task
 
 CLOSE_TIMEOUT: Final = 2.0
 

@@ -283,7 +283,7 @@ class SharedSecret(Authenticator):
         return any(hmac.compare_digest(ours, theirs) for ours in expected for theirs in _split_proof(proof))
 
 
-class StoredSecret(Authenticator):
+class StoredSecret(SharedSecret):
     """The secrets in the `MemberTable` of a store. Until `update` has set them, no proof is right.
 
     Parameters:
@@ -296,18 +296,14 @@ class StoredSecret(Authenticator):
 
     def __init__(self, *, is_required: bool = True) -> None:
         self.is_required: bool = is_required
-        self._shared: SharedSecret | None = None
+        self._keyed = []
 
     def update(self, secrets: Sequence[str]) -> None:
         """Use other secrets in the next handshakes. A table that was emptied has none, and changes nothing."""
-        if secrets:
-            self._shared = SharedSecret(secrets)
-
-    def prove(self, transcript: bytes, side: Side) -> bytes:
-        return b"" if self._shared is None else self._shared.prove(transcript, side)
+        self._keyed = [hmac.new(each.encode(), digestmod=sha256) for each in secrets[:MOST_SECRETS]] or self._keyed
 
     def verify(self, transcript: bytes, proof: bytes, side: Side) -> bool:
-        return not self.is_required or (self._shared is not None and self._shared.verify(transcript, proof, side))
+        return not self.is_required or super().verify(transcript, proof, side)
 
 
 def secret_text(random_bytes: bytes) -> str:

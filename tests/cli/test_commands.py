@@ -281,7 +281,7 @@ def test_secret_is_read_from_a_file_or_a_variable(
     file = tmp_path / "secret"
     file.write_text(f"{SECRET}\n")
     node = start("--secret-env", "SHOP_SECRET", secret=SECRET)
-    assert node.node_id == "127.0.0.1-0"
+    assert node.node_id == f"127.0.0.1-{node.port}"
     common = ("--system", "shop", "--contact", node.address)
     assert run("members", *common, "--secret-file", str(file)) == 0
     monkeypatch.setenv("SHOP_SECRET", SECRET[::-1])
