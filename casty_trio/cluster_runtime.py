@@ -175,6 +175,8 @@ class ClusterRuntime:
         self.store_membership: StoreMembership | None = (
             StoreMembership(self.cluster, store, self._is_idle, self._on_clusters_merged) if store is not None else None
         )
+        if (membership := self.store_membership) is not None:
+            membership.on_read.append(lambda: connector.use_stored_secrets(membership.table.secrets))
         self.data: DataService = self._create_data_service()
 
         self._ended: MembershipEnded | None = None  # set if this node does not join again

@@ -18,7 +18,6 @@ from casty_trio import (
     Behaviors,
     ClusteredActorSystem,
     ShardEnvelope,
-    SqliteStore,
 )
 
 
@@ -91,8 +90,7 @@ async def show_balances(system: ClusteredActorSystem, accounts: Accounts) -> Non
 
 async def main(folder: Path) -> None:
     for use in (transfer, show_balances):  # the node starts twice
-        store = SqliteStore(folder / "bank.db")
-        async with ClusteredActorSystem("bank", "127.0.0.1", 0, "node-1", store=store) as system:
+        async with ClusteredActorSystem("bank", store=folder / "bank.db") as system:
             await use(system, system.spawn(Behaviors.sharded(account, num_shards=100), "account"))
 
 

@@ -15,19 +15,8 @@ from pathlib import Path
 
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    ShardEnvelope,
-    SqliteStore,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
 
-PORTS = (25581, 25582, 25583)
-NODES = [("127.0.0.1", port) for port in PORTS]
 OWNERS = [f"owner-{number}" for number in range(10)]
 
 
@@ -62,9 +51,8 @@ def account(owner: str) -> Behavior[Command]:
     return Behaviors.durable_state(initial_state=100, on_command=on_command)
 
 
-async def run_node(port: int, folder: str) -> None:
-    store = SqliteStore(Path(folder) / "bank.db")
-    async with ClusteredActorSystem("bank", "127.0.0.1", port, f"node-{port}", seed_nodes=NODES, store=store) as system:
+async def run_node(store: str) -> None:
+    async with ClusteredActorSystem("bank", store=store) as system:
         system.spawn(Behaviors.sharded(account, num_shards=12), "account")
         await trio.sleep_forever()
 
@@ -81,22 +69,25 @@ def stop(node: subprocess.Popen[bytes]) -> None:
     node.wait()
 
 
-async def main(folder: str) -> None:
-    def start(port: int) -> subprocess.Popen[bytes]:
-        return subprocess.Popen([sys.executable, __file__, str(port), folder])
+async def main(store: Path) -> None:
+    def start() -> subprocess.Popen[bytes]:
+        return subprocess.Popen([sys.executable, __file__, store])
 
-    nodes = {port: start(port) for port in PORTS}
+    def connect() -> ClusterClient:
+        return ClusterClient(system_name="bank", store=store, messages=[Command], connect_timeout=30)
+
+    nodes = [start() for _ in range(3)]
     try:
-        async with ClusterClient(NODES, "bank", messages=[Command]) as client, trio.open_nursery() as nursery:
+        async with connect() as client, trio.open_nursery() as nursery:
             for _ in range(20):
                 nursery.start_soon(transfer_money, client, 100)
-            for port in PORTS:
+            for number in range(3):
                 await trio.sleep(1)
-                stop(nodes[port])
-                nodes[port] = start(port)
+                stop(nodes[number])
+                nodes[number] = start()
                 await trio.sleep(4)
         print("2000 transfers, and 3 nodes were killed")
-        async with ClusterClient(NODES, "bank", messages=[Command]) as client:
+        async with connect() as client:
             accounts: ActorRef[ShardEnvelope[Command]] = client.entity_ref("account", num_shards=12)
             total = 0
             while total != 100 * len(OWNERS):  # the last credits may still be on the way
@@ -104,14 +95,14 @@ async def main(folder: str) -> None:
                 total = sum(balances)
         print(f"the total is {total}")
     finally:
-        for node in nodes.values():
+        for node in nodes:
             stop(node)
 
 
 if __name__ == "__main__":
     logging.getLogger("casty_trio").setLevel("CRITICAL")  # otherwise it logs warnings about the killed nodes
     if len(sys.argv) > 1:
-        trio.run(run_node, int(sys.argv[1]), sys.argv[2])
+        trio.run(run_node, sys.argv[1])
     else:
         with tempfile.TemporaryDirectory() as place:
-            trio.run(main, place)
+            trio.run(main, Path(place, "bank.db"))

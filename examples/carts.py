@@ -18,7 +18,6 @@ from casty_trio import (
     Behaviors,
     ClusteredActorSystem,
     ShardEnvelope,
-    SqliteStore,
 )
 
 
@@ -70,8 +69,7 @@ async def shop_again(system: ClusteredActorSystem, carts: Carts) -> None:
 
 async def main(folder: Path) -> None:
     for use in (shop, shop_again):  # the node starts twice
-        store = SqliteStore(folder / "shop.db")
-        async with ClusteredActorSystem("shop", "127.0.0.1", 0, "node-1", store=store) as system:
+        async with ClusteredActorSystem("shop", store=folder / "shop.db") as system:
             await use(system, system.spawn(Behaviors.sharded(cart, num_shards=100), "cart"))
 
 

@@ -22,7 +22,6 @@ from casty_trio import (
     ClusterClient,
     ClusteredActorSystem,
     ShardEnvelope,
-    SqliteStore,
 )
 
 
@@ -75,18 +74,16 @@ async def show_points(client: ClusterClient, loyalty: Customers) -> None:
         print(f"  {user}: {await points_of(client, loyalty, user)} points")
 
 
-async def run_node(store: SqliteStore, use: Callable[[ClusterClient, Customers], Awaitable[None]]) -> None:
+async def run_node(store: Path, use: Callable[[ClusterClient, Customers], Awaitable[None]]) -> None:
     """Run a node while ``use`` runs with a client."""
-    async with ClusteredActorSystem(
-        name="loyalty-cluster", host="127.0.0.1", port=0, node_id="node-1", store=store
-    ) as cluster:
+    async with ClusteredActorSystem("loyalty-cluster", store=store) as cluster:
         cluster.spawn(Behaviors.sharded(loyalty_entity), "loyalty")
-        async with ClusterClient([cluster.self_node.address], system_name="loyalty-cluster") as client:
+        async with ClusterClient(system_name="loyalty-cluster", store=store) as client:
             await use(client, client.entity_ref("loyalty"))
 
 
 async def main(folder: Path) -> None:
-    store = SqliteStore(folder / "loyalty.db")
+    store = folder / "loyalty.db"
     await run_node(store, send_points)
     await run_node(store, show_points)  # after a restart
 

@@ -240,9 +240,8 @@ def systems() -> Iterator[Row]:
         yield "converter", keyword(make, "converter"), *of_class("cattrs.converters.Converter")
         yield "messages", keyword(make, "messages"), "an iterable of message types", [1, str, "x", b"x"]
     yield "access", keyword(node, "access"), *of_class("casty_trio.settings.AccessSettings")
-    yield "host", keyword(node, "host"), *HOST
     yield "port", keyword(node, "port"), *PORT
-    for name, (allowed, bad) in {"bind_host": HOST, "bind_port": PORT}.items():
+    for name, (allowed, bad) in {"host": HOST, "bind_host": HOST, "bind_port": PORT}.items():
         yield name, keyword(node, name), allowed, [each for each in bad if each is not None]
     yield "address_map", keyword(node, "address_map"), "a function of host and port", [1, {"a": "b"}]
     yield "insecure", keyword(node, "insecure"), FLAG[0], [*FLAG[1], None]

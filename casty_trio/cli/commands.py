@@ -18,7 +18,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Any, NoReturn
+from typing import Any, Literal, NoReturn
 
 import msgspec
 import trio
@@ -158,9 +158,10 @@ def _add_node(commands: Any) -> None:
     quorum = "number of nodes that must run before the program is called, and before they found a cluster by --discovery"
     parser.add_argument("--required-quorum", type=int, metavar="NUMBER", help=quorum)
     downing = "which side of a split network continues: 'majority', 'oldest', 'none', or the one that gets a lease, such as"
-    parser.add_argument("--downing", default="majority", help=f"{downing} etcd:shop?url=... (default: %(default)s)")
-    on_downed = "what happens if this node is declared down (default: %(default)s)"
-    parser.add_argument("--on-downed", choices=("raise", "rejoin"), default="raise", help=on_downed)
+    downing += " etcd:shop?url=... (default: --store decides; without it, 'majority')"
+    parser.add_argument("--downing", default="auto", help=downing)
+    on_downed = "what happens if this node is declared down (default: rejoin with --store, otherwise raise)"
+    parser.add_argument("--on-downed", choices=("auto", "raise", "rejoin"), default="auto", help=on_downed)
     frozen = "exit if the event loop is blocked for so long, and print where; 'inf' for never (default: %(default)s)"
     parser.add_argument("--frozen-after", type=_freeze_limit, default=FROZEN_AFTER, metavar="SECONDS", help=frozen)
     ready_file = "file for readiness probes: exists after the program has started, while the node runs in its cluster"
@@ -487,8 +488,10 @@ def _discover(options: argparse.Namespace, env: Env) -> int:
     return 0 if found else 1
 
 
-def _downing(text: str) -> DowningStrategy | None:
+def _downing(text: str) -> DowningStrategy | Literal["auto"] | None:
     """The strategy that the command line names."""
+    if text == "auto":
+        return "auto"
     strategies = {"majority": KeepMajority(), "oldest": KeepOldest(), "none": None}
     if text in strategies:
         return strategies[text]
@@ -513,12 +516,12 @@ def _node(options: argparse.Namespace, env: Env) -> None:
         if not given and env.variable(f"{name}S"):  # without seeds, each node would found a cluster of its own
             raise SettingsError(f"{name}S is not an option: write {name}")
     seeds = (options.discovery, env.variable("CASTY_SEED"), env.variable("CASTY_DISCOVERY"))
-    if "" in seeds and not options.seed and not options.discovery and options.required_quorum != 1:
+    if "" in seeds and not options.seed and not options.discovery and not options.store and options.required_quorum != 1:
         raise SettingsError("the seeds are empty: name other nodes, or found a cluster with --required-quorum=1")
     program = import_object(options.program) if options.program else None
     if program is not None and not callable(program):
         raise SettingsError(f"{options.program} is {type(program).__name__}, not a function to call with the system")
-    if options.discovery and options.required_quorum is None:
+    if options.discovery and not options.store and options.required_quorum is None:
         raise SettingsError(
             "--discovery needs --required-quorum: more than half of all nodes, so that they form one cluster"
         )

@@ -24,8 +24,11 @@ from casty_trio.errors import StoreUnavailableError
 from casty_trio.logs import LOG_PERIOD
 from casty_trio.model.member import MemberStatus
 from casty_trio.model.member_table import MemberChange, MemberTable
+from casty_trio.persistence.sqlite_store import SqliteStore
 from casty_trio.persistence.store import StateStore
 from casty_trio.persistence.store_calls import StoreCalls
+from casty_trio.remote.admission import is_loopback
+from casty_trio.transport.session import LEAST_BYTES, secret_text
 
 T = TypeVar("T")
 
@@ -41,7 +44,10 @@ REMOVAL_TIMEOUT: Final = 2.0
 REPORT_AFTER: Final = 2.0
 """Seconds without a cluster after which the node logs what it waits for. It repeats this every `LOG_PERIOD` seconds."""
 
-SECRET_BYTES: Final = 32
+LOOPBACK_HINT: Final = (
+    ". Other machines cannot reach a loopback address, which is the default with a database or pooler on localhost: if the "
+    "nodes run on several machines, pass host="
+)
 
 
 class StoreMembership:
@@ -82,7 +88,7 @@ class StoreMembership:
         return self._watcher.table
 
     def _new_watcher(self) -> TableWatcher:
-        return TableWatcher(self._cluster.self_node, self._runtime.env.token(SECRET_BYTES).hex())
+        return TableWatcher(self._cluster.self_node, secret_text(self._runtime.env.token(LEAST_BYTES)))
 
     # --- Rounds -------------------------------------------------------------------------------------------------------
 
@@ -235,4 +241,6 @@ class StoreMembership:
         else:
             problems = ", ".join(f"{row} ({self._cluster.dial_error(row.address) or 'no answer'})" for row in members[:5])
             text = "waiting until a member in the store admits this node, or until all of them have stopped: %s"
-            log.warning(text, problems)
+            may_be_remote = not isinstance(self._calls.store, SqliteStore)
+            has_loopback = any(is_loopback(row.host) for row in self.table.rows)
+            log.warning(text, problems + (LOOPBACK_HINT if may_be_remote and has_loopback else ""))

@@ -14,7 +14,6 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    SqliteStore,
 )
 
 
@@ -70,7 +69,7 @@ def auction(item: str) -> Behavior[AuctionMessage]:
 
 async def main(folder: Path) -> None:
     def node() -> ClusteredActorSystem:
-        return ClusteredActorSystem("auctions", "127.0.0.1", 0, "node-1", store=SqliteStore(folder / "state.db"))
+        return ClusteredActorSystem("auctions", store=folder / "state.db")
 
     auctions = Behaviors.sharded(auction, num_shards=10)
     async with node() as system:

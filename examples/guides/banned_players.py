@@ -10,7 +10,7 @@ from pathlib import Path
 
 import trio
 
-from casty_trio import ClusterClient, ClusteredActorSystem, SqliteStore, message
+from casty_trio import ClusterClient, ClusteredActorSystem, message
 
 
 @message("game.Ban")  # the same name in the nodes and in the tool
@@ -20,9 +20,9 @@ class Ban:
     reason: str
 
 
-async def ban(node: tuple[str, int]) -> None:
+async def ban(database: Path) -> None:
     """The tool. Usually it is a separate program."""
-    async with ClusterClient([node], "game") as client:
+    async with ClusterClient(system_name="game", store=database) as client:
         await client.data.set("banned", Ban).add(Ban("eve", "spam"), write="majority")
         print("the tool has banned eve")
 
@@ -32,14 +32,11 @@ async def play(database: Path, *, first_time: bool) -> None:
     async with AsyncExitStack() as stack:
         systems = list[ClusteredActorSystem]()
         for number in (1, 2, 3):
-            seeds = [systems[0].self_node.address] if systems else []
-            node = ClusteredActorSystem(
-                "game", "127.0.0.1", 0, f"node-{number}", seed_nodes=seeds, store=SqliteStore(database), messages=[Ban]
-            )
+            node = ClusteredActorSystem("game", node_id=f"node-{number}", store=database, messages=[Ban])
             systems.append(await stack.enter_async_context(node))
         await systems[0].wait_for(3)
         if first_time:
-            await trio.to_thread.run_sync(asyncio.run, ban(systems[1].self_node.address))
+            await trio.to_thread.run_sync(asyncio.run, ban(database))
         async with systems[2].data.set("banned", Ban).changes() as changes:
             async for banned in changes:
                 if banned:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import trio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, SqliteStore
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
 
 INTERVAL = 0.5
 """Seconds between two runs. For a job that runs every day, calculate the seconds until the next run."""
@@ -58,7 +58,7 @@ def job(name: str) -> Behavior[JobMessage]:
 
 
 async def run_node(folder: Path, until: trio.Event | None = None) -> None:
-    async with ClusteredActorSystem("shop", "127.0.0.1", 0, "node-1", store=SqliteStore(folder / "state.db")) as system:
+    async with ClusteredActorSystem("shop", store=folder / "state.db") as system:
         system.spawn(Behaviors.sharded(job, num_shards=1), "job")
         report: ActorRef[JobMessage] = system.entity_ref("job", "sales report")
         report.tell(Start())

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import trio
 
-from casty_trio import ClusteredActorSystem, MemberEvent, MemberRemoved, MemberUp, SharedSet, SqliteStore
+from casty_trio import ClusteredActorSystem, MemberEvent, MemberRemoved, MemberUp, SharedSet
 
 
 class OnlineUsers:
@@ -55,15 +55,15 @@ class OnlineUsers:
                         await self._shared().add(missing.pop())
 
 
-def node(name: str, database: Path, *seeds: tuple[str, int]) -> ClusteredActorSystem:
-    return ClusteredActorSystem("chat", "127.0.0.1", 0, name, seed_nodes=seeds, store=SqliteStore(database))
+def node(name: str, database: Path) -> ClusteredActorSystem:
+    return ClusteredActorSystem("chat", node_id=name, store=database)
 
 
 async def chat(database: Path) -> None:
     async with node("node-1", database) as first, trio.open_nursery() as nursery:
         online = OnlineUsers(first)
         nursery.start_soon(online.follow_members)
-        async with node("node-2", database, first.self_node.address) as second:
+        async with node("node-2", database) as second:
             await second.wait_for(2)
             await online.connected("ann")
             await OnlineUsers(second).connected("ann")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import trio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, SqliteStore
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
 
 PATIENCE = 2.0
 """Seconds until the call is repeated. A real service needs more time, such as a minute."""
@@ -90,7 +90,7 @@ async def main(folder: Path) -> None:
     service = PaymentService()
 
     def node() -> ClusteredActorSystem:
-        return ClusteredActorSystem("shop", "127.0.0.1", 0, "node-1", store=SqliteStore(folder / "shop.db"))
+        return ClusteredActorSystem("shop", store=folder / "shop.db")
 
     with trio.CancelScope() as crash:
         async with node() as system:

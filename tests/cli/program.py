@@ -70,6 +70,10 @@ def spawn_counter(system: ClusteredActorSystem) -> None:
     system.spawn(Behaviors.sharded(counter, num_shards=3), "counter")
 
 
+def spawn_many_counters(system: ClusteredActorSystem) -> None:
+    system.spawn(Behaviors.sharded(counter, num_shards=20), "counter")
+
+
 def spawn(system: ClusteredActorSystem) -> None:
     system.spawn(Behaviors.sharded(echo, num_shards=2), "echo")
 

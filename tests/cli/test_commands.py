@@ -130,11 +130,31 @@ def test_node_does_not_start_if_its_ready_file_cannot_be_written(capsys: pytest.
 @pytest.mark.slow
 def test_node_with_a_store_continues_after_a_kill(start: Start, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     for count in ("1", "2"):
-        node = start("tests.cli.program:spawn_counter", "--node-id", "one", "--store", str(tmp_path / "state.db"))
-        client = ("--system", "shop", "--contact", node.address, "--timeout", "20")
+        node = start("tests.cli.program:spawn_counter", "--store", str(tmp_path / "state.db"))
+        client = ("--system", "shop", "--store", str(tmp_path / "state.db"), "--timeout", "20")
         assert run("ask", "counter/x", "tests.cli.program:Count", *client) == 0
         assert capsys.readouterr().out == f"{count}\n"
         node.end(signal.SIGKILL)
+
+
+@pytest.mark.slow
+def test_commands_find_the_node_and_its_secret_in_the_store(
+    start: Start, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    store, system = str(tmp_path / "state.db"), ("--system", "shop")
+    node = start("--store", store)
+    assert run("members", *system, "--contact", node.address) == 1
+    assert "it has no secret" in capsys.readouterr().err
+    assert run("state", "rotate-secret", store, *system) == 0
+    assert capsys.readouterr() == ("the secret was replaced; open connections continue\n", "")
+    assert run("ping", *system, "--store", store) == 0
+    assert capsys.readouterr().out.split()[:2] == [node.node_id, node.address]
+    assert run("state", "members", store, *system) == 0
+    assert capsys.readouterr().out.splitlines()[1].split()[:3] == [node.node_id, node.address, "yes"]
+    assert run("state", "members", store, *system, "--json") == 0
+    assert [row["port"] for row in json.loads(capsys.readouterr().out)["members"]] == [node.port]
+    assert run("state", "rotate-secret", store, "--system", "bank") == 1
+    assert "has no cluster named 'bank'" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -288,6 +308,8 @@ def test_secret_is_read_from_a_file_or_a_variable(
     capsys.readouterr()
     assert run("members", *common, "--secret-env", "SHOP_SECRET") == 1
     assert "authentication" in capsys.readouterr().err
+    monkeypatch.setenv("OLD_SECRET", SECRET)
+    assert run("members", *common, "--secret-env", "SHOP_SECRET", "--secret-env", "OLD_SECRET") == 0
     assert run("ping", *common) == 1
     assert node.end() == 0
 

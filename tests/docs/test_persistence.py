@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import socket
 import sqlite3
 import subprocess
 import sys
@@ -21,22 +20,15 @@ from tests.persistence.postgres import new_database
 from tests.run_program import run_program
 
 ROOT = Path(__file__).parents[2]
-PORTS = ("25520", "25521", "25522")
 
 
 @pytest.mark.slow
 def test_cart_of_the_readme_keeps_its_state_after_a_restart(tmp_path: Path) -> None:
     """D3, with `SqliteStore`."""
-    [code] = [block.code for block in blocks(ROOT / "README.md") if "SqliteStore" in block.code]
+    [code] = [block.code for block in blocks(ROOT / "README.md") if "shop.db" in block.code]
     program = tmp_path / "program.py"
     program.write_text(code, encoding="utf-8")
     assert [run_program(program) for _ in range(2)] == ["user-1 pays 42\n", "user-1 pays 84\n"]
-
-
-def free_ports() -> list[str]:
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in PORTS]
-        return [str(each.getsockname()[1]) for each in sockets]
 
 
 @pytest.mark.slow
@@ -45,35 +37,32 @@ def free_ports() -> list[str]:
 def test_cart_keeps_confirmed_items_when_nodes_are_killed(store: str, tmp_path: Path) -> None:
     """D3, with three nodes."""
     found = [block.code for block in blocks(ROOT / "docs/persistence.md")]
-    [code] = [code for code in found if "ClusteredActorSystem(" in code and 'SqliteStore("shop.db")' in code]
+    [code] = [code for code in found if "ClusteredActorSystem(" in code and "AddItem" in code]
     [client] = [code for code in found if "from shop import" in code]
-    ports = free_ports()
-    for documented, free in zip(PORTS, ports, strict=True):
-        code, client = code.replace(documented, free), client.replace(documented, free)
+    location = "shop.db" if store == "SqliteStore" else new_database()
+    code, client = code.replace("shop.db", location), client.replace("shop.db", location)
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
 
-    def start(port: str) -> subprocess.Popen[bytes]:
-        return subprocess.Popen([sys.executable, "shop.py", port], cwd=tmp_path, env=environment)
+    def start() -> subprocess.Popen[bytes]:
+        return subprocess.Popen([sys.executable, "shop.py"], cwd=tmp_path, env=environment)
 
-    def command(name: str, *arguments: str, contact: str) -> str:
+    def command(name: str, *arguments: str) -> str:
         line = [sys.executable, "-m", "casty_trio", name, *arguments, "--json", "--system", "shop"]
-        line += ["--contact", f"127.0.0.1:{contact}", "--timeout", "60"]
+        line += ["--store", location, "--timeout", "60"]
         return subprocess.run(line, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, check=True, text=True).stdout
 
-    def wait_for_three(contact: str) -> None:
+    def wait_for_three() -> None:
         statuses: list[str] = []
         while statuses != ["up"] * 3:
             time.sleep(1)
-            statuses = [member["status"] for member in json.loads(command("members", contact=contact))["members"]]
+            statuses = [member["status"] for member in json.loads(command("members"))["members"]]
 
     with ExitStack() as stack:
-        if store == "PostgresStore":
-            code = code.replace("SqliteStore", store).replace("shop.db", new_database())
         (tmp_path / "shop.py").write_text(code, encoding="utf-8")
         (tmp_path / "customer.py").write_text(client.replace('"ann"', '"bob"'), encoding="utf-8")
-        nodes = {port: start(port) for port in ports}
-        stack.callback(lambda: [node.kill() or node.wait() for node in nodes.values()])  # type: ignore[func-returns-value]
-        wait_for_three(ports[0])
+        nodes = [start() for _ in range(3)]
+        stack.callback(lambda: [node.kill() or node.wait() for node in nodes])  # type: ignore[func-returns-value]
+        wait_for_three()
         run = [sys.executable, "-u", "customer.py"]
         customer = stack.enter_context(
             subprocess.Popen(run, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True)
@@ -81,14 +70,13 @@ def test_cart_keeps_confirmed_items_when_nodes_are_killed(store: str, tmp_path: 
         stack.callback(customer.kill)
         assert customer.stdout is not None
         assert customer.stdout.readline() == "1 books\n"
-        for number, port in enumerate(ports[:2]):
-            other = ports[number - 1]
-            wait_for_three(other)
-            nodes[port].kill()
-            nodes[port].wait()
-            cart = command("ask", "cart/ann", "shop:AddItem", f'{{"item": "{number}"}}', contact=other)
+        for number in range(2):
+            wait_for_three()
+            nodes[number].kill()
+            nodes[number].wait()
+            cart = command("ask", "cart/ann", "shop:AddItem", f'{{"item": "{number}"}}')
             assert json.loads(cart) == {"items": [str(each) for each in range(number + 1)]}
-            nodes[port] = start(port)
+            nodes[number] = start()
         customer.kill()
         *printed, _ = customer.stdout.read().split("\n")  # the last line may be incomplete
         assert printed == [f"{number} books" for number in range(2, len(printed) + 2)]

@@ -223,7 +223,7 @@ def test_none_stands_for_no_seeds_roles_and_messages() -> None:
     assert node.self_node.roles == ()
 
 
-@pytest.mark.parametrize("node_id", ["", "a b", "a/b", "x" * 300, None])
+@pytest.mark.parametrize("node_id", ["", "a b", "a/b", "x" * 300, 7])
 def test_invalid_node_ids_are_refused(node_id: Any) -> None:
     with pytest.raises(InvalidNameError):
         ClusteredActorSystem(NAME, "127.0.0.1", 0, node_id)
