@@ -247,7 +247,7 @@ class SqliteTables(SqlStore):
         def execute(connection: sqlite3.Connection) -> list[tuple[Any, ...]]:
             return connection.execute(statement, arguments).fetchall()
 
-        if statement.startswith("SELECT"):  # only changes wait for other processes
+        if statement.lstrip().startswith("SELECT"):  # only changes wait for other processes
             return await self._run(lambda database: execute(database.connection))
         return await self._transaction(execute)
 

@@ -152,7 +152,7 @@ def test_commands_find_the_node_and_its_secret_in_the_store(
     assert run("state", "members", store, *system) == 0
     assert capsys.readouterr().out.splitlines()[1].split()[:3] == [node.node_id, node.address, "yes"]
     assert run("state", "members", store, *system, "--json") == 0
-    assert [row["port"] for row in json.loads(capsys.readouterr().out)["members"]] == [node.port]
+    assert [row["node_id"] for row in json.loads(capsys.readouterr().out)["members"]] == [node.node_id]
     assert run("state", "rotate-secret", store, "--system", "bank") == 1
     assert "has no cluster named 'bank'" in capsys.readouterr().err
 
@@ -301,7 +301,7 @@ def test_secret_is_read_from_a_file_or_a_variable(
     file = tmp_path / "secret"
     file.write_text(f"{SECRET}\n")
     node = start("--secret-env", "SHOP_SECRET", secret=SECRET)
-    assert node.node_id == f"127.0.0.1-{node.port}"
+    assert node.node_id == node.address.replace(":", "-")
     common = ("--system", "shop", "--contact", node.address)
     assert run("members", *common, "--secret-file", str(file)) == 0
     monkeypatch.setenv("SHOP_SECRET", SECRET[::-1])
