@@ -376,7 +376,7 @@ def test_memory_does_not_grow_with_the_store(source: str, target: str, monkeypat
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize("entities", [300, pytest.param(100_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("entities", [300, pytest.param(100_000, marks=[pytest.mark.long, pytest.mark.timeout(600)])])
 def test_nothing_differs_after_a_move_to_postgres_and_back(
     entities: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
