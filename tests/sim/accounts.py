@@ -28,7 +28,6 @@ from casty_trio import (
     MemoryStore,
     NodeDownedError,
     Passivation,
-    ShardEnvelope,
     StateClaim,
     StateCommit,
     StoredState,
@@ -37,6 +36,7 @@ from casty_trio.persistence.store import DueMessage, StoredMessage
 from casty_trio.testing.observer import Invariant, Life
 from casty_trio.testing.simulation import NodeProgram, SimulatedEnv
 from tests.sim.hand_offs import HandOffs
+from tests.sim.memberships import system_of
 
 if TYPE_CHECKING:
     from casty_trio.testing.plan import Bench
@@ -122,20 +122,36 @@ def account(entity_id: str) -> Behavior[Command]:
     return Behaviors.durable_state(initial_state=Account(), on_command=on_command)
 
 
-class SimulatedStore(MemoryStore):
-    """A database server that all nodes of a simulation share. Calls take some time, and fail before or after their effect.
-
-    Parameters:
-        rng: chooses the faults.
-        healed: returns whether the faults have ended.
+class AccountStore(MemoryStore):
+    """A store whose accounts the invariants can read.
 
     Attributes:
         failures: the number of failed calls.
     """
 
+    failures: int = 0
+
+    def account(self, owner: str) -> Account:
+        """The stored state of an account."""
+        row = self._database.connection.execute(
+            "SELECT state FROM casty_entity WHERE kind = ? AND id = ?", (TYPE, owner)
+        ).fetchone()
+        if row is None or row[0] is None:
+            return Account()
+        _, _, body = msgspec.msgpack.decode(row[0], type=tuple[str, int, msgspec.Raw])
+        return msgspec.msgpack.decode(body, type=Account)
+
+
+class SimulatedStore(AccountStore):
+    """A database server that all nodes of a simulation share. Calls take some time, and fail before or after their effect.
+
+    Parameters:
+        rng: chooses the faults.
+        healed: returns whether the faults have ended.
+    """
+
     def __init__(self, rng: random.Random, healed: Callable[[], bool]) -> None:
         super().__init__()
-        self.failures: int = 0
         self._rng = rng
         self._healed = healed
         self._unavailable_until = 0.0
@@ -160,16 +176,6 @@ class SimulatedStore(MemoryStore):
 
     async def waiting(self, after: DueMessage | None, limit: int) -> list[DueMessage]:
         return await self._call(lambda: super(SimulatedStore, self).waiting(after, limit))
-
-    def account(self, owner: str) -> Account:
-        """The stored state of an account."""
-        row = self._database.connection.execute(
-            "SELECT state FROM casty_entity WHERE kind = ? AND id = ?", (TYPE, owner)
-        ).fetchone()
-        if row is None or row[0] is None:
-            return Account()
-        _, _, body = msgspec.msgpack.decode(row[0], type=tuple[str, int, msgspec.Raw])
-        return msgspec.msgpack.decode(body, type=Account)
 
     async def _call(self, call: Callable[[], Awaitable[T]]) -> T:
         now = trio.current_time()
@@ -199,7 +205,7 @@ class DurableChanges(Invariant):
 
     name = "D1 to D3, D6 to D8 durable changes"
 
-    def __init__(self, store: SimulatedStore) -> None:
+    def __init__(self, store: AccountStore) -> None:
         self._store = store
         self._sent: dict[int, float] = {}  # the time of each deposit
         self._confirmed: dict[str, set[int]] = {owner: set() for owner in OWNERS}
@@ -263,38 +269,35 @@ class DurableChanges(Invariant):
 class AccountTraffic:
     """Sends ``rate`` deposits per second from each node."""
 
-    def __init__(self, bench: Bench, rate: float) -> None:
+    def __init__(self, bench: Bench, store: AccountStore, rate: float) -> None:
         self._rate = rate
         self._bench = bench
-        observer = bench.observer
-        self.store: SimulatedStore = SimulatedStore(bench.sim.rng("store"), lambda: observer.healed_at < inf)
-        self._changes = observer.add(DurableChanges(self.store))
+        self._changes = bench.observer.add(DurableChanges(store))
 
     @asynccontextmanager
     async def on(self, system: ClusteredActorSystem, life: Life) -> AsyncGenerator[None]:
         """Generate load on a node while the block is active."""
         kind = Behaviors.sharded(account, num_shards=12, passivation=Passivation(idle=2.0))
-        ref = system.spawn(kind, TYPE)
+        system.spawn(kind, TYPE)
         rng = self._bench.sim.rng(f"accounts of {life.node}")
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._deposit, system, life, ref, rng, nursery)
+            nursery.start_soon(self._deposit_regularly, life, rng, nursery)
             yield
             nursery.cancel_scope.cancel()
 
-    async def _deposit(
-        self, system: ClusteredActorSystem, life: Life, ref: Any, rng: random.Random, nursery: trio.Nursery
-    ) -> None:
+    async def _deposit_regularly(self, life: Life, rng: random.Random, nursery: trio.Nursery) -> None:
         owners: list[str] = []
         while True:
             await trio.sleep(rng.expovariate(self._rate))
             owners = owners or rng.sample(OWNERS, len(OWNERS))
-            nursery.start_soon(self._ask, system, life, ref, owners.pop())
+            nursery.start_soon(self.deposit, life, owners.pop())
 
-    async def _ask(self, system: ClusteredActorSystem, life: Life, ref: Any, owner: str) -> None:
-        asked_at, number = trio.current_time(), self._changes.new_number()
+    async def deposit(self, life: Life, owner: str) -> None:
+        """Send a deposit from a node, and check the reply."""
+        system, asked_at, number = system_of(life), trio.current_time(), self._changes.new_number()
         try:
             reply: int = await system.ask(
-                ref, lambda reply_to: ShardEnvelope(owner, Deposit(number, reply_to)), timeout=TIMEOUT
+                system.entity_ref(TYPE, owner), lambda reply_to: Deposit(number, reply_to), timeout=TIMEOUT
             )
         except AskError as error:
             self._bench.observer.note(life.node, error)
@@ -311,15 +314,14 @@ def accounts(bench: Bench, *, rate: float = 2.5, **more: Any) -> NodeProgram:
         more: further arguments of each node's `ClusteredActorSystem`.
     """
     bench.observer.add(HandOffs(bench))
-    traffic = AccountTraffic(bench, rate)
+    store = SimulatedStore(bench.sim.rng("store"), lambda: bench.observer.healed_at < inf)
+    traffic = AccountTraffic(bench, store, rate)
     bench.expected = (NodeDownedError,)
     link = bench.plan.knobs.link(keep_alive=1.0, dead_after=6.0)
     options = {"seed_nodes": [(name, PORT) for name in bench.names], **more}
 
     async def node(env: SimulatedEnv, name: str) -> None:
-        system = ClusteredActorSystem(
-            "bank", name, PORT, name, link=link, insecure=True, env=env, store=traffic.store, **options
-        )
+        system = ClusteredActorSystem("bank", name, PORT, name, link=link, insecure=True, env=env, store=store, **options)
         async with system:
             life = bench.observer.attach(name, system)
             async with traffic.on(system, life):

@@ -1,0 +1,158 @@
+"""A simulated database server that each host reaches by a connection of its own, so that single hosts can lose it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, Literal, NamedTuple, TypeAlias, TypeVar, get_args
+
+import trio
+
+from casty_trio import ClusteredActorSystem
+from casty_trio.persistence.sqlite_store import Database, SqliteTables
+from casty_trio.testing import Bench
+from casty_trio.testing.faults import Stage, Step
+from casty_trio.testing.network import Undo, do_nothing
+from tests.sim.accounts import AccountStore
+
+T = TypeVar("T")
+
+Trouble: TypeAlias = Literal["fail", "hang", "are slow", "take effect late", "lose their reply"]
+
+TROUBLES: Final[tuple[Trouble, ...]] = get_args(Trouble)
+
+LATENCY: Final = 0.01
+"""Maximum seconds of a call without faults."""
+
+HANG_TIMEOUT: Final = 10.0
+"""Seconds after which a call that hangs fails. Its caller cannot cancel it before, as with the real stores."""
+
+
+@dataclass(frozen=True)
+class StoreFault(Step):
+    """Disturbs the calls of the store from some nodes. `StoreServer` finds it in the plan.
+
+    Parameters:
+        callers: the nodes.
+        calls: what happens to their calls.
+        seconds: the duration.
+        share: the share of the calls that are disturbed.
+    """
+
+    callers: tuple[str, ...]
+    calls: Trouble
+    seconds: float
+    share: float = 1.0
+
+    @property
+    def kind(self) -> str:
+        return f"calls of the store {self.calls}"
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        return self.callers
+
+    def begin(self, stage: Stage) -> Undo | None:
+        return do_nothing
+
+
+class Caller(NamedTuple):
+    """A node at the moment at which it calls the store."""
+
+    node: str
+    uid: int
+    system: ClusteredActorSystem
+
+
+class StoreServer(AccountStore):
+    """The database of all nodes.
+
+    Attributes:
+        on_change: called after each call that has changed a row.
+        systems: the last system that each node has started. Its program sets it before the system starts.
+    """
+
+    def __init__(self, bench: Bench) -> None:
+        super().__init__()
+        self.on_change: Callable[[Caller], None] = lambda caller: None
+        self.systems: dict[str, ClusteredActorSystem] = {}
+        self._bench = bench
+        self._rng = bench.sim.rng("store")
+        self._faults = [step for step in bench.plan.steps if isinstance(step, StoreFault)]
+        self._late: list[tuple[float, Caller, Callable[[Database], object]]] = []
+
+    def select(self, query: str) -> list[tuple[int, ...]]:
+        """Read rows without a delay and without faults."""
+        return self._database.connection.execute(query).fetchall()
+
+    async def call(self, caller: Caller, work: Callable[[Database], T]) -> T:
+        """Run a call of a node, with the faults of the plan."""
+        fault = self._fault_of(caller.node)
+        trouble = fault.calls if fault is not None and self._rng.random() < fault.share else None
+        if trouble == "hang":
+            await self._hang(caller)
+        await trio.sleep(self._rng.uniform(0.0, 2.0 if trouble == "are slow" else LATENCY))
+        if self._has_crashed(caller) or trouble == "fail":
+            raise self._failure("the database refuses the connection")
+        if trouble == "take effect late":
+            self._late.append((trio.current_time() + self._rng.choice((0.05, 1.0, 10.0)), caller, work))
+            raise self._failure("the connection was lost after the request")
+        self._execute_late_calls()
+        result = self._execute(caller, work)
+        if trouble == "lose their reply":
+            raise self._failure("the connection was lost before the reply")
+        await trio.sleep(self._rng.uniform(0.0, 2.0) if trouble == "are slow" else 0.0)
+        return result
+
+    def _fault_of(self, node: str) -> StoreFault | None:
+        now = trio.current_time()
+        active = (fault for fault in self._faults if fault.at <= now < fault.at + fault.seconds and node in fault.callers)
+        return next(active, None) if now < self._bench.observer.healed_at else None
+
+    def _has_crashed(self, caller: Caller) -> bool:
+        return not self._bench.observer.has_not_crashed(caller.node)
+
+    async def _hang(self, caller: Caller) -> None:
+        with trio.CancelScope(shield=True, deadline=trio.current_time() + HANG_TIMEOUT):
+            while self._fault_of(caller.node) is not None and not self._has_crashed(caller):  # noqa: ASYNC110
+                await trio.sleep(0.5)
+            return
+        raise self._failure("the database has not answered")
+
+    def _failure(self, reason: str) -> ConnectionError:
+        self.failures += 1
+        return ConnectionError(reason)
+
+    def _execute_late_calls(self) -> None:
+        now = trio.current_time()
+        due, self._late = [each for each in self._late if each[0] <= now], [each for each in self._late if each[0] > now]
+        for _, caller, work in due:
+            self._execute(caller, work)
+
+    def _execute(self, caller: Caller, work: Callable[[Database], T]) -> T:
+        changes = self._database.connection.total_changes
+        result = work(self._database)
+        if self._database.connection.total_changes != changes:
+            self.on_change(caller)
+        return result
+
+
+class StoreConnection(SqliteTables):
+    """The store of one node."""
+
+    def __init__(self, server: StoreServer, node: str) -> None:
+        self._server = server
+        self._node = node
+
+    def __repr__(self) -> str:
+        return "the store"
+
+    async def open(self) -> str:
+        return await self._run(lambda database: self._server._identity)
+
+    async def close(self) -> None:
+        await trio.lowlevel.checkpoint()
+
+    async def _run(self, work: Callable[[Database], T]) -> T:
+        system = self._server.systems[self._node]
+        return await self._server.call(Caller(self._node, system._runtime.uid, system), work)
