@@ -31,7 +31,7 @@ from typing import Any, Final, Literal, TypeVar, cast
 import trio
 from msgspec.structs import astuple
 
-from casty_trio.actors.mailbox import MessagesWaiting
+from casty_trio.actors.mailbox import MessagesWaiting, UnclearMessage
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.cluster.client_topology import ClientTopology
 from casty_trio.cluster.downing import DowningStrategy, KeepMajority, StoreDecides
@@ -134,6 +134,7 @@ class ClusterRuntime:
         check_choice("on_downed", on_downed, ("auto", "raise", "rejoin"))
         check_instance("store", store, StateStore)
         codec.register(MessagesWaiting)
+        codec.register(UnclearMessage)
         codec.register(RoomQuery)
         self._required_quorum = required_quorum
         self._rejoins = on_downed == "rejoin" or (on_downed == "auto" and store is not None)
@@ -163,7 +164,7 @@ class ClusterRuntime:
         )
         self._discovery = SeedDiscovery(self.cluster, seed_nodes) if callable(seed_nodes) else None
         self.sharding: ShardingService = ShardingService(
-            self.cluster, lambda: self.topology.changed(), self._create_entity_store, lambda: self.cluster.have_store
+            self.cluster, lambda: self.topology.changed(), self._create_entity_store
         )
         self._receptionist = ReceptionistService(self.cluster)
         self.topics: TopicService = TopicService(self.cluster, lambda keys: self._barriers.changed(keys))

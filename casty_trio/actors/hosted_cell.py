@@ -215,6 +215,12 @@ class HostedCell(ActorCell[Any]):
             self.planned_stop.forced = True
             self.review_stop()
 
+    def stop_without_store(self) -> None:
+        """Stop at once: this node has lost the store. The next actor gets the messages of the unstored changes."""
+        self.stop(0.0)
+        if self.runtime.persistence is not None:
+            self.runtime.persistence.abandon(self)
+
     def review_stop(self) -> None:
         """Let a planned stop that waits for open work check now whether it still has to."""
         request = self.planned_stop

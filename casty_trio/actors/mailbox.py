@@ -71,6 +71,21 @@ class MessagesWaiting(msgspec.Struct, frozen=True):
 MESSAGES_WAITING = MessagesWaiting()
 
 
+@message("casty_trio.UnclearMessage")
+class UnclearMessage(msgspec.Struct, frozen=True):
+    """A message whose commit has failed on a node that has lost the store. The next owner finds the outcome in the row.
+
+    Attributes:
+        message: the encoded message.
+        commit: the number of the commit.
+        commit_before: the number of the commit before it.
+    """
+
+    message: bytes
+    commit: int
+    commit_before: int
+
+
 class StoredItem(msgspec.Struct, eq=False):
     """A stored message in the mailbox of a durable actor. It stays in the store until the actor has handled it.
 

@@ -362,6 +362,11 @@ class ClusterService:
             self.have_store.add(reporter)
             self._on_changed()
 
+    def has_lost_store(self, role: str) -> bool:
+        """Whether this node does not reach the store, while another member with a role does. "" stands for any role."""
+        others = (self.by_uid[uid] for uid in self.have_store if uid in self.by_uid)
+        return any(member.status == MemberStatus.UP and role in ("", *member.roles) for member in others)
+
     def _has_recent_table(self, now: float) -> bool:
         return now < self._table_read_at + LATE_AFTER
 

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
@@ -38,7 +38,7 @@ import trio
 from msgspec.structs import replace
 from trio.lowlevel import ParkingLot
 
-from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, StoredItem
+from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, StoredItem, UnclearMessage
 from casty_trio.actors.refs import (
     AskedMessage,
     HeldCall,
@@ -48,6 +48,7 @@ from casty_trio.actors.refs import (
     format_ask_id,
     held_reply,
     holding_threads,
+    repeat_or_fail,
 )
 from casty_trio.actors.supervision import StoredMessageFailure
 from casty_trio.env import running_thread
@@ -106,6 +107,8 @@ MOST_STARTED: Final = 1_000
 
 HARMED_NODE: Final = "its handler has blocked or ended a node"
 
+UNCLEAR: Final = "its node has lost the store, and its change may not be stored"
+
 RETRY_ADVICE: Final = "After a correction, send it again with 'python -m casty_trio state retry STORE %d'"
 
 Key: TypeAlias = tuple[str, str]
@@ -131,6 +134,7 @@ class Change(msgspec.Struct, eq=False):
         answers: ids of asks of other nodes and clients, with their replies.
         held: calls that wait until the change is stored, such as replies.
         asks: the asks whose handlers have seen this state. They fail if the change is lost.
+        told: the messages from the mailbox, other than asks, whose handlers have seen this state.
         cause: the stored message whose handler has made the change. It is set aside if the store refuses the change.
         has_snapshot: whether ``state`` is a snapshot, which may be left out.
         erases_until: see `StateCommit`.
@@ -148,6 +152,7 @@ class Change(msgspec.Struct, eq=False):
     answers: list[tuple[str, bytes]] = []
     held: list[Any] = []
     asks: list[Any] = []
+    told: list[Any] = []
     cause: StoredItem | None = None
     has_snapshot: bool = False
     erases_until: int = 0
@@ -245,6 +250,8 @@ class DurableActor:
             return self.inbox.read()
         if self.has_expired_claim:
             return self._claim_again(ctx, message)
+        if type(message) is UnclearMessage:
+            return self._handle_unclear(ctx, message)
         item = self.inbox.current
         if item is not None and self.inbox.is_repeated(item):
             return self._repeat_stored(ctx, item)
@@ -286,6 +293,29 @@ class DurableActor:
         self.inbox.timers.clear()
         self.state.load(None, self.changes.revision)
         self.changes.is_empty, self._claim_expires = True, -math.inf
+
+    def _handle_unclear(self, ctx: Any, unclear: UnclearMessage) -> Result:
+        """Handle a message of the former owner, unless its commit has taken effect."""
+        try:
+            message = self._codec.decode(unclear.message)
+        except CastyError as error:
+            self.cell.runtime.dead_letter(unclear, self.cell.ref, f"{UNCLEAR}: {error}")
+            return None
+        if self.changes.loaded_commit == unclear.commit_before:
+            return self._handle(ctx, message, None, None)
+        if self.changes.loaded_commit != unclear.commit:  # a further owner has changed the row
+            self.cell.runtime.dead_letter(message, self.cell.ref, UNCLEAR)
+        return None
+
+    def told_messages(self) -> list[object]:
+        """The messages, other than asks, that another owner has to handle if this one stores no more changes."""
+        items: list[object] = []
+        for message, commits in self.changes.told():
+            try:
+                items.append(message if commits is None else UnclearMessage(self._codec.encode(message), *commits))
+            except EncodeError as error:
+                self.cell.runtime.dead_letter(message, self.cell.ref, f"{UNCLEAR}: {error}")
+        return items
 
     async def _answer_again(self, ctx: Any, message: Any, slot: ReplySlot, ask_id: AskId) -> Result:
         """Repeat the reply to an ask that was handled before, or handle it now."""
@@ -357,6 +387,7 @@ class DurableActor:
 
     def _handle(self, ctx: Any, message: Any, slot: ReplySlot | None, ask_id: AskId | None) -> Result:
         """Run the program's handler, queue its change for the store, and keep its calls until the change is stored."""
+        is_told, stashed = slot is None and self.inbox.current is None, len(self.cell.extras.stash)
         change, result, calls = self._run_handler(ctx, message, ask_id)
         if slot is not None:
             self._add_answer(slot, ask_id, change, calls)
@@ -374,6 +405,8 @@ class DurableActor:
         newest.held += calls
         if slot is not None:
             newest.asks.append(slot)
+        elif is_told and (change or calls) and len(self.cell.extras.stash) <= stashed and not self.cell.has_to_stop:
+            newest.told.append(message)  # a stashed message moves with the stash, and a stop message stays here
         is_full = len(self.changes) >= MOST_CHANGES or (change is None and len(newest.held) >= MOST_CHANGES)
         if result is SAME and is_full:
             self.cell.end_message()  # if the actor is cancelled while it waits, the change is stored nevertheless
@@ -559,11 +592,11 @@ class DurableActor:
         self._loss = error
         for item in self.cell.queue:
             if type(item) is AskedMessage:
-                item.slot.fail(error)
+                repeat_or_fail(item.slot, error)
         self.inbox.timers.clear()
         for change in self.changes.lose():
             for slot in change.asks:
-                slot.fail(error)
+                repeat_or_fail(slot, error)
             drop_calls(change.held)
         self._waiting.unpark_all()
         if not self.cell.ended:
@@ -852,6 +885,7 @@ class ChangeQueue(list[Change]):
     Attributes:
         revision: revision of the newest change.
         loaded_revision: revision that the claim has found.
+        loaded_commit: number of the last commit that the claim has found.
         is_empty: whether the actor has its initial state after the newest change; see `StoredState.is_empty`.
         is_unclear: whether a commit has begun, and its result is not known. If it has failed, renew the claim.
         is_lost: whether another owner has claimed the actor, or the store has refused a change for good.
@@ -871,6 +905,7 @@ class ChangeQueue(list[Change]):
         self.claim: StateClaim = claim
         self.revision: int = stored.revision
         self.loaded_revision: int = stored.revision
+        self.loaded_commit: int = stored.last_commit
         self.is_empty: bool = stored.is_empty
         self._last_commit = stored.last_commit
 
@@ -950,6 +985,12 @@ class ChangeQueue(list[Change]):
             return self.accepted()
         self.is_lost = stored is None or stored.last_commit != self._last_commit
         return []
+
+    def told(self) -> Iterator[tuple[Any, tuple[int, int] | None]]:
+        """`Change.told` of all changes. Those of an unclear commit come with its number, and with that of the last one."""
+        for place, change in enumerate(self):
+            commits = (self._number, self._last_commit) if self.is_unclear and place < self._sent else None
+            yield from ((message, commits) for message in change.told)
 
     def lose(self) -> list[Change]:
         """The changes cannot be stored any more. Returns all of them."""

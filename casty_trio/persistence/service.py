@@ -46,7 +46,7 @@ from casty_trio.model.statistics import StoreStatistics
 from casty_trio.persistence.age import count_age
 from casty_trio.persistence.attempts import Attempts
 from casty_trio.persistence.cleanup import Cleanup
-from casty_trio.persistence.durable_actor import MOST_MESSAGES, Change, ChangeQueue, DurableActor, DurableState, Key
+from casty_trio.persistence.durable_actor import MOST_MESSAGES, UNCLEAR, Change, ChangeQueue, DurableActor, DurableState, Key
 from casty_trio.persistence.event_reader import EventReader, check_tag
 from casty_trio.persistence.projections import list_projections, projection_actor, reset_projection
 from casty_trio.persistence.retention import EventRetention
@@ -517,6 +517,8 @@ class PersistenceService:
         self._commits += 1
         self._commit_time += trio.current_time() - began
         for actor, is_accepted in zip(actors, accepted, strict=True):
+            if actor.changes.is_lost:  # it was abandoned during the call
+                continue
             if is_accepted:
                 self._after_commit(actor, actor.changes.accepted())
             else:
@@ -526,6 +528,8 @@ class PersistenceService:
         """Find out whether a failed commit has taken effect, by renewing the claims of its actors."""
         rows = await self._calls.attempt_claims([actor.changes.renewed_claim() for actor in actors])
         for actor, stored in zip(actors, rows, strict=True):
+            if actor.changes.is_lost:  # as in `_commit`
+                continue
             changes = actor.changes.reclaimed(stored)
             if changes:
                 self._after_commit(actor, changes)
@@ -584,6 +588,17 @@ class PersistenceService:
         text = "%s stops: %s. If this happens often, another system may use this database, too"
         self._throttled_log.warning(path, text, path, reason)  # thousands may lose changes after a restored backup
         self._drop(actor, OutcomeUnknownError(f"{path}: this change may be lost: {reason}"))
+
+    def abandon(self, cell: HostedCell) -> None:
+        """Give up the unstored changes of an actor that has to stop, because it moves to a node that reaches the store.
+
+        Its told messages go back to its mailbox, and move with it. Its asks fail, so that other nodes repeat them.
+        """
+        actor: DurableActor | None = cell.extras.durable
+        if actor is not None and actor.changes:
+            cell.put_next(actor.told_messages())
+            cell.leave_queued_messages()
+            self._drop(actor, OutcomeUnknownError(f"{cell.path}: {UNCLEAR}"))
 
     def _drop(self, actor: DurableActor, error: AskError) -> None:
         """Stop an actor whose changes cannot be stored."""

@@ -56,7 +56,6 @@ from casty_trio.errors import (
     StaleOwnerError,
     SystemClosedError,
     UnknownActorError,
-    UsageError,
 )
 from casty_trio.model.address import quote_name
 from casty_trio.model.behavior import STOPPED, Behaviors, Daemons, Durable, Sharded
@@ -215,14 +214,8 @@ class EntityCell(HostedCell):
     async def _refuse_if_stored(self) -> Any:
         """Fail if the entity has a stored state: its type is durable in the version of other nodes, and not in this one."""
         handler, self._handler = self._handler, None  # it has not started yet, so no strategy can resume it
-        if await self._moves_to_store():
-            return STOPPED
-        persistence, name = self.runtime.persistence, self.entities.router.shard_type
-        if persistence is None:
-            text = "entities of %r start without their stored states, because no node that hosts them has the database"
-            self.entities.node.throttled_log.warning(("states missing", name), text, name)
-        else:
-            await persistence.check_not_stored(self)
+        if self.runtime.persistence is not None:
+            await self.runtime.persistence.check_not_stored(self)
         self._handler = handler
         return None
 
@@ -230,18 +223,8 @@ class EntityCell(HostedCell):
         if isinstance(result, Durable):
             self.entities.has_durable = True
             self.entities.node.add_durable_type(self.entities.router.shard_type)
-            return self._begin_where_stored(cast("Any", result))
+            return self._load(cast("Any", result))
         return super()._apply_other(result)
-
-    async def _begin_where_stored(self, behavior: Durable[Any]) -> Any:
-        """Load the state, unless the entity moves to another node for that."""
-        while not await self._moves_to_store():
-            try:
-                return await self._load(behavior)
-            except UsageError:
-                if not self.entities.must_move_to_store:  # else this node has just learned that
-                    raise
-        return STOPPED
 
     async def _load(self, behavior: Durable[Any]) -> Any:
         begin = super()._apply_other
@@ -254,15 +237,11 @@ class EntityCell(HostedCell):
             return await begin(behavior)
         return await self.entities.router.claim(self.shard, self.fencing_token, attempt)
 
-    async def _moves_to_store(self) -> bool:
-        """If only other nodes can store the entity, wait until its shard moves there with its messages, and return True."""
-        entities = self.entities
-        while entities.must_move_to_store:
-            entities.review_hosting()
-            if entities.is_draining(self.shard):
-                return True
-            await entities.node.wait_changed()
-        return False
+    def stop_without_store(self) -> None:
+        assert self.paused is not None  # its shard is draining
+        later, self.paused.unhandled = self.paused.unhandled, []
+        super().stop_without_store()
+        self.paused.unhandled += later
 
     def put_next(self, items: Sequence[object]) -> None:
         self.ref.protect(items)
@@ -401,7 +380,6 @@ class EntityChildren(Children):
         store: remembers the ids of the entities, if they are to be remembered.
         entity_ref: creates a ref from an entity id.
         on_shard_stopped: called when the last entity of a shard has stopped.
-        review_hosting: called when an entity starts that only other nodes can store.
 
     Attributes:
         mailbox: the bound for each entity.
@@ -423,7 +401,6 @@ class EntityChildren(Children):
         *,
         entity_ref: Callable[[str], ActorRef[Any]],
         on_shard_stopped: Callable[[int], None],
-        review_hosting: Callable[[], None],
     ) -> None:
         super().__init__(cell.path)
         # Entities run in the context of the code that spawns the type, whoever sends the first message.
@@ -433,7 +410,6 @@ class EntityChildren(Children):
         self.mailbox: Mailbox = entity_bound(behavior.mailbox)
         self.entity_ref: Callable[[str], ActorRef[Any]] = entity_ref
         self._on_shard_stopped = on_shard_stopped
-        self.review_hosting: Callable[[], None] = review_hosting
         self.router: ShardRouter = ShardRouter(node, self, cell.name, behavior)
         self.outgoing: OutgoingHandOff = OutgoingHandOff(node.cluster, cell.name, self.lose)
         self.targets: dict[str, EntityTarget] = {}
@@ -762,14 +738,11 @@ class EntityChildren(Children):
         return self.router.shard_type in self.node.durable_types and not self.has_durable
 
     @property
-    def is_stored_elsewhere(self) -> bool:
-        """Whether the entities are durable, and only other nodes can store them."""
-        return self.node.is_stored_elsewhere(self.router.shard_type, self.router.role)
-
-    @property
-    def must_move_to_store(self) -> bool:
-        """Whether only other nodes can store the entities, and one of them may be given their shards."""
-        return self.is_stored_elsewhere and not self.router.assignments.has_no_hosts
+    def has_lost_store(self) -> bool:
+        """Whether the entities or their ids are stored, and only other nodes that may host them reach the store."""
+        name, node = self.router.shard_type, self.node
+        is_stored = name in node.durable_types or name in node.remembered_types
+        return is_stored and node.cluster.has_lost_store(self.router.role)
 
     def is_draining(self, shard: int) -> bool:
         """Whether messages that the entities of a shard leave go to another node."""
@@ -863,6 +836,11 @@ class EntityChildren(Children):
             if cell.paused is not None and not self.is_draining(shard):
                 cell.paused.refusal = MOVED
             cell.stop(grace)
+
+    def stop_without_store(self, shard: int) -> None:
+        """Stop the entities of a draining shard without waiting for their commits."""
+        for cell in list(self._shards.get(shard, {}).values()):
+            cell.stop_without_store()
 
     def abort_shard(self, shard: int) -> None:
         """Stop the entities of a shard that another node has."""

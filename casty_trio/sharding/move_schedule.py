@@ -5,6 +5,7 @@
 | of a rebalance, first attempt | for one short pause | the move is called off, so the strategy tries idle shards first |
 | of a rebalance, further attempts | for `drain_timeout` | the move is called off, and tried again later |
 | its node leaves | until `leave_timeout` is nearly over | the work is cancelled |
+| its node has lost the store, and they are durable | not at all; `Region` does not ask | the work is cancelled |
 """
 
 from __future__ import annotations

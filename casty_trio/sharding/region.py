@@ -15,8 +15,8 @@ Otherwise, the `ShardRouter` gets it.
 
 No move of a shard loses a message while the nodes stay connected and their buffers have room. New messages wait on the nodes
 of their senders (`ShardRouter.held`). Messages that the entities have not handled go from the former owner to the new one
-(`OutgoingHandOff`, `IncomingHandOff`). Only a node that leaves cancels work, when its time is over. `region_assignments`
-describes the steps of a move.
+(`OutgoingHandOff`, `IncomingHandOff`). Only a node that leaves cancels work, when its time is over, and a node that has
+lost the store. `region_assignments` describes the steps of a move.
 
 When the type is stopped on this node, the region hands its shards off to other members, and only then ends (`RegionCell`).
 """
@@ -265,13 +265,13 @@ class Region:
             store,
             entity_ref=lambda entity_id: EntityRef(self, entity_id),
             on_shard_stopped=self._on_shard_stopped,
-            review_hosting=self.review_hosting,
         )
         self.router: ShardRouter = self.entities.router
         self._find_direct = self.entities.find
         has_role = not behavior.role or behavior.role in node.cluster.self_node.roles
         self._can_host = has_role and not behavior.proxy
         self._leaving = False
+        self._waits_for_store = False  # whether this node has stopped hosting, because it has lost the store
         self.incoming: IncomingHandOff = IncomingHandOff()
         self._moves = MoveSchedule(node.settings)
         self._retry_at = math.inf  # when to register again after a rejection
@@ -477,7 +477,7 @@ class Region:
         preparation, moves = self.entities.preparations[shard], self._moves
         preparation.rules.is_short_of_time = moves.is_short_of_time(now)
         preparation.check(must_move=self._leaving)
-        if moves.is_work_over(now):
+        if moves.is_work_over(now) or self._cannot_commit:
             preparation.rules.mode = Mode.READY
         if preparation.rules.mode is Mode.READY:
             self._perform(self.router.assignments.on_prepared(now, shard))
@@ -489,7 +489,9 @@ class Region:
 
     def _check_drain(self, now: float, shard: int) -> None:
         """The entities of a shard have not stopped yet. Their stop messages may wait for messages that the move holds."""
-        if self._moves.must_cancel(now):
+        if self._cannot_commit:
+            self.entities.stop_without_store(shard)
+        elif self._moves.must_cancel(now):
             self.entities.stop_shard(shard, grace=0.0)
         elif self._moves.is_work_over(now):
             self.entities.end_work(shard)
@@ -581,16 +583,23 @@ class Region:
 
     @property
     def _may_host(self) -> bool:
-        return self._can_host and not self._leaving and not self.entities.is_stored_elsewhere
+        return self._can_host and not self._leaving and not self.entities.has_lost_store
+
+    @property
+    def _cannot_commit(self) -> bool:
+        return self.entities.has_durable and self.entities.has_lost_store
 
     def review_hosting(self) -> None:
         """Change whether this node may be given shards, if the reason has changed."""
         may_host, assignments = self._may_host, self.router.assignments
-        if may_host != assignments.hosts and (self.entities.empty or not may_host):
-            if self.entities.is_stored_elsewhere:
-                text = "this node does not have the database of the cluster, so it hosts no entities of %r"
-                self.node.throttled_log.warning(("not stored", self.shard_type), text, self.shard_type)
-            self._perform(assignments.set_hosts(self.node.now(), hosts=may_host))
+        if may_host == assignments.hosts or (may_host and not self.entities.empty and not self._waits_for_store):
+            return
+        if self.entities.has_lost_store:
+            self.node.cluster_log.warning("the shards of %r move to nodes that reach the store", self.shard_type)
+        elif self._waits_for_store:
+            self.node.cluster_log.info("this node takes shards of %r again", self.shard_type)
+        self._waits_for_store = self.entities.has_lost_store
+        self._perform(assignments.set_hosts(self.node.now(), hosts=may_host))
 
     # --- Rejection ----------------------------------------------------------------------------------------------------
 
@@ -744,7 +753,7 @@ class Region:
         for shard in range(self.router.num_shards):
             self.entities.release_remembered_ids(shard)
         self.router.assignments = RegionAssignments(0, self.router.num_shards, hosts=False)
-        self._moves = MoveSchedule(self.node.settings)
+        self._moves, self._waits_for_store = MoveSchedule(self.node.settings), False
         self.incoming = IncomingHandOff()
         self._retry_at = math.inf
 

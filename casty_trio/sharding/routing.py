@@ -97,7 +97,6 @@ class NodeContext:
         receive: handles a message of this node to itself. It gets the uid of the sender, the type and the message.
         due: the time of the next `tick`.
         tick: called when something is due.
-        stores_elsewhere: returns the members that have the database of the cluster, if this node has not; otherwise nothing.
         on_durable_type: called when `durable_types` has changed.
 
     Attributes:
@@ -124,7 +123,6 @@ class NodeContext:
         receive: Callable[[int, str, RegionMessage], None],
         due: Callable[[], float],
         tick: Callable[[], None],
-        stores_elsewhere: Callable[[], Iterable[int]],
         on_durable_type: Callable[[], None],
     ) -> None:
         self.cluster: ClusterService = cluster
@@ -142,7 +140,6 @@ class NodeContext:
         self.routes_changed: bool = False
         self.durable_types: set[str] = set()
         self.remembered_types: set[str] = set()
-        self._stores_elsewhere = stores_elsewhere
         self._on_durable_type = on_durable_type
         self.timer: WakeupTimer = WakeupTimer(self.now, due, tick)
         self._changed = trio.Event()
@@ -180,12 +177,6 @@ class NodeContext:
             for uid in self.members:
                 self.send(uid, shard_type, AssignmentsAck((0, 0), 0))  # confirms nothing: only the name of the type matters
             self._on_durable_type()
-
-    def is_stored_elsewhere(self, shard_type: str, role: str) -> bool:
-        """Whether the entities of a type are durable, and only other nodes that may host them have the database."""
-        if shard_type not in self.durable_types:
-            return False
-        return any(uid in self.members and can_host(self.members[uid], role) for uid in self._stores_elsewhere())
 
     def send(self, uid: int, shard_type: str, message: RegionMessage) -> None:
         """Send a message between coordinator and region. It is lost without a connection: the sender repeats it."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
@@ -188,7 +188,6 @@ class ShardingService:
         cluster: the membership of the node.
         topology_changed: called when clients have to be informed of types or owners of shards.
         create_entity_store: creates the store for the remembered entities of a type with a name and a number of shards.
-        stores_elsewhere: see `NodeContext`.
     """
 
     def __init__(
@@ -196,7 +195,6 @@ class ShardingService:
         cluster: ClusterService,
         topology_changed: Callable[[], None],
         create_entity_store: Callable[[str, int], EntityStore],
-        stores_elsewhere: Callable[[], Iterable[int]],
     ) -> None:
         self._cluster = cluster
         self._runtime = cluster.runtime
@@ -212,7 +210,6 @@ class ShardingService:
             receive=self._receive,
             due=self._next_wakeup,
             tick=self._tick,
-            stores_elsewhere=stores_elsewhere,
             on_durable_type=self._on_durable_type,
         )
         cluster.node.handlers |= {

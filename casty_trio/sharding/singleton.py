@@ -50,7 +50,7 @@ from casty_trio.errors import (
     MailboxFullError,
     UsageError,
 )
-from casty_trio.model.behavior import Behaviors, Singleton, check_initial_behavior, collect_wrappers
+from casty_trio.model.behavior import Behaviors, Durable, Singleton, check_initial_behavior, collect_wrappers
 from casty_trio.model.context import Mailbox
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.failures import describe_error
@@ -211,6 +211,11 @@ class SingletonInstanceCell(HostedCell):
             self.manager.keep(*content_of(item))
         else:
             super().discard(item, reason, error, cause)
+
+    def _apply_other(self, result: Any) -> Awaitable[Any]:
+        if isinstance(result, Durable):
+            self.manager.require_store()
+        return super()._apply_other(result)
 
     def changes_lost(self, error: AskError) -> None:
         """Restart with the stored state. Unlike an entity, a singleton does not start again with the next message."""
@@ -399,6 +404,7 @@ class SingletonManager:
         self._state = self._new_state()
         self._alarm = ScheduledCall(math.inf, self._on_alarm)
         self._changed = trio.Event()
+        self._needs_store = False
 
         self._instance: SingletonInstanceCell | None = None
         self._lease: LeaseHolder | None = None
@@ -477,7 +483,20 @@ class SingletonManager:
         """The members of the cluster have changed. If this node is a new member, it starts with a new state."""
         if self._runtime.uid != self._state.me:
             self._state = self._new_state()
+        self._review_store()
         self._perform(self._state.set_members(trio.current_time(), members, unreachable, margin))
+
+    def require_store(self) -> None:
+        """The actor uses the store, so it moves if this node loses the store."""
+        self._needs_store = True
+        self._review_store()
+
+    @property
+    def _lacks_store(self) -> bool:
+        return self._needs_store and self.cluster.has_lost_store(self._behavior.role or "")
+
+    def _review_store(self) -> None:
+        self._perform(self._state.set_lacks_store(trio.current_time(), lacks_store=self._lacks_store))
 
     def receive(self, sender: int, message: SingletonMessage) -> None:
         """Handle a message of another node."""
@@ -733,6 +752,11 @@ class SingletonManager:
         if self._state.me not in self._state.members:
             instance.keeps_messages = False
             instance.stop(min(DOWNED_GRACE, self._runtime.settings.grace))
+        elif self._lacks_store:
+            if not instance.stopping:
+                self._node.cluster_log.warning("the singleton %r moves to a node that reaches the store", self.name)
+            instance.keeps_messages = True
+            instance.stop_without_store()
         elif not instance.keeps_messages:
             instance.keeps_messages = True
             timeout = self._runtime.all_settings.singletons.stop_timeout

@@ -3,8 +3,9 @@
 Each node that has spawned the singleton has a `SingletonState`. Its `SingletonManager` sends the messages, and starts and
 stops the actor as the phase requires. The other nodes answer with `answer_without_singleton`.
 
-The oldest member that is up, has the role and has spawned the singleton hosts it, until this member leaves, crashes or loses
-the lease. An older member that spawns the singleton later does not take it over, because a move loses the actor's state.
+The oldest member that is up, has the role and has spawned the singleton hosts it, until this member leaves, crashes, or
+loses the lease or a store that the actor needs. An older member that spawns the singleton later does not take it over,
+because a move loses the actor's state.
 
 ```text
           no host is known           all have released it           started
@@ -173,7 +174,7 @@ class SingletonState:
         self.me: int = me
         self._role = role
         self._retry = retry
-        self._retired = False
+        self._retired = self._lacks_store = False
         self.members: dict[int, Member] = {}
         self._unreachable: frozenset[int] = frozenset()
         self.host: int = 0
@@ -226,6 +227,11 @@ class SingletonState:
     def retire(self, now: float) -> list[SendToMember]:
         """This node must not host the actor any more. Others may."""
         self._retired = True
+        return self._advance(now)
+
+    def set_lacks_store(self, now: float, *, lacks_store: bool) -> list[SendToMember]:
+        """While this node lacks a store that the actor needs, it must not host the actor."""
+        self._lacks_store = lacks_store
         return self._advance(now)
 
     def give_up(self, now: float) -> list[SendToMember]:
@@ -358,7 +364,7 @@ class SingletonState:
     def _eligible(self) -> bool:
         """Whether this node may host the singleton."""
         me = self.members.get(self.me)
-        return not self._retired and me is not None and self._can_host(me)
+        return not (self._retired or self._lacks_store) and me is not None and self._can_host(me)
 
     def _can_host(self, member: Member) -> bool:
         return member.status == MemberStatus.UP and self._has_role(member)

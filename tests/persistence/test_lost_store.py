@@ -1,0 +1,344 @@
+"""A node that loses the store while others have it gives its shards and durable singletons away."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeAlias
+
+import pytest
+import trio
+
+from casty_trio import (
+    ActorContext,
+    ActorRef,
+    Behavior,
+    Behaviors,
+    ClusteredActorSystem,
+    MemoryStore,
+    OutcomeUnknownError,
+    StateCommit,
+)
+from casty_trio.testing import SimulatedEnv, Simulation, simulate
+
+PORT: Final = 25_520
+NAMES: Final = ("n1", "n2", "n3")
+IDS: Final = tuple(f"log-{number}" for number in range(12))
+
+MOVE_TIME: Final = 10.0
+"""Seconds after the loss of the store within which everything has moved."""
+
+
+@dataclass(frozen=True)
+class Append:
+    """Adds a number. The reply contains all numbers."""
+
+    number: int
+    reply_to: ActorRef[list[int]] | None = None
+
+
+@dataclass(frozen=True)
+class Postpone:
+    """Adds -1, and waits in the stash for another instance, which adds -2."""
+
+
+@dataclass(frozen=True)
+class Close:
+    """The stop message."""
+
+
+Command: TypeAlias = Append | Postpone | Close
+
+
+def log(entity_id: str | None = None) -> Behavior[Command]:
+    def on_command(ctx: ActorContext[Command], numbers: list[int], message: Command) -> list[int] | Behavior[Command]:
+        match message:
+            case Append(number, reply_to):
+                if reply_to is not None:
+                    reply_to.tell([*numbers, number])
+                return [*numbers, number]
+            case Postpone():
+                if ctx.system.node_id == "n1":
+                    ctx.stash.add(message)
+                return [*numbers, -1 if ctx.system.node_id == "n1" else -2]
+            case Close():
+                ctx.passivate()
+                return [*numbers, -3]
+
+    return Behaviors.durable_state(initial_state=list[int](), on_command=on_command, entity_id=entity_id)
+
+
+def log_entity(entity_id: str) -> Behavior[Command]:
+    return log()
+
+
+def spawn_logs(system: ClusteredActorSystem, **options: Any) -> ActorRef[Any]:
+    return system.spawn(Behaviors.sharded(log_entity, num_shards=6, **options), "log")
+
+
+class BreakingStore(MemoryStore):
+    """Calls a function after the next commit, and loses the reply of this commit."""
+
+    after_commit: Callable[[], object] | None = None
+
+    async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
+        accepted = await super().commit(commits)
+        if self.after_commit is None:
+            return accepted
+        self.after_commit()
+        self.after_commit = None
+        raise ConnectionError("the reply was lost")
+
+
+class Cluster:
+    """Three nodes with one store. The oldest one is n1."""
+
+    def __init__(self, sim: Simulation) -> None:
+        self.sim = sim
+        self.store = BreakingStore()
+        self.systems: dict[str, ClusteredActorSystem] = {}
+        self.refs: dict[str, ActorRef[Any]] = {}
+
+    def lose_store(self, *, after_commit: bool = False) -> None:
+        """Cut n1 off from the store: now, or when the next commit has taken effect."""
+        if after_commit:
+            self.store.after_commit = self.sim.host("n1").lose_store
+        else:
+            self.sim.host("n1").lose_store()
+
+    def homes(self, shard_type: str = "log") -> list[str]:
+        return [home.node_id if home else "" for home in self.systems["n2"].shard_homes(shard_type)]
+
+    def id_on_n1(self, shard_type: str = "log") -> str:
+        homes = {each: self.systems["n1"].entity_home(shard_type, each) for each in IDS}
+        return next(each for each, home in homes.items() if home is not None and home.node_id == "n1")
+
+    def ref(self, name: str, entity_id: str | None) -> ActorRef[Command]:
+        """The ref of a node to an entity; without an id, to the singleton."""
+        return self.refs[name] if entity_id is None else self.systems[name].entity_ref("log", entity_id)
+
+    async def append(self, name: str, entity_id: str | None, number: int, timeout: float = MOVE_TIME) -> list[int]:
+        return await self.systems[name].ask(self.ref(name, entity_id), lambda reply: Append(number, reply), timeout=timeout)
+
+
+def run(test: Callable[[Cluster], Awaitable[None]], spawn: Callable[[ClusteredActorSystem], Any] = spawn_logs) -> None:
+    async def scenario(sim: Simulation) -> None:
+        cluster = Cluster(sim)
+
+        async def node(env: SimulatedEnv, name: str) -> None:
+            async with ClusteredActorSystem("logs", name, PORT, name, env=env, store=cluster.store, insecure=True) as system:
+                cluster.systems[name], cluster.refs[name] = system, spawn(system)
+                await trio.sleep_forever()
+
+        async with trio.open_nursery() as nursery:
+            for name in NAMES:
+                nursery.start_soon(sim.host(name).run, node)
+                await trio.sleep(1.0)
+            await cluster.systems["n1"].wait_for(len(NAMES))
+            await test(cluster)
+            nursery.cancel_scope.cancel()
+
+    simulate(scenario, 1)
+
+
+# --- Shards -----------------------------------------------------------------------------------------------------------
+
+
+def test_node_without_the_store_gives_its_shards_away_and_takes_shards_again(caplog: pytest.LogCaptureFixture) -> None:
+    """D5: it stays a member, and forwards asks."""
+
+    async def test(cluster: Cluster) -> None:
+        members = cluster.systems["n2"].members
+        for each in IDS:
+            await cluster.append("n2", each, 1)
+        restore = cluster.sim.host("n1").lose_store()
+        await trio.sleep(MOVE_TIME)
+        assert set(cluster.homes()) == {"n2", "n3"}
+        assert [await cluster.append("n1", each, 2, timeout=1.0) for each in IDS] == [[1, 2]] * len(IDS)
+        restore()
+        await trio.sleep(MOVE_TIME)
+        assert cluster.homes().count("n1") == 2
+        assert [await cluster.append("n1", each, 3) for each in IDS] == [[1, 2, 3]] * len(IDS)
+        assert cluster.systems["n2"].members == members
+
+    with caplog.at_level(logging.INFO):
+        run(test)
+    assert caplog.text.count("the shards of 'log' move to nodes that reach the store") == 1
+    assert caplog.text.count("this node takes shards of 'log' again") == 1
+
+
+def test_nothing_moves_if_all_nodes_lose_the_store() -> None:
+    """D5."""
+
+    async def test(cluster: Cluster) -> None:
+        await cluster.append("n2", cluster.id_on_n1(), 1)
+        homes = cluster.homes()
+        restores = [cluster.sim.host(name).lose_store() for name in NAMES]
+        await trio.sleep(3 * MOVE_TIME)
+        for restore in restores:
+            restore()
+            await trio.sleep(0.5)
+        for _ in range(10):
+            await trio.sleep(0.5)
+            assert cluster.homes() == homes
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_ask_whose_commit_has_failed_takes_effect_once_at_the_new_owner(is_stored: bool) -> None:
+    """D5, D6: the move does not wait for the commit."""
+
+    async def test(cluster: Cluster) -> None:
+        entity_id = cluster.id_on_n1()
+        await cluster.append("n2", entity_id, 1)
+        cluster.lose_store(after_commit=is_stored)
+        assert await cluster.append("n2", entity_id, 2) == [1, 2]
+        assert await cluster.append("n2", entity_id, 3) == [1, 2, 3]
+
+    run(test)
+
+
+@pytest.mark.parametrize("asker", ["n1", "n2"])
+def test_ask_of_an_entity_that_cannot_load_its_state_is_answered_by_the_new_owner(asker: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        cluster.lose_store()
+        assert await cluster.append(asker, cluster.id_on_n1(), 1) == [1]
+
+    run(test)
+
+
+def test_ask_of_the_same_node_whose_commit_has_failed_ends_with_an_unknown_outcome() -> None:
+    async def test(cluster: Cluster) -> None:
+        entity_id = cluster.id_on_n1()
+        await cluster.append("n1", entity_id, 1)
+        cluster.lose_store()
+        with pytest.raises(OutcomeUnknownError, match="its node has lost the store"):
+            await cluster.append("n1", entity_id, 2)
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_told_messages_take_effect_once_and_in_order_although_their_commit_has_failed(is_stored: bool) -> None:
+    """D5: there are more messages than an actor handles without a commit."""
+
+    async def test(cluster: Cluster) -> None:
+        entity_id = cluster.id_on_n1()
+        await cluster.append("n1", entity_id, 0)
+        cluster.lose_store(after_commit=is_stored)
+        for number in range(1, 500):
+            cluster.ref("n1", entity_id).tell(Append(number))
+            await trio.sleep(0.02)
+        assert await cluster.append("n1", entity_id, 500) == list(range(501))
+
+    run(test)
+
+
+def test_stashed_message_moves_once_and_the_stop_message_does_not_move() -> None:
+    async def test(cluster: Cluster) -> None:
+        entity_id = cluster.id_on_n1()
+        await cluster.append("n1", entity_id, 0)
+        cluster.lose_store()
+        cluster.ref("n1", entity_id).tell(Postpone())
+        await trio.sleep(MOVE_TIME)
+        assert await cluster.append("n1", entity_id, 1) == [0, -2, 1]
+
+    run(test, lambda system: spawn_logs(system, stop_message=Close()))
+
+
+def test_node_keeps_hosting_if_its_store_is_back_before_a_shard_could_move() -> None:
+    """No shard moves while a member is unreachable."""
+
+    async def test(cluster: Cluster) -> None:
+        entity_id = cluster.id_on_n1()
+        await cluster.append("n1", entity_id, 1)
+        restore = cluster.sim.host("n1").lose_store()
+        await trio.sleep(4.0)
+        cluster.sim.host("n3").crash()
+        await trio.sleep(4.0)
+        restore()
+        await trio.sleep(2 * MOVE_TIME)
+        assert cluster.homes().count("n1") == 3
+
+    run(test)
+
+
+def test_remembered_entities_start_elsewhere_and_other_types_stay() -> None:
+    starts: list[tuple[str, str]] = []
+
+    def worker(entity_id: str) -> Behavior[str]:
+        def setup(ctx: ActorContext[str]) -> Behavior[str]:
+            starts.append((ctx.entity.shard_type, ctx.system.node_id))
+            return Behaviors.ignore()
+
+        return Behaviors.setup(setup)
+
+    def spawn(system: ClusteredActorSystem) -> None:
+        system.spawn(Behaviors.sharded(worker, num_shards=6, remember_entities=True), "remembered")
+        system.spawn(Behaviors.sharded(worker, num_shards=6), "plain")
+
+    async def test(cluster: Cluster) -> None:
+        for shard_type in ("plain", "remembered"):
+            cluster.systems["n2"].entity_ref(shard_type, cluster.id_on_n1(shard_type)).tell("start")
+        await trio.sleep(1.0)
+        cluster.lose_store()
+        await trio.sleep(MOVE_TIME)
+        assert starts[:2] == [("plain", "n1"), ("remembered", "n1")]
+        assert starts[2:] in ([("remembered", "n2")], [("remembered", "n3")])
+        assert "n1" in cluster.homes("plain")
+
+    run(test, spawn)
+
+
+# --- Singletons -------------------------------------------------------------------------------------------------------
+
+
+def spawn_central(system: ClusteredActorSystem) -> ActorRef[Command]:
+    return system.spawn(Behaviors.singleton(log("central")), "central")
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_durable_singleton_continues_elsewhere_with_all_told_messages(is_stored: bool) -> None:
+    """D5."""
+
+    async def test(cluster: Cluster) -> None:
+        await cluster.append("n2", None, 0)
+        cluster.lose_store(after_commit=is_stored)
+        for number in range(1, 20):
+            cluster.ref("n3", None).tell(Append(number))
+            await trio.sleep(0.5)
+        assert await cluster.append("n3", None, 20, timeout=1.0) == list(range(21))
+
+    run(test, spawn_central)
+
+
+def test_durable_singleton_passes_a_second_node_without_the_store() -> None:
+    async def test(cluster: Cluster) -> None:
+        await cluster.append("n3", None, 1)
+        restore = cluster.sim.host("n1").lose_store()
+        cluster.sim.host("n2").lose_store()
+        await trio.sleep(MOVE_TIME)
+        assert await cluster.append("n1", None, 2, timeout=1.0) == [1, 2]
+        restore()
+        cluster.sim.host("n3").lose_store()
+        await trio.sleep(MOVE_TIME)
+        assert await cluster.append("n3", None, 3, timeout=1.0) == [1, 2, 3]
+
+    run(test, spawn_central)
+
+
+def test_singleton_that_is_not_durable_stays() -> None:
+    starts: list[str] = []
+
+    def setup(ctx: ActorContext[str]) -> Behavior[str]:
+        starts.append(ctx.system.node_id)
+        return Behaviors.ignore()
+
+    async def test(cluster: Cluster) -> None:
+        cluster.lose_store()
+        await trio.sleep(2 * MOVE_TIME)
+        assert starts == ["n1"]
+
+    run(test, lambda system: system.spawn(Behaviors.singleton(Behaviors.setup(setup)), "central"))
