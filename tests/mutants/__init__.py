@@ -205,6 +205,18 @@ MUTANTS = [
         ("_without_jump", "message.delay > longest", "False"),
     ),
     _mutant(
+        "D5-commit",
+        "the shards of a node that has lost the store wait for their commits",
+        "persistence/test_lost_store.py::test_ask_whose_commit_has_failed_takes_effect_once_at_the_new_owner",
+        ("Region._cannot_commit", "self.entities.has_durable", "False"),
+    ),
+    _mutant(
+        "D5-unclear",
+        "the new owner handles a told message again whose commit has taken effect",
+        "persistence/test_lost_store.py::test_durable_singleton_continues_elsewhere_with_all_told_messages",
+        ("DurableActor._handle_unclear", "self.changes.loaded_commit == unclear.commit_before", "True"),
+    ),
+    _mutant(
         "D9-crash",
         "a stored message that has ended its node runs again without a record",
         "persistence/test_poison_messages.py::test_poison_timer_is_reported_and_can_be_sent_again",
@@ -511,6 +523,41 @@ MUTANTS = [
         "a node asks the address of an unreachable member for its cluster",
         "cluster/test_strangers.py::test_c10_stranger_at_the_address_of_a_crashed_member_stays_in_its_own_cluster",
         ("Gossip._survey_absent", "dict.fromkeys(self._seeds)", "self.addresses"),
+    ),
+    _mutant(
+        "C11-marked",
+        "the store accepts the commits of a marked node",
+        "sim/test_stored_members.py::test_marked_node_commits_nothing",
+        ("_is_down", "member != 0", "False"),
+    ),
+    _mutant(
+        "C11-founding",
+        "a new node that reaches no member founds a second cluster",
+        "sim/test_stored_members.py::test_new_node_that_is_cut_off_founds_no_cluster",
+        ("TableWatcher.founding", "self.stands_still(row.uid)", "self._unchanged"),
+    ),
+    _mutant(
+        "C12-marked",
+        "a marked node marks others",
+        "sim/test_stored_members.py::test_isolated_node_marks_nobody",
+        ("TableWatcher.why_down", "self.own_row is None", "False"),
+        (
+            "TableWatcher.change_as_member",
+            "self._change(self._joined_row())",
+            "self._change(self._joined_row()) if self.own_row else self.removal(suspects.uids)",
+        ),
+    ),
+    _mutant(
+        "C12-minority",
+        "a minority marks a member whose counter moves",
+        "sim/test_stored_members.py::test_minority_marks_nobody_while_the_majority_waits",
+        ("TableWatcher.change_as_member", "self._is_majority(...)", "True"),
+    ),
+    _mutant(
+        "C12-late",
+        "increments before and after an outage of the store count as one row",
+        "sim/test_stored_members.py::test_last_node_counts_anew_after_an_outage_of_the_store",
+        ("TableWatcher.restart_counts", "self._unchanged.clear()", "None"),
     ),
     _mutant(
         "C8",

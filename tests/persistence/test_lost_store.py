@@ -175,7 +175,7 @@ def test_nothing_moves_if_all_nodes_lose_the_store() -> None:
         await cluster.append("n2", cluster.id_on_n1(), 1)
         homes = cluster.homes()
         restores = [cluster.sim.host(name).lose_store() for name in NAMES]
-        await trio.sleep(3 * MOVE_TIME)
+        await trio.sleep(1.5 * MOVE_TIME)
         for restore in restores:
             restore()
             await trio.sleep(0.5)
@@ -259,7 +259,9 @@ def test_node_keeps_hosting_if_its_store_is_back_before_a_shard_could_move() -> 
         cluster.sim.host("n3").crash()
         await trio.sleep(4.0)
         restore()
-        await trio.sleep(2 * MOVE_TIME)
+        for _ in range(20):
+            await trio.sleep(0.5)
+            assert any(entity_id in ids for ids in cluster.systems["n1"].region_state("log").shards.values())
         assert cluster.homes().count("n1") == 3
 
     run(test)

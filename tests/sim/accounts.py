@@ -63,7 +63,7 @@ class Deposit:
     """Adds a number to an account. The reply is the number of deposits in the account."""
 
     number: int
-    reply_to: ActorRef[int]
+    reply_to: ActorRef[int] | None
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,8 @@ def account(entity_id: str) -> Behavior[Command]:
                     ctx.system.entity_ref(TYPE, following).tell(Copy(number))
                 if reminded((number,)):
                     ctx.timers.once(str(number), 3.0, Reminder(number))
-                reply_to.tell(len(state.numbers) + 1)
+                if reply_to is not None:
+                    reply_to.tell(len(state.numbers) + 1)
                 return replace(state, numbers=(*state.numbers, number))
             case Copy(number):
                 return replace(state, copies=(*state.copies, number))
@@ -267,10 +268,11 @@ class DurableChanges(Invariant):
 
 
 class AccountTraffic:
-    """Sends ``rate`` deposits per second from each node."""
+    """Sends ``rate`` deposits per second from each node. With ``tells``, a told deposit follows each asked one."""
 
-    def __init__(self, bench: Bench, store: AccountStore, rate: float) -> None:
+    def __init__(self, bench: Bench, store: AccountStore, rate: float, *, tells: bool = False) -> None:
         self._rate = rate
+        self._tells = tells
         self._bench = bench
         self._changes = bench.observer.add(DurableChanges(store))
 
@@ -291,6 +293,8 @@ class AccountTraffic:
             await trio.sleep(rng.expovariate(self._rate))
             owners = owners or rng.sample(OWNERS, len(OWNERS))
             nursery.start_soon(self.deposit, life, owners.pop())
+            if self._tells:
+                system_of(life).entity_ref(TYPE, rng.choice(OWNERS)).tell(Deposit(self._changes.new_number(), None))
 
     async def deposit(self, life: Life, owner: str) -> None:
         """Send a deposit from a node, and check the reply."""

@@ -28,9 +28,6 @@ from tests.sim.store_server import TROUBLES, Caller, StoreConnection, StoreFault
 
 __all__ = ["SWARM", "stored_members"]
 
-RATE: Final = 0.4
-"""Deposits per second from each node."""
-
 STILL_FOR: Final = 6
 """The number of a node's increments during which another counter has to stay the same."""
 
@@ -139,6 +136,7 @@ class JustifiedMarks(Invariant):
         self._server = server
         self._rows: dict[int, Row] = {}
         self._increments: dict[int, deque[float]] = {}  # by uid: the times of the last ones
+        self._marked: set[int] = set()
         self._marks: Counter[str] = Counter()
 
     def on_store_changed(self, caller: Caller) -> None:
@@ -149,9 +147,12 @@ class JustifiedMarks(Invariant):
         marked = before.keys() - self._rows.keys() - {caller.uid}
         if caller.uid not in before and any(map(self._wants_to_stay, marked)):
             self.fail(f"a node without a row has marked {sorted(marked)}", caller.node)
+        if returned := self._marked & self._rows.keys():
+            self.fail(f"the marked members {sorted(returned)} have rows again", caller.node)
         members = {uid: row.joined for uid, row in before.items() if row.joined}
         for uid in sorted(marked & members.keys()):
             self.observer.note(caller.node, f"marks {uid}")
+            self._marked.add(uid)
             if self._wants_to_stay(uid):
                 self._check_mark(caller, uid, members)
 
@@ -168,7 +169,7 @@ class JustifiedMarks(Invariant):
         elif 2 * len(side) + (oldest in side) > len(members):
             self._marks["marks by a majority"] += 1
         else:
-            self.fail(f"{len(side)} of {len(members)} members have marked {victim}, whose counter moves", caller.node)
+            self.fail(f"{len(side)} of {len(members)} members have marked {victim}, whose counter has not stood still", caller.node)
 
     def _has_stood_still(self, victim: int, watcher: int) -> bool:
         """Whether the watcher has made enough increments in a row since the last one of the victim."""
@@ -233,8 +234,8 @@ class AllIsWell(Invariant):
         return {"convergence": max(0.0, self._unwell_at + 1.0 - self.observer.healed_at)}
 
 
-def stored_members(bench: Bench) -> NodeProgram:
-    """Setup of the simulated runs.
+def stored_members(bench: Bench, *, rate: float = 0.3) -> NodeProgram:
+    """Setup of the simulated runs. Each node asks and tells ``rate`` deposits per second.
 
     Examples:
         >>> run_plan(stored_members, SWARM.plan(seed=7))
@@ -242,7 +243,7 @@ def stored_members(bench: Bench) -> NodeProgram:
     server, observer = StoreServer(bench), bench.observer
     commits, marks = observer.add(OneClusterCommits(server)), observer.add(JustifiedMarks(server))
     well = observer.add(AllIsWell(server))
-    traffic = well.traffic = AccountTraffic(bench, server, RATE)
+    traffic = well.traffic = AccountTraffic(bench, server, rate, tells=True)
     link = bench.plan.knobs.link()
 
     def judge(caller: Caller) -> None:
