@@ -193,7 +193,7 @@ class StoreMembership:
     def _next_change(self) -> MemberChange | None:
         cluster, watcher = self._cluster, self._watcher
         view = cluster.gossip.view
-        if cluster.gossip.ended:
+        if cluster.gossip.ended or self._uid != self._runtime.uid:  # the table has ended this membership
             return None
         if view is not None:
             return self._change_as_member(view)

@@ -43,6 +43,9 @@ T = TypeVar("T")
 WALL_TIME_AT_START = 1_750_000_000.0
 """A time in June 2025. It is fixed, so that the output of every run is the same."""
 
+CRASHED_CALL = 3.0
+"""Seconds for which a crashed program's call of a store hangs before it fails. The program ends before it logs that."""
+
 
 class Clock:
     """Clock of a simulated host. It can jump, and run too fast or too slow.
@@ -241,6 +244,8 @@ class SimulatedHost:
 
     async def _reach_store(self) -> None:
         await trio.lowlevel.checkpoint()
+        if not self.alive:
+            await trio.sleep(CRASHED_CALL)
         if self._store_faults or not self.alive:
             raise ConnectionError(f"{self.name} does not reach the store")
 

@@ -255,9 +255,9 @@ def test_node_keeps_hosting_if_its_store_is_back_before_a_shard_could_move() -> 
         entity_id = cluster.id_on_n1()
         await cluster.append("n1", entity_id, 1)
         restore = cluster.sim.host("n1").lose_store()
-        await trio.sleep(4.0)
+        await trio.sleep(1.0)
         cluster.sim.host("n3").crash()
-        await trio.sleep(4.0)
+        await trio.sleep(5.5)
         restore()
         for _ in range(20):
             await trio.sleep(0.5)
