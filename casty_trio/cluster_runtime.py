@@ -245,7 +245,8 @@ class ClusterRuntime:
             return self._spawn_sharded(cast("Sharded[Any]", behavior), name, mailbox)
         if isinstance(behavior, Projection):
             actor = self.runtime.require_persistence().projection_actor(name, behavior)
-            behavior = Singleton(actor, behavior.role, stop_message=None, message_types=(NoneType,))  # it takes no messages
+            singleton = Singleton(actor, behavior.role, stop_message=None, message_types=(NoneType,))  # it takes no messages
+            return self._singletons.spawn(singleton, name, mailbox, needs_store=True)
         if isinstance(behavior, Broadcasted):
             return spawn_broadcasted(self.cluster, behavior, name, mailbox)
         if isinstance(behavior, Singleton):

@@ -594,8 +594,8 @@ class PersistenceService:
 
         Its told messages go back to its mailbox, and move with it. Its asks fail, so that other nodes repeat them.
         """
-        actor: DurableActor | None = cell.extras.durable
-        if actor is not None and actor.changes:
+        actor = cell.extras.durable
+        if isinstance(actor, DurableActor) and actor.changes:
             cell.put_next(actor.told_messages())
             cell.leave_queued_messages()
             self._drop(actor, OutcomeUnknownError(f"{cell.path}: {UNCLEAR}"))

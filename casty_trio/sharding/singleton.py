@@ -849,7 +849,9 @@ class SingletonService:
         self._managers: dict[str, SingletonManager] = {}
         cluster.node.handlers[FrameKind.SINGLETON] = self._on_frame
 
-    def spawn(self, singleton: Singleton[Any], name: str | None, mailbox: Mailbox | None) -> ActorRef[Any]:
+    def spawn(
+        self, singleton: Singleton[Any], name: str | None, mailbox: Mailbox | None, *, needs_store: bool = False
+    ) -> ActorRef[Any]:
         if name is None:
             raise UsageError("a singleton needs a name: the other nodes spawn it under the same")
         # Check now what the actor needs: it may start much later, when an error would end the node.
@@ -863,6 +865,8 @@ class SingletonService:
         cell = self.cluster.runtime.spawn_cell(Behaviors.ignore(), name, SingletonCell)
         assert isinstance(cell, SingletonCell)  # as requested
         manager = self._managers[name] = SingletonManager(self, cell, singleton, mailbox)
+        if needs_store:
+            manager.require_store()
         if not self.cluster.gossip.ended:  # else the members are those of a cluster that this node has left
             self._update_members(manager)
         return cell.ref

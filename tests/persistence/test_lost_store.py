@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, cast
 
 import pytest
 import trio
@@ -18,6 +18,7 @@ from casty_trio import (
     ClusteredActorSystem,
     MemoryStore,
     OutcomeUnknownError,
+    PersistedEvent,
     StateCommit,
 )
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
@@ -51,6 +52,10 @@ class Close:
 Command: TypeAlias = Append | Postpone | Close
 
 
+def node_of(ctx: ActorContext[Any]) -> str:
+    return cast("ClusteredActorSystem", ctx.system).node_id
+
+
 def log(entity_id: str | None = None) -> Behavior[Command]:
     def on_command(ctx: ActorContext[Command], numbers: list[int], message: Command) -> list[int] | Behavior[Command]:
         match message:
@@ -59,9 +64,9 @@ def log(entity_id: str | None = None) -> Behavior[Command]:
                     reply_to.tell([*numbers, number])
                 return [*numbers, number]
             case Postpone():
-                if ctx.system.node_id == "n1":
+                if node_of(ctx) == "n1":
                     ctx.stash.add(message)
-                return [*numbers, -1 if ctx.system.node_id == "n1" else -2]
+                return [*numbers, -1 if node_of(ctx) == "n1" else -2]
             case Close():
                 ctx.passivate()
                 return [*numbers, -3]
@@ -73,7 +78,7 @@ def log_entity(entity_id: str) -> Behavior[Command]:
     return log()
 
 
-def spawn_logs(system: ClusteredActorSystem, **options: Any) -> ActorRef[Any]:
+def spawn_logs(system: ClusteredActorSystem, **options: Any) -> object:
     return system.spawn(Behaviors.sharded(log_entity, num_shards=6, **options), "log")
 
 
@@ -272,7 +277,7 @@ def test_remembered_entities_start_elsewhere_and_other_types_stay() -> None:
 
     def worker(entity_id: str) -> Behavior[str]:
         def setup(ctx: ActorContext[str]) -> Behavior[str]:
-            starts.append((ctx.entity.shard_type, ctx.system.node_id))
+            starts.append((ctx.entity.shard_type, node_of(ctx)))
             return Behaviors.ignore()
 
         return Behaviors.setup(setup)
@@ -335,7 +340,7 @@ def test_singleton_that_is_not_durable_stays() -> None:
     starts: list[str] = []
 
     def setup(ctx: ActorContext[str]) -> Behavior[str]:
-        starts.append(ctx.system.node_id)
+        starts.append(node_of(ctx))
         return Behaviors.ignore()
 
     async def test(cluster: Cluster) -> None:
@@ -344,3 +349,36 @@ def test_singleton_that_is_not_durable_stays() -> None:
         assert starts == ["n1"]
 
     run(test, lambda system: system.spawn(Behaviors.singleton(Behaviors.setup(setup)), "central"))
+
+
+@dataclass(frozen=True)
+class Appended:
+    number: int
+
+
+def test_projection_continues_elsewhere() -> None:
+    seen: list[tuple[str, int]] = []
+
+    def on_command(ctx: ActorContext[Append], count: int, message: Append) -> Behavior[Append]:
+        return Behaviors.persisted([Appended(message.number)])
+
+    def on_event(count: int, event: Appended) -> int:
+        return count + 1
+
+    def spawn(system: ClusteredActorSystem) -> ActorRef[Append]:
+        def handle(stored: PersistedEvent[Appended]) -> None:
+            seen.append((system.node_id, stored.event.number))
+
+        system.spawn(Behaviors.projection(handle, Appended), "view")
+        source = Behaviors.event_sourced(initial_state=0, on_command=on_command, on_event=on_event, entity_id=system.node_id)
+        return system.spawn(source, "source")
+
+    async def test(cluster: Cluster) -> None:
+        cluster.refs["n3"].tell(Append(1))
+        await trio.sleep(3.0)
+        cluster.lose_store()
+        cluster.refs["n3"].tell(Append(2))
+        await trio.sleep(MOVE_TIME)
+        assert seen == [("n1", 1), ("n2", 2)]
+
+    run(test, spawn)

@@ -97,8 +97,8 @@ class StoreServer(AccountStore):
         if trouble == "take effect late":
             self._late.append((trio.current_time() + self._rng.choice((0.05, 1.0, 10.0)), caller, work))
             raise self._failure("the connection was lost after the request")
-        self._execute_late_calls()
-        result = self._execute(caller, work)
+        self._apply_late_calls()
+        result = self._apply(caller, work)
         if trouble == "lose their reply":
             raise self._failure("the connection was lost before the reply")
         await trio.sleep(self._rng.uniform(0.0, 2.0) if trouble == "are slow" else 0.0)
@@ -123,13 +123,13 @@ class StoreServer(AccountStore):
         self.failures += 1
         return ConnectionError(reason)
 
-    def _execute_late_calls(self) -> None:
+    def _apply_late_calls(self) -> None:
         now = trio.current_time()
         due, self._late = [each for each in self._late if each[0] <= now], [each for each in self._late if each[0] > now]
         for _, caller, work in due:
-            self._execute(caller, work)
+            self._apply(caller, work)
 
-    def _execute(self, caller: Caller, work: Callable[[Database], T]) -> T:
+    def _apply(self, caller: Caller, work: Callable[[Database], T]) -> T:
         changes = self._database.connection.total_changes
         result = work(self._database)
         if self._database.connection.total_changes != changes:

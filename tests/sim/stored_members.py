@@ -144,13 +144,14 @@ class JustifiedMarks(Invariant):
         for uid, row in self._rows.items():
             if uid in before and row.counter != before[uid].counter:
                 self._increments.setdefault(uid, deque(maxlen=STILL_FOR + 3)).append(trio.current_time())
-        marked = before.keys() - self._rows.keys() - {caller.uid}
-        if caller.uid not in before and any(map(self._wants_to_stay, marked)):
-            self.fail(f"a node without a row has marked {sorted(marked)}", caller.node)
+        members = {uid: row.joined for uid, row in before.items() if row.joined}
+        removed = [uid for uid in sorted(before.keys() - self._rows.keys()) if uid != caller.uid]
+        has_no_say = caller.uid in self._marked or (caller.uid not in before and members)  # it may found the first cluster
+        if has_no_say and any(map(self._wants_to_stay, removed)):
+            self.fail(f"a node without a row has marked {removed}", caller.node)
         if returned := self._marked & self._rows.keys():
             self.fail(f"the marked members {sorted(returned)} have rows again", caller.node)
-        members = {uid: row.joined for uid, row in before.items() if row.joined}
-        for uid in sorted(marked & members.keys()):
+        for uid in filter(members.__contains__, removed):
             self.observer.note(caller.node, f"marks {uid}")
             self._marked.add(uid)
             if self._wants_to_stay(uid):
@@ -169,7 +170,9 @@ class JustifiedMarks(Invariant):
         elif 2 * len(side) + (oldest in side) > len(members):
             self._marks["marks by a majority"] += 1
         else:
-            self.fail(f"{len(side)} of {len(members)} members have marked {victim}, whose counter has not stood still", caller.node)
+            self.fail(
+                f"{len(side)} of {len(members)} members have marked {victim}, whose counter has not stood still", caller.node
+            )
 
     def _has_stood_still(self, victim: int, watcher: int) -> bool:
         """Whether the watcher has made enough increments in a row since the last one of the victim."""
