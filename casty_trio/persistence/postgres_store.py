@@ -94,6 +94,7 @@ CREATE TABLE IF NOT EXISTS casty_member (
     uid bigint PRIMARY KEY, system text NOT NULL, host text NOT NULL, port integer NOT NULL, node_id text NOT NULL,
     roles text NOT NULL, joined bigint NOT NULL, counter bigint NOT NULL
 );
+CREATE TABLE IF NOT EXISTS casty_writer (uid bigint PRIMARY KEY REFERENCES casty_member ON DELETE CASCADE);
 CREATE TABLE IF NOT EXISTS casty_running ( -- the ids of remembered entities
     kind text, id text, hash bigint NOT NULL, PRIMARY KEY (kind, id)
 );
@@ -124,14 +125,19 @@ WITH raised AS (
     INSERT INTO casty_member
     SELECT * FROM unnest(?::bigint[], ?::text[], ?::text[], ?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[])
     WHERE EXISTS (SELECT FROM raised)
-    ON CONFLICT (uid) DO UPDATE SET joined = excluded.joined
+    ON CONFLICT (uid) DO UPDATE SET joined = excluded.joined RETURNING uid
+), allowed AS (
+    INSERT INTO casty_writer SELECT uid FROM added ON CONFLICT DO NOTHING
 )
 SELECT 1 FROM raised
 """
 """Locks the row of the cluster first, so that two changes cannot wait for each other."""
 
-IS_NOT_DOWN: Final = "(w.member = 0 OR (SELECT true FROM casty_member WHERE uid = w.member))"
-"""Whether the node of the claim ``w`` is in the table of members, if it has to be."""
+IS_NOT_DOWN: Final = "(w.member = 0 OR (SELECT true FROM casty_writer WHERE uid = w.member))"
+"""Whether the node of the claim ``w`` is in the table of members, if it has to be.
+
+``casty_writer`` has the same uids, but no counters. While another transaction is open, the server keeps a version of a
+member's row for each heartbeat, and each commit would read them all."""
 
 CLAIM: Final = f"""
 WITH w AS MATERIALIZED (

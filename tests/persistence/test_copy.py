@@ -165,7 +165,8 @@ def test_each_table_and_column_is_copied_or_left_out_on_purpose(tmp_path: Path) 
     use(database, fill)
     with psycopg.connect(database) as server:
         query = "SELECT table_name::text, column_name::text FROM information_schema.columns WHERE table_schema = 'public'"
-        columns = {row for row in server.execute(query) if row[0] not in {*NOT_COPIED, "casty_head"}}  # head is only a lock
+        left_out = {*NOT_COPIED, "casty_head", "casty_writer"}  # a lock, and the uids of the members
+        columns = {row for row in server.execute(query) if row[0] not in left_out}
         sequences = {name for (name,) in server.execute("SELECT sequencename::text FROM pg_sequences")}
     assert columns == {(table.name, column) for table in copied_tables() for column in table.columns}
     copied_sequences = {name for name in sequences if not name.startswith(tuple(NOT_COPIED))}

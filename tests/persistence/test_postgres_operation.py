@@ -17,6 +17,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from casty_trio import PostgresStore, StateClaim, StateCommit, StoredMessage, StoredState
 from casty_trio.leases import PostgresLease
+from casty_trio.model.member_table import MemberChange, MemberRow
 from casty_trio.testing import check_state_store
 from tests.persistence.postgres import crash, new_database, pgbouncer, query, with_standby
 from tests.remote.nodes import until
@@ -127,6 +128,19 @@ async def test_open_transaction_does_not_make_commits_slower() -> None:
                 await store.claim([claim])
                 await store.commit([event(claim, 1)])
             assert query(database, "SELECT pg_relation_size('casty_head')") == [(8192,)]
+
+
+async def test_commits_do_not_read_the_rows_that_heartbeats_update() -> None:
+    """While a transaction is open, these rows have a version for each second."""
+    database, claim = new_database(), StateClaim("ledger", "ann", 1, member=7)
+    async with opened(database) as store:
+        await store.change_members("bank", MemberChange(0, 1, row=MemberRow(7, "localhost", 25520, "n1")))
+        with psycopg.connect(database) as other:
+            other.execute("LOCK TABLE casty_member")
+            assert await store.claim([claim]) == [StoredState()]
+            assert await store.commit([event(claim, 1)]) == [True]
+        query(database, "DELETE FROM casty_member")
+        assert await store.commit([event(claim, 2)]) == [False]
 
 
 async def test_store_continues_after_its_rows_were_copied_without_the_sequences() -> None:

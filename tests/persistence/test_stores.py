@@ -495,7 +495,7 @@ async def test_postgres_store_does_not_create_its_tables_again() -> None:
     """Otherwise, somebody who restores a backup could not create them."""
     async with postgres_store() as (store, connection):
         connection.execute(
-            "DROP TABLE casty_cluster, casty_member, casty_store, casty_entity, casty_event, casty_tag, "
+            "DROP TABLE casty_writer, casty_cluster, casty_member, casty_store, casty_entity, casty_event, casty_tag, "
             "casty_message, casty_answer, casty_age, casty_running, casty_head, casty_removed, casty_deletion"
         )
         with pytest.raises(StoreLayoutError, match="tables are missing or empty"):
