@@ -449,7 +449,8 @@ class PersistenceService:
                 await trio.sleep(SEARCH_INTERVAL)
 
     async def _advance_age(self, seen: int, seconds: int) -> int:
-        return await self._calls.retry(partial(self._store.advance_age, seen, seconds))
+        advance = partial(self._store.advance_age, seen, seconds)
+        return await self._calls.retry_in_background(advance, "this node cannot remove old rows from the store")
 
     async def _remove_old(self) -> None:
         """Delete the rows that have expired. Millions of them may take a minute, and the searches continue meanwhile."""

@@ -8,8 +8,8 @@ import os
 import re
 import weakref
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import closing, suppress
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from os import PathLike, fspath
@@ -26,6 +26,7 @@ from casty_trio.model.member_table import MemberChange
 from casty_trio.persistence.age import AGE_COUNTER
 from casty_trio.persistence.layout import check_layout, refuse_unknown_layout
 from casty_trio.persistence.message_order import in_order
+from casty_trio.persistence.sqlite_guard import FileGuard
 from casty_trio.persistence.store import (
     FIRST_DUE,
     KEEP_FIRST_DUE,
@@ -223,7 +224,7 @@ class SqliteTables(SqlStore):
             given = [{"kind": kind, "id": entity_id, "limit": limit, "now": now} for kind, entity_id in keys]
             return [row for each in given for row in database.connection.execute(MESSAGES, each)]
 
-        return in_order(await self._run(select), limit)
+        return in_order(await self._read(select), limit)
 
     async def forget_answers(self, age: float) -> None:
         old = f"SELECT ask FROM casty_answer WHERE at < {AGE_COUNTER} - ? LIMIT ?"
@@ -240,6 +241,9 @@ class SqliteTables(SqlStore):
     async def remove_empty(self, age: int, limit: int) -> int:
         return await self._transaction(lambda database: _remove_empty(database, age, limit))
 
+    async def _read(self, work: Callable[[Database], T]) -> T:
+        return await self._run(lambda database: database.read(work))
+
     async def _transaction(self, work: Callable[[sqlite3.Connection], T]) -> T:
         return await self._run(lambda database: database.transact(work))
 
@@ -248,7 +252,7 @@ class SqliteTables(SqlStore):
             return connection.execute(statement, arguments).fetchall()
 
         if statement.lstrip().startswith("SELECT"):  # only changes wait for other processes
-            return await self._run(lambda database: execute(database.connection))
+            return await self._read(lambda database: execute(database.connection))
         return await self._transaction(execute)
 
 
@@ -404,6 +408,7 @@ class Database:
 
         self.now: Callable[[], float] = now
         self._lock_file: IO[bytes] | None = None
+        self._guard: FileGuard | None = None
         if read_only:
             if not Path(path).is_file():
                 raise StoreLayoutError(f"{path}: there is no such file")
@@ -418,28 +423,53 @@ class Database:
         try:
             if read_only:  # with mode=ro, SQLite would leave the files of its log behind
                 self.connection.execute("PRAGMA query_only = ON")
+                self._guard_files()
                 return
             self.connection.execute("PRAGMA journal_mode = WAL")
             self.connection.execute("PRAGMA synchronous = FULL")
             self.connection.execute("PRAGMA fullfsync = ON")  # macOS otherwise leaves the data in the cache of the disk
             self.connection.execute("PRAGMA secure_delete = ON")  # deleted values otherwise stay in free pages
             self.connection.execute(f"PRAGMA wal_autocheckpoint = {LOG_PAGES}")
-            if fcntl is not None and path != MEMORY:
+            path = self._guard_files()
+            if fcntl is not None and path:
                 opener = partial(os.open, mode=Path(path).stat().st_mode & 0o777)
                 self._lock_file = open(f"{path}-lock", "ab", opener=opener)  # noqa: SIM115 - `close` closes it
         except BaseException:
             self.close()
             raise
 
+    def _guard_files(self) -> str:
+        """Create the guard if there is a log. Return the path of the database without links; empty in memory."""
+        self.connection.execute("PRAGMA schema_version").fetchall()  # opens the log
+        [(_, _, path), *_] = self.connection.execute("PRAGMA database_list")
+        if self.connection.execute("PRAGMA journal_mode").fetchall() == [("wal",)]:
+            self._guard = FileGuard(path)
+        return str(path)
+
     def close(self) -> None:
-        self.connection.close()
-        if self._lock_file is not None:
-            self._lock_file.close()
+        guard, self._guard = self._guard, None
+        with ExitStack() as stack:
+            for resource in filter(None, (self._lock_file, guard, self.connection)):
+                stack.callback(resource.close)
+            if guard is not None and guard.changed_files():
+                self._save_log(guard)  # the guard keeps its locks, so that SQLite leaves the new files alone
+            elif guard is not None:
+                guard.release()
+
+    def _save_log(self, guard: FileGuard) -> None:
+        """Copy confirmed changes from a log that no new connection would find into the database."""
+        with self._turn(), suppress(self.connection.Error):
+            if guard.has_orphaned_log():
+                [(is_busy, _, _)] = self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+                if not is_busy:
+                    guard.remove_log_of_moved_database()
 
     def create_tables(self) -> str:
         """Apply the missing migrations, and return the id of the store."""
 
         def migrate(connection: sqlite3.Connection) -> None:
+            if self._guard is not None:
+                self._guard.check_index()
             for statement in _missing_migrations(read_layout(connection)):
                 connection.execute(statement)
 
@@ -452,25 +482,38 @@ class Database:
         [(identity,)] = self.connection.execute("SELECT id FROM casty_store")
         return str(identity)
 
-    def transact(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Run a function in one transaction. Only one runs at a time, so events get positions in the order of the commits.
+    def read(self, work: Callable[[Database], T]) -> T:
+        """Run a function that changes nothing. It does not wait for other processes."""
+        with self._watch():
+            return work(self)
 
-        Processes wait in the queue of a lock. SQLite itself retries after growing delays, and may starve one of them.
-        """
-        if fcntl is not None and self._lock_file is not None:
-            fcntl.flock(self._lock_file, fcntl.LOCK_EX)
-        try:
-            self.connection.execute("BEGIN IMMEDIATE")
-            result = work(self.connection)
-            self.connection.execute("COMMIT")
-        except BaseException:
-            with suppress(self.connection.Error):  # there may be no transaction any more
-                self.connection.execute("ROLLBACK")
-            raise
-        finally:
-            if fcntl is not None and self._lock_file is not None:
-                fcntl.flock(self._lock_file, fcntl.LOCK_UN)
+    def transact(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        """Run a function in one transaction. Only one runs at a time, so positions follow the order of the commits."""
+        with self._turn(), self._watch():
+            try:
+                self.connection.execute("BEGIN IMMEDIATE")
+                result = work(self.connection)
+                self.connection.execute("COMMIT")
+            except BaseException:
+                with suppress(self.connection.Error):  # there may be no transaction any more
+                    self.connection.execute("ROLLBACK")
+                raise
         return result
+
+    def _watch(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._guard is None else self._guard.watch()
+
+    @contextmanager
+    def _turn(self) -> Generator[None]:
+        """Wait in the queue of a lock. SQLite itself retries after growing delays, and may starve a process."""
+        if fcntl is None or self._lock_file is None:
+            yield
+            return
+        fcntl.flock(self._lock_file, fcntl.LOCK_EX)
+        try:
+            yield
+        finally:
+            fcntl.flock(self._lock_file, fcntl.LOCK_UN)
 
 
 def _change_members(database: sqlite3.Connection, system: str, change: MemberChange) -> bool:

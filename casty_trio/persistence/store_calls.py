@@ -50,6 +50,9 @@ HANG: Final = 0.5
 CALL_TIMEOUT: Final = 60.0
 """Seconds after which a call is cancelled. `SqliteStore` and `PostgresStore` have shorter limits of their own."""
 
+BACKGROUND_PAUSE: Final = 30.0
+"""Seconds before another attempt of `StoreCalls.retry_in_background`."""
+
 CLOSE_TIMEOUT: Final = 2.0
 
 BATCH: Final = 1_000
@@ -241,6 +244,22 @@ class StoreCalls:
                 failures += 1
                 await self._pause(failures)
 
+    async def retry_in_background(self, call: Callable[[], Awaitable[T]], problem: str) -> T:
+        """Like `retry`, for a call that no actor waits for. A failure only causes a warning, which begins with ``problem``.
+
+        So a system that only reads events works with a role that may not write.
+        """
+        is_reported = False
+        while True:
+            await self.retry(trio.lowlevel.checkpoint)  # connects
+            failures: list[Exception] = []
+            with catch_failures(failures.append), trio.move_on_after(CALL_TIMEOUT):
+                return await call()
+            if failures and self._connected and not is_reported:
+                is_reported = True
+                self._runtime.log.warning("%s: %s", problem, describe_error(failures[0]))
+            await trio.sleep(BACKGROUND_PAUSE)
+
     async def attempt(self, method: str, call: Callable[[], Awaitable[T]]) -> T:
         """Make a call once. If it fails, wait a moment before the error.
 
@@ -285,7 +304,8 @@ class StoreCalls:
             await trio.lowlevel.checkpoint_if_cancelled()  # a cancelled task ends without an error
             raise SystemClosedError(f"{self._runtime.name} has stopped")
         failures: list[Exception] = []
-        start = self._calls[call] = trio.current_time()
+        key = object()  # several tasks may make the same call
+        start = self._calls[key] = trio.current_time()
         self._call_started.unpark_all()
         try:
             with catch_failures(failures.append), trio.move_on_after(CALL_TIMEOUT):
@@ -295,7 +315,7 @@ class StoreCalls:
                 self._succeeded()
                 return result
         finally:
-            del self._calls[call]
+            del self._calls[key]
         error = failures[0] if failures else TimeoutError(f"it has not answered for {CALL_TIMEOUT:g} s")
         self._connected = self._connected and self.store.is_refusal(error)
         if self._connected and may_refuse:

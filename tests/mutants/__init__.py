@@ -169,6 +169,12 @@ MUTANTS = [
         ("GuardedCoroutine.send", "gate.time_left <= 0", "False"),
     ),
     _mutant(
+        "D3-locks",
+        "a program that reads the files of SQLite ends its locks",
+        "persistence/test_sqlite_files.py::test_commits_stay_visible_after_the_program_has_read_all_files",
+        ("FileGuard.__init__", "sys.platform == 'linux'", "False"),
+    ),
+    _mutant(
         "D4-refused",
         "a stored message whose change is refused comes again and again",
         "persistence/test_database_errors.py::test_stored_message_whose_change_is_refused_is_set_aside",

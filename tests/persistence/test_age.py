@@ -48,6 +48,17 @@ async def test_programs_that_run_only_briefly_let_rows_age(autojump_clock: MockC
     assert 35 <= await store.advance_age(0, 0) <= 70
 
 
+async def test_system_that_may_only_read_finds_the_store_available(
+    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = MemoryStore()
+    store._database.connection.execute("PRAGMA query_only = ON")
+    async with ActorSystem(store=store):
+        await trio.sleep(200)
+    [warning] = caplog.messages
+    assert "this node cannot remove old rows" in warning
+
+
 async def test_node_that_was_paused_adds_only_one_interval(mock_clock: MockClock) -> None:
     store = await store_with_reply()
     async with ActorSystem(store=store):
