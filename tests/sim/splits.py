@@ -1,15 +1,16 @@
-"""Setup for splits: durable accounts, with a random downing strategy, and with pauses that are longer than a lease.
+"""Setup for splits: entities, with a random downing strategy, and with pauses that are longer than a lease.
 
     python -m tests.sim.swarm --program tests.sim.splits:splits --swarm tests.sim.splits:SWARM --seeds 0..200
 
-With some strategies, both sides of a partition continue. Some time after the last fault, there has to be one cluster again,
-in which every account answers and no confirmed deposit is lost.
+Without a store, both sides of a partition continue with some strategies. Half of the runs have a store and durable accounts.
+Some time after the last fault, there has to be one cluster, in which every entity answers and no confirmed deposit is lost.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import combinations
 from typing import Any, Final
@@ -17,6 +18,12 @@ from typing import Any, Final
 import trio
 
 from casty_trio import (
+    ActorContext,
+    ActorRef,
+    AskError,
+    Behavior,
+    Behaviors,
+    ClusteredActorSystem,
     Decision,
     DownAll,
     DowningStrategy,
@@ -25,16 +32,17 @@ from casty_trio import (
     KeepOldest,
     Lease,
     MemberStatus,
+    NodeDownedError,
     Situation,
     StaticQuorum,
 )
 from casty_trio.testing import Bench, Invariant, Swarm
 from casty_trio.testing.faults import Crash, Isolate, LongPause, Partition, Pause, Restart, Stall
-from casty_trio.testing.simulation import NodeProgram
-from tests.sim.accounts import PORT, accounts
+from casty_trio.testing.simulation import NodeProgram, SimulatedEnv
+from tests.sim.accounts import OWNERS, PORT, accounts
 from tests.sim.memberships import system_of
 
-__all__ = ["SWARM", "ExpiringLease", "KeepBoth", "OneCluster", "splits"]
+__all__ = ["SWARM", "ExpiringLease", "KeepBoth", "OneCluster", "echoes", "splits"]
 
 SWARM: Final = Swarm(
     kinds=(LongPause, LongPause, Partition, Isolate, Stall, Pause, Crash, Restart),
@@ -103,6 +111,61 @@ class OneCluster(Invariant):
         return {"runs with a split cluster": self.was_split}
 
 
+@dataclass(frozen=True)
+class Ping:
+    reply_to: ActorRef[bool]
+
+
+def echo(entity_id: str) -> Behavior[Ping]:
+    def receive(ctx: ActorContext[Ping], message: Ping) -> None:
+        message.reply_to.tell(True)
+
+    return Behaviors.receive(receive)
+
+
+async def ping(system: ClusteredActorSystem, entity_id: str) -> bool:
+    """Whether an entity answers."""
+    with suppress(AskError):
+        return await system.ask(system.entity_ref("echo", entity_id), Ping, timeout=3.0)
+    return False
+
+
+class EntitiesAnswer(Invariant):
+    """Some time after the last fault, each entity answers each node."""
+
+    name = "C9 entities answer again"
+
+    async def at_rest(self) -> None:
+        for life in self.observer.living():
+            for owner in OWNERS:
+                if not await ping(system_of(life), owner):
+                    self.fail(f"{owner} does not answer", life.node)
+
+
+def echoes(bench: Bench, **more: Any) -> NodeProgram:
+    """Setup of nodes without a store, with further arguments of their systems. Each node asks an entity once a second."""
+    bench.observer.add(EntitiesAnswer())
+    bench.expected = (NodeDownedError,)
+    link = bench.plan.knobs.link(keep_alive=1.0, dead_after=6.0)
+    options = {"seed_nodes": [(name, PORT) for name in bench.names], **more}
+
+    async def ask_regularly(system: ClusteredActorSystem) -> None:
+        while True:
+            await trio.sleep(1.0)
+            await ping(system, bench.sim.rng("pings").choice(OWNERS))
+
+    async def node(env: SimulatedEnv, name: str) -> None:
+        system = ClusteredActorSystem("echo", name, PORT, name, link=link, insecure=True, env=env, **options)
+        async with system, trio.open_nursery() as nursery:
+            bench.observer.attach(name, system)
+            system.spawn(Behaviors.sharded(echo, num_shards=12), "echo")
+            nursery.start_soon(ask_regularly, system)
+            await bench.told_to_leave(name)
+            nursery.cancel_scope.cancel()
+
+    return node
+
+
 def draw_options(rng: random.Random, names: tuple[str, ...]) -> dict[str, Any]:
     """The strategy, the seeds and ``on_downed`` of all nodes."""
     lease = KeepLease(ExpiringLease())
@@ -120,10 +183,11 @@ def draw_options(rng: random.Random, names: tuple[str, ...]) -> dict[str, Any]:
 
 
 def splits(bench: Bench) -> NodeProgram:
-    """As `accounts`, with options that the seed selects.
+    """As `accounts` or `echoes`, with options that the seed selects.
 
     Examples:
         >>> run_plan(splits, SWARM.plan(seed=7))
     """
     bench.observer.add(OneCluster())
-    return accounts(bench, rate=0.8, **draw_options(bench.sim.rng("options"), bench.names))
+    options = draw_options(bench.sim.rng("options"), bench.names)
+    return accounts(bench, rate=0.8, **options) if bench.sim.rng("stored").random() < 0.5 else echoes(bench, **options)

@@ -12,19 +12,29 @@ from casty_trio.testing import Bench, InvariantError, Plan, run_plan
 from casty_trio.testing.faults import LongPause
 from casty_trio.testing.simulation import NodeProgram
 from tests.sim.accounts import accounts
-from tests.sim.splits import SWARM, ExpiringLease, OneCluster, splits
+from tests.sim.splits import SWARM, ExpiringLease, OneCluster, echoes, splits
 
 PLAN = Plan(seed=1, nodes=3, steps=(LongPause(at=10, node="node-3", seconds=55, offline=25),), length=91, calm=40)
 
 
 def with_lease(bench: Bench) -> NodeProgram:
     bench.observer.add(OneCluster())
-    return accounts(bench, rate=0.8, downing=KeepLease(ExpiringLease()))
+    return echoes(bench, downing=KeepLease(ExpiringLease()))
 
 
 def test_pause_that_is_longer_than_the_lease_splits_the_cluster_for_a_while() -> None:
     """C9."""
     assert run_plan(with_lease, PLAN).figures["runs with a split cluster"] == 1
+
+
+def test_pause_that_is_longer_than_the_lease_does_not_split_a_cluster_with_a_store() -> None:
+    """C11."""
+
+    def with_store(bench: Bench) -> NodeProgram:
+        bench.observer.add(OneCluster())
+        return accounts(bench, rate=0.3, downing=KeepLease(ExpiringLease()))
+
+    assert run_plan(with_store, PLAN).figures["runs with a split cluster"] == 0
 
 
 @pytest.mark.long
@@ -34,6 +44,7 @@ def test_split_that_never_heals_is_found() -> None:
 
 
 @pytest.mark.long
-def test_random_plan_ends_in_one_cluster() -> None:
-    """In this plan, the request of the new term for a report is lost once."""
-    assert run_plan(splits, SWARM.plan(36)).figures["confirmed"] > 100
+@pytest.mark.parametrize("seed", [4, 36])
+def test_random_plan_ends_in_one_cluster(seed: int) -> None:
+    """C9."""
+    assert run_plan(splits, SWARM.plan(seed)).faults.total() > 1
