@@ -91,6 +91,7 @@ USES: dict[str, Callable[[Any], object]] = {
     "text of a lease": leases.from_text,
     "option of a lease": lambda text: leases.from_text(f"postgres:billing?dsn={text}"),
     "host": lambda text: ClusteredActorSystem("shop", text, 0, "n1"),
+    "store of a client": lambda text: ClusterClient(system_name="shop", store=text),
     "contact points": lambda text: ClusterClient(text, "shop"),
 }
 
@@ -139,6 +140,7 @@ COMMANDS = [
     "node --system shop --stor={}",
     "members --system shop --contact {}",
     "members --system shop --discovery {}",
+    "members --system shop --timeout 0.01 --store {}",
     "discover {}",
 ]
 
