@@ -181,6 +181,8 @@ class ClusterClient(Asker):
         settings = merge_settings(settings, link=link)
         codec = Codec(check_types("messages", messages), converter=converter)
         given = _check_contact_points(contact_points, has_store=store is not None)
+        if given and (tls is not None or secret is not None):
+            store = None  # it has nothing to add, and may be away
 
         def new_parts() -> ClientParts:
             limits, stored = settings.link, None if store is None else StoredSecret()

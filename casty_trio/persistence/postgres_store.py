@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, LiteralString
 from msgspec.structs import replace
 
 from casty_trio.connection_strings import parse_dsn, split_schema
+from casty_trio.env import RealEnv
 from casty_trio.errors import UsageError
 from casty_trio.model.entity import hash_of
 from casty_trio.model.member_table import MemberChange
@@ -574,10 +575,10 @@ class PostgresStore(SqlStore):
         self._has_tables = False  # another system may use this store, with new tables
         await self._connection.close()
 
-    def servers(self) -> Sequence[str]:
+    async def servers(self) -> Sequence[str]:
         from casty_trio.persistence.postgres_connection import servers_of
 
-        return servers_of(parse_dsn(self._dsn))
+        return await RealEnv().run_sync(partial(servers_of, parse_dsn(self._dsn)))
 
     def duplicate(self) -> PostgresStore:
         return PostgresStore(self._dsn, schema=self._schema)

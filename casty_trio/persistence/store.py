@@ -332,11 +332,12 @@ class StateStore(MemberStore):
     async def close(self) -> None:
         """Disconnect. `open` may be called again."""
 
-    def servers(self) -> Sequence[str]:
-        """Return the hosts of the database; by default none, which means that it is on this machine. This may block.
+    async def servers(self) -> Sequence[str]:
+        """Return the hosts of the database; by default none, which means that it is on this machine.
 
-        A node without ``host=`` uses the address from which it reaches these hosts.
+        A node without ``host=`` uses the address from which it reaches these hosts. It calls this before `open`.
         """
+        await trio.lowlevel.checkpoint()
         return ()
 
     def duplicate(self) -> StateStore | None:

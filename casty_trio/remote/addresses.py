@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from casty_trio.env import Env
@@ -42,7 +42,7 @@ class NodeAddresses:
         node_id: str | None,
         bind_host: str | None,
         bind_port: int | None,
-        servers: Callable[[], Sequence[str]] | None,
+        servers: Callable[[], Awaitable[Sequence[str]]] | None,
     ) -> None:
         for name, given in (("host", host), ("bind_host", bind_host)):
             if given is not None:
@@ -57,7 +57,7 @@ class NodeAddresses:
         check_port("port", port)
         check_port("bind_port", self.bind_port)
         self.is_on_loopback: bool = host is not None and is_loopback(host if bind_host is None else bind_host)
-        self.servers: Callable[[], Sequence[str]] | None = servers
+        self.servers: Callable[[], Awaitable[Sequence[str]]] | None = servers
 
     async def find_host(self, env: Env) -> str:
         """Return `host`, or else the address from which this machine reaches the database.
@@ -68,7 +68,7 @@ class NodeAddresses:
         if self.host is not None:
             return self.host
         try:
-            return await env.own_address(() if self.servers is None else await env.run_sync(self.servers))
+            return await env.own_address(() if self.servers is None else await self.servers())
         except OSError as error:
             error.add_note("A node without host= uses the address from which it reaches its store: correct store=")
             raise

@@ -29,7 +29,7 @@ from base64 import urlsafe_b64encode
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import pbkdf2_hmac, sha256
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -266,7 +266,7 @@ class SharedSecret(Authenticator):
     )
 
     def __init__(self, secret: Secrets) -> None:
-        secrets = [secret] if isinstance(secret, str | bytes | bytearray) or not isinstance(secret, Sequence) else secret
+        secrets: Sequence[Any] = secret if isinstance(secret, list | tuple) else [secret]
         if not 1 <= len(secrets) <= MOST_SECRETS:
             raise SettingsError(f"secret is a list of {len(secrets)} secrets: pass one, or the new one and the old one")
         # This object stores keyed hashes instead of the keys, so a dump of its attributes does not show a secret.

@@ -95,6 +95,17 @@ def test_client_names_the_reason_why_the_store_has_no_node(name: str, reason: st
     simulate(scenario, seed=1)
 
 
+def test_client_with_contact_points_and_a_secret_does_not_need_its_store() -> None:
+    async def scenario(sim: Simulation) -> None:
+        secret = bytes(range(32))
+        async with ClusteredActorSystem("shop", secret=secret, env=sim.env("a")) as node:
+            contacts = [node.self_node.address]
+            async with ClusterClient(contacts, "shop", secret=secret, store="missing.db", env=sim.env("client")) as client:
+                assert len(client.topology.members) == 1
+
+    simulate(scenario, seed=1)
+
+
 def test_client_waits_for_the_first_node() -> None:
     async def connect(sim: Simulation, store: MemoryStore) -> None:
         async with ClusterClient(system_name="shop", store=store, env=sim.env("client")) as client:

@@ -283,6 +283,12 @@ MUTANTS = [
         ("SharedSecret.verify", "hmac.compare_digest(...)", "len(ours) == len(theirs)"),
     ),
     _mutant(
+        "W3-stored",
+        "a node with a store accepts peers without the stored secret",
+        "persistence/test_stored_secret.py::test_node_requires_the_stored_secret_unless_its_program_opens_it",
+        ("StoredSecret.verify", "not self.is_required", "not proof"),
+    ),
+    _mutant(
         "W3-side",
         "a peer can send back the proof that it has received",
         "transport/test_secret.py::test_acceptor_refuses_its_own_proof",

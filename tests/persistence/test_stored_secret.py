@@ -49,6 +49,8 @@ async def is_accepted(sim: Simulation, node: ClusteredActorSystem, **options: An
 def test_node_requires_the_stored_secret_unless_its_program_opens_it(
     options: dict[str, Any], accepts_strangers: bool
 ) -> None:
+    """W3: only those who can read the store can connect."""
+
     async def scenario(sim: Simulation) -> None:
         store = MemoryStore()
         async with AsyncExitStack() as stack:

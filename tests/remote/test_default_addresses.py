@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from casty_trio import ClusterClient, ClusteredActorSystem, InsecureListenerError, MemoryStore, PostgresStore, tls
 from casty_trio.env import RealEnv
@@ -30,7 +31,7 @@ class RemoteStore(MemoryStore):
         super().__init__()
         self._hosts = hosts
 
-    def servers(self) -> Sequence[str]:
+    async def servers(self) -> Sequence[str]:
         return self._hosts
 
 
@@ -89,14 +90,14 @@ async def test_node_takes_the_id_in_its_certificate(name: str, expected: str, tm
         ("dbname=shop port=1", {}, []),
     ],
 )
-def test_postgres_store_names_the_hosts_that_libpq_uses(
+async def test_postgres_store_names_the_hosts_that_libpq_uses(
     dsn: str, variables: dict[str, str], expected: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "services").write_text("[shop]\nhost=127.0.0.7\nport=1\n")
     monkeypatch.delenv("PGHOST", raising=False)
     for name, value in {"PGSERVICEFILE": str(tmp_path / "services"), **variables}.items():
         monkeypatch.setenv(name, value)
-    assert PostgresStore(dsn).servers() == expected
+    assert await PostgresStore(dsn).servers() == expected
 
 
 async def test_node_uses_the_route_to_a_server_on_another_machine(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,6 +113,14 @@ async def test_node_uses_the_route_to_a_server_on_another_machine(monkeypatch: p
     monkeypatch.setattr(socket, "socket", RoutedSocket)
     assert await RealEnv().own_address(["localhost", "a..b", "10.1.0.9"]) == "10.1.0.2"
     assert await RealEnv().own_address(["127.0.0.8"]) == "127.0.0.1"
+
+
+async def test_node_with_a_local_store_starts_under_a_virtual_clock(autojump_clock: MockClock) -> None:
+    """Such a clock would jump to the deadline while a thread runs."""
+    store = MemoryStore()
+    with trio.fail_after(5):
+        async with ClusteredActorSystem("shop", store=store) as node:
+            assert len(node.members) == 1
 
 
 async def test_node_with_an_unknown_server_does_not_start() -> None:
