@@ -345,6 +345,8 @@ class StateStore(MemberStore):
 
         While a handler blocks the event loop, another thread calls this method. It then uses the new store in an event loop
         of its own, to record the message. Without it, such a message blocks three nodes instead of one.
+
+        Clients read the members through a duplicate, too. Without one, they open and close the store itself.
         """
         return None
 

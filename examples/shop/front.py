@@ -32,6 +32,7 @@ from examples.shop.entities import (
     OPEN_ACCOUNTS,
     ROLE,
     SETTINGS,
+    STATE,
     SYSTEM,
     AccountMessage,
     AddItem,
@@ -69,8 +70,7 @@ class Shop:
 
     async def start(self, name: str) -> None:
         """Start a node."""
-        arguments = (name, str(self.folder), str(self.system.address.port))
-        command = [sys.executable, "-m", "examples.shop.node", *arguments]
+        command = [sys.executable, "-m", "examples.shop.node", name, str(self.folder)]
         run = partial(trio.run_process, command, cwd=ROOT, check=False)
         self.processes[name] = await self._nursery.start(run)
 
@@ -182,7 +182,7 @@ async def kill_one(shop: Shop) -> None:
 
 async def use_client(shop: Shop) -> None:
     print("\n── A client, over TCP ──")
-    async with ClusterClient([shop.system.self_node.address], system_name=SYSTEM) as client:
+    async with ClusterClient(system_name=SYSTEM, store=shop.folder / STATE) as client:
         points: ActorRef[LoyaltyMessage] = client.entity_ref("loyalty", "user-1")
         points.tell(AddPoints(100))
         points.tell(AddPoints(50))
@@ -193,9 +193,7 @@ async def use_client(shop: Shop) -> None:
 
 
 async def main(folder: Path) -> None:
-    system = ClusteredActorSystem(
-        name=SYSTEM, host="127.0.0.1", port=0, node_id="front", settings=SETTINGS, on_downed="rejoin"
-    )
+    system = ClusteredActorSystem(SYSTEM, node_id="front", settings=SETTINGS, store=folder / STATE)
     async with trio.open_nursery() as nursery, system:
         shop = Shop(system, nursery, folder)
         try:

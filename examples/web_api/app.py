@@ -27,8 +27,7 @@ from examples.web_api.messages import NUM_SHARDS, SHARD_TYPE, SYSTEM, AccountMes
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     """One client serves all requests of the process."""
-    contact = ("127.0.0.1", int(os.environ.get("NODE_PORT", "25520")))
-    async with ClusterClient(contact_points=[contact], system_name=SYSTEM) as client:
+    async with ClusterClient(system_name=SYSTEM, store=os.environ.get("BANK_STORE", "bank.db")) as client:
         app.state.client = client
         yield
 

@@ -1,6 +1,6 @@
 """The node: hosts the accounts until it gets SIGTERM or Ctrl-C. From the root of the checkout:
 
-python -m examples.web_api.node [port [file]]
+python -m examples.web_api.node [store]
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import sys
 
 import trio
 
-from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, Passivation, SqliteStore, shutdown_on_signals
+from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, Passivation, shutdown_on_signals
 from examples.web_api.messages import NUM_SHARDS, SHARD_TYPE, SYSTEM, AccountMessage, Deposit
 
 
@@ -23,14 +23,12 @@ def account(name: str) -> Behavior[AccountMessage]:
     return Behaviors.durable_state(initial_state=0, on_command=on_command)
 
 
-async def main(port: int, file: str) -> None:
-    store = SqliteStore(file)
-    async with ClusteredActorSystem(SYSTEM, "127.0.0.1", port, "node-1", store=store) as system, shutdown_on_signals(system):
+async def main(store: str) -> None:
+    async with ClusteredActorSystem(SYSTEM, store=store) as system, shutdown_on_signals(system):
         system.spawn(Behaviors.sharded(account, num_shards=NUM_SHARDS, passivation=Passivation()), SHARD_TYPE)
-        print(system.address.port, flush=True)
+        print("the node runs", flush=True)
         await trio.sleep_forever()
 
 
 if __name__ == "__main__":
-    arguments = sys.argv[1:]
-    trio.run(main, int(arguments[0]) if arguments else 25520, arguments[1] if len(arguments) > 1 else "bank.db")
+    trio.run(main, sys.argv[1] if len(sys.argv) > 1 else "bank.db")

@@ -31,11 +31,12 @@ async def send_requests() -> None:
 
 
 def main(file: Path) -> None:
-    command = [sys.executable, "-m", "examples.web_api.node", "0", str(file)]
+    command = [sys.executable, "-m", "examples.web_api.node", str(file)]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as node:
         try:
             assert node.stdout is not None  # it is a pipe
-            os.environ["NODE_PORT"] = node.stdout.readline().strip()
+            node.stdout.readline()
+            os.environ["BANK_STORE"] = str(file)
             asyncio.run(send_requests())
         finally:
             node.terminate()
