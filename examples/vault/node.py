@@ -12,7 +12,7 @@ from pathlib import Path
 
 import trio
 
-from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, SqliteStore, tls
+from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, tls
 from examples.vault.messages import SHARD_TYPE, SYSTEM, BoxMessage, Lock, Look
 
 Things = tuple[str, ...]
@@ -34,9 +34,8 @@ def box(owner: str) -> Behavior[BoxMessage]:
 
 async def main(folder: Path, port: int) -> None:
     config = tls.Config.from_paths(folder / "node-1.pem", folder / "ca.pem", folder / "node-1.key")
-    store = SqliteStore(folder / "vault.db")
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        async with ClusteredActorSystem(SYSTEM, "127.0.0.1", port, "node-1", tls=config, store=store) as system:
+        async with ClusteredActorSystem(SYSTEM, port=port, tls=config, store=folder / "vault.db") as system:
             system.spawn(Behaviors.sharded(box), SHARD_TYPE)
             print(system.address.port, flush=True)
             await anext(signals)
