@@ -57,7 +57,7 @@ class PrefixedLog(logging.LoggerAdapter[logging.Logger]):
     def set_prefix(self, prefix: str) -> None:
         """Change the prefix of further records."""
         self._prefix = _one_line(prefix, MAX_NAME)
-        self.extra = {self._key: self._prefix}
+        self.extra: Mapping[str, object] | None = {self._key: self._prefix}
 
     def log(
         self,
