@@ -29,6 +29,8 @@ from casty_trio.cli.freeze_monitor import BEAT, open_monitor
 from casty_trio.cli.imports import import_object, with_traceback
 from casty_trio.cli.passwords import check_passwords, hide_arguments
 from casty_trio.cli.state import STORE, add_state_commands, create_store, write_json, write_rows
+from casty_trio.cli.state_deletion import add_deletion_commands
+from casty_trio.cli.state_messages import add_message_commands
 from casty_trio.client.client import ClusterClient
 from casty_trio.cluster.downing import DowningStrategy, KeepLease, KeepMajority, KeepOldest
 from casty_trio.connection_strings import may_contain_password, safe_repr
@@ -136,7 +138,9 @@ def _parser() -> argparse.ArgumentParser:
     discover.set_defaults(run=_discover)
     discover.add_argument("discovery", nargs="?", metavar="KIND:NAME", help=f"{DISCOVERY}; without it, CASTY_DISCOVERY")
     discover.add_argument("--json", action="store_true", help="as JSON, for programs")
-    add_state_commands(commands)
+    state_commands = add_state_commands(commands)
+    add_message_commands(state_commands)
+    add_deletion_commands(state_commands)
     commands.add_parser("secret", help="print a new shared secret").set_defaults(run=_secret)
     _add_cert(commands)
     return parser

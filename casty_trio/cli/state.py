@@ -54,8 +54,8 @@ STORE: Final = (
 )
 
 
-def add_state_commands(commands: Any) -> None:
-    """Add ``state`` and its own commands to the result of ``add_subparsers``."""
+def add_state_commands(commands: Any) -> Any:
+    """Add ``state`` and its own commands to the result of ``add_subparsers``. Returns the same for further commands."""
     state = commands.add_parser("state", help="look into a store of durable actors")
     kinds = state.add_subparsers(required=True, metavar="COMMAND")
     parsers: dict[str, argparse.ArgumentParser] = {}
@@ -63,7 +63,6 @@ def add_state_commands(commands: Any) -> None:
         ("ls", list_states, "print the actors of the store"),
         ("show", show_state, "print the state of an actor"),
         ("events", show_events, "print the events of an actor, or of all, in the order of their commits"),
-        ("delete", delete_state, "delete the state and the events of an actor"),
         ("migrate", migrate_tables, "create the tables, or bring them to the layout of this version"),
         ("projections", show_projections, "print the position and the lag of each projection, or reset one"),
         ("members", list_members, "print the table of members, also while no node runs"),
@@ -78,11 +77,10 @@ def add_state_commands(commands: Any) -> None:
             parser.add_argument("--json", action="store_true", help="as JSON, for programs")
     _add_copy(kinds)
     parsers["ls"].add_argument("type", nargs="?", metavar="TYPE", help="a sharded type; without it, all")
-    for name in ("show", "delete"):
-        parsers[name].add_argument("entity", metavar="TYPE/ID", help="the actor; /ID for one that is no entity")
+    parsers["show"].add_argument("entity", metavar="TYPE/ID", help="the actor; /ID for one that is no entity")
     for name in ("retry", "discard"):
         parsers[name].add_argument(
-            "positions", type=int, nargs="+", metavar="NUMBER", help="numbers of the messages, as 'state ls' prints them"
+            "positions", type=int, nargs="+", metavar="NUMBER", help="numbers of the messages, from 'state messages'"
         )
     for name in ("members", "rotate-secret"):
         parsers[name].add_argument("--system", required=True, metavar="NAME", help="the cluster's name")
@@ -96,6 +94,7 @@ def add_state_commands(commands: Any) -> None:
     events.add_argument("--tag", help="only events with this tag")
     events.add_argument("--after", type=int, default=0, metavar="NUMBER", help="position, or revision of one actor's event")
     events.add_argument("--limit", type=int, default=100, metavar="NUMBER", help="how many (default: %(default)s)")
+    return kinds
 
 
 def _add_copy(kinds: Any) -> None:
@@ -189,7 +188,7 @@ def copy_state(options: argparse.Namespace, env: Env) -> None:
 
 def list_members(options: argparse.Namespace, env: Env) -> None:
     """Print the rows of the table of members. The counter of a running node increases every second."""
-    rows = _run(options, lambda store: existing_table(store, options.system)).rows
+    rows = use_store(options, lambda store: existing_table(store, options.system)).rows
     table = [[row.node_id, format_address(*row.address), "yes" if row.joined else "no", str(row.counter)] for row in rows]
     write_rows(options, "members", msgspec.to_builtins(rows), ["NODE", "ADDRESS", "JOINED", "COUNTER"], sorted(table))
 
@@ -197,7 +196,7 @@ def list_members(options: argparse.Namespace, env: Env) -> None:
 def replace_secret(options: argparse.Namespace, env: Env) -> None:
     """Replace the stored secret of a cluster by a new random one."""
     secret = secret_text(env.token(LEAST_BYTES))
-    for row in _run(options, lambda store: rotate_secret(store, options.system, secret), writes=True):
+    for row in use_store(options, lambda store: rotate_secret(store, options.system, secret), writes=True):
         sys.stderr.write(f"{_printable(str(row))} has not read the new secret: it has died, or does not reach the store\n")
     sys.stdout.write("the secret was replaced; open connections continue\n")
 
@@ -214,7 +213,7 @@ def list_states(options: argparse.Namespace, env: Env) -> None:
             write_table(header, [[f"{each.kind}/{each.entity_id}", str(each.revision), str(each.size)] for each in page])
             header.clear()
 
-    set_aside, shared = _run(options, partial(_list, options.type, add))
+    set_aside, shared = use_store(options, partial(_list, options.type, add))
     messages: list[dict[str, Any]] = [
         {
             "position": each.position,
@@ -238,13 +237,13 @@ def list_states(options: argparse.Namespace, env: Env) -> None:
 
 def _message_row(message: dict[str, Any]) -> list[str]:
     note = "poison: its handler has blocked or ended a node" if message["reason"] == "poison" else ""
-    return [str(message["position"]), f"{message['type']}/{message['id']}", _as_text(message["message"]), note]
+    return [str(message["position"]), f"{message['type']}/{message['id']}", as_text(message["message"]), note]
 
 
 def show_state(options: argparse.Namespace, env: Env) -> None:
     """Print the state of one actor."""
-    kind, entity_id = _parse_entity(options.entity)
-    stored = _run(options, lambda store: store.read(kind, entity_id))
+    kind, entity_id = parse_entity(options.entity)
+    stored = use_store(options, lambda store: store.read(kind, entity_id))
     if stored is None:
         raise SettingsError(f"{options.store} has no state of {options.entity}")
     state = None if stored.state is None else plain_value(stored.state)
@@ -254,7 +253,7 @@ def show_state(options: argparse.Namespace, env: Env) -> None:
         return
     sys.stdout.write(f"revision {stored.revision}\n")
     if state is not None:
-        sys.stdout.write(f"{_as_text(state)}\n")
+        sys.stdout.write(f"{as_text(state)}\n")
     elif stored.state_revision == stored.revision:
         sys.stdout.write("deleted\n")
     if stored.state_revision < stored.revision:
@@ -264,10 +263,10 @@ def show_state(options: argparse.Namespace, env: Env) -> None:
 
 def show_events(options: argparse.Namespace, env: Env) -> None:
     """Print the events of one actor, or of all."""
-    key = _parse_entity(options.entity) if options.entity is not None else None
+    key = parse_entity(options.entity) if options.entity is not None else None
     if key is not None and options.tag is not None:
         raise SettingsError("--tag selects among the events of all actors: leave out TYPE/ID")
-    found = _run(options, partial(_events, key, options.tag, options.after, options.limit))
+    found = use_store(options, partial(_events, key, options.tag, options.after, options.limit))
     events: list[dict[str, Any]] = [
         {
             "position": each.position,
@@ -279,20 +278,13 @@ def show_events(options: argparse.Namespace, env: Env) -> None:
         for each in found
     ]
     rows = [
-        [str(each["position"]), f"{each['type']}/{each['id']}", str(each["revision"]), each["at"], _as_text(each["event"])]
+        [str(each["position"]), f"{each['type']}/{each['id']}", str(each["revision"]), each["at"], as_text(each["event"])]
         for each in events
     ]
     write_rows(options, "events", events, ["POSITION", "ENTITY", "REVISION", "TIME", "EVENT"], rows)
     if found and len(found) == options.limit:
         last = found[-1].position if key is None else found[-1].revision
         sys.stderr.write(f"There may be more events: continue with --after {last}, or use a higher --limit\n")
-
-
-def delete_state(options: argparse.Namespace, env: Env) -> None:
-    """Delete the state and the events of one actor."""
-    key = _parse_entity(options.entity)
-    if not _run(options, lambda store: store.delete(*key), writes=True):
-        raise SettingsError(f"{options.store} has no state of {options.entity}")
 
 
 def show_projections(options: argparse.Namespace, env: Env) -> None:
@@ -304,10 +296,10 @@ def show_projections(options: argparse.Namespace, env: Env) -> None:
         return await reset_projection(store, options.reset, env.uid())
 
     if options.reset is None and options.remove is None:
-        found = _run(options, lambda store: list_projections(store, env.wall_time()))
+        found = use_store(options, lambda store: list_projections(store, env.wall_time()))
         rows = [[each.name, str(each.position), f"{each.lag:.1f} s"] for each in found]
         write_rows(options, "projections", msgspec.to_builtins(found), ["NAME", "POSITION", "LAG"], rows)
-    elif not _run(options, change, writes=True):
+    elif not use_store(options, change, writes=True):
         raise SettingsError(f"the store has no projection {options.reset or options.remove!r}")
 
 
@@ -317,7 +309,7 @@ def resolve_messages(options: argparse.Namespace, env: Env, *, retry: bool) -> N
     async def resolve(store: StateStore) -> list[str]:
         return [str(each) for each in dict.fromkeys(options.positions) if not await store.resolve(each, retry=retry)]
 
-    if missing := _run(options, resolve, writes=True):
+    if missing := use_store(options, resolve, writes=True):
         raise SettingsError(f"{options.store} has no message {' or '.join(missing)} that was set aside")
 
 
@@ -339,7 +331,7 @@ def plain_value(stored: bytes) -> dict[str, Any]:
     return {"class": name, "version": version, "value": _as_json(value)}
 
 
-def _run(options: argparse.Namespace, use: Callable[[StateStore], Awaitable[T]], *, writes: bool = False) -> T:
+def use_store(options: argparse.Namespace, use: Callable[[StateStore], Awaitable[T]], *, writes: bool = False) -> T:
     """Open the store of a command line, use it, and close it. This neither creates nor migrates tables."""
     store = create_store(options.store)
 
@@ -418,7 +410,8 @@ async def _events(
     return await (store.events(tag, after, limit) if key is None else store.replay(*key, after, limit))
 
 
-def _parse_entity(text: str) -> tuple[str, str]:
+def parse_entity(text: str) -> tuple[str, str]:
+    """Return the kind and the id in ``TYPE/ID``."""
     kind, slash, entity_id = text.partition("/")
     if not slash or not entity_id:
         raise SettingsError(f"{text!r} is not an entity: write TYPE/ID, or /ID for an actor that is no entity")
@@ -429,7 +422,7 @@ def _key(row: StateSummary | StoredEvent | StoredMessage) -> dict[str, str]:
     return {"type": row.kind, "id": row.entity_id}
 
 
-def _as_text(value: dict[str, Any]) -> str:
+def as_text(value: dict[str, Any]) -> str:
     """One line: the class and its fields."""
     version = f" (version {value['version']})" if value["version"] > 1 else ""
     return f"{value['class']}{version} {json.dumps(value['value'], ensure_ascii=False)}"

@@ -70,7 +70,7 @@ class Cleanup:
         self._ended: set[tuple[str, str]] = set()  # actors that have ended since the last search began
 
     async def remove_empty_rows(self) -> None:
-        """Remove the empty rows that are old enough. Commits continue between the calls."""
+        """Remove the empty rows that are old enough, and the rest of erased histories."""
         while await self._calls.retry(partial(self._calls.store.remove_empty, self._age, BATCH)) == BATCH:
             pass
 

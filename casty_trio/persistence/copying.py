@@ -29,7 +29,7 @@ NOT_COPIED: Final = frozenset({"casty_store", "casty_cluster", "casty_member", "
 CLAIM_COLUMNS: Final = frozenset({"cluster", "term", "number", "claim", "interrupted"})
 """The columns of ``casty_entity`` that describe its owner. They are 0 in the copy, so any node can claim the row."""
 
-HAS_COMMIT: Final = "(revision, last_commit) <> (origin, 0)"
+HAS_COMMIT: Final = "(revision, last_commit) <> (origin, 0) OR state IS NOT NULL"
 """Other rows of ``casty_entity`` contain only a claim."""
 
 ACTIVITY: Final = frozenset({"casty_message", "casty_running"})

@@ -472,7 +472,8 @@ class DurableActor:
         if change is not None and change.erases_until:
             cause: StoredItem | None = self.cell.extras.stash.stored
             change.erases_until = LAST_POSITION if cause is None else cause.stored.position
-            calls.append(partial[object](self._on_erased))
+            on_erased: Callable[[], object] = self._on_erased
+            calls.append(HeldCall(on_erased))
         if change is not None and (change.timers or change.deletes_state):
             self.inbox.update_timers(change)
         return change

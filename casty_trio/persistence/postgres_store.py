@@ -25,6 +25,8 @@ from casty_trio.persistence.store import (
     FIRST_DUE,
     KEEP_FIRST_DUE,
     LAST_POSITION,
+    MOST_ERASED,
+    MOST_ERASED_REPLIES,
     MOST_FAILURES,
     MOST_FORGOTTEN,
     REMOVE_DELETIONS,
@@ -67,6 +69,7 @@ CREATE TABLE IF NOT EXISTS casty_deletion (
     position bigserial PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL, at bigint NOT NULL
 );
 CREATE INDEX IF NOT EXISTS casty_deletion_at ON casty_deletion (at);
+CREATE TABLE IF NOT EXISTS casty_erasure (kind text, id text, revision bigint NOT NULL, PRIMARY KEY (kind, id));
 CREATE TABLE IF NOT EXISTS casty_event (
     position bigint PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL,
     at double precision NOT NULL, event bytea NOT NULL,
@@ -329,13 +332,20 @@ ERASE: Final = f"""
     )) FROM deleted d)) RETURNING 1
 ), erased_events AS (
     DELETE FROM casty_event WHERE position = ANY(ARRAY(SELECT unnest(ARRAY(
-        SELECT position FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id)
+        SELECT position FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) ORDER BY revision LIMIT {MOST_ERASED}
     )) FROM deleted d WHERE d.until > 0)) RETURNING position
-), erased_tags AS (
-    DELETE FROM casty_tag WHERE position = ANY(ARRAY(SELECT position FROM erased_events))
+), erased_tags AS ( -- with an array of positions, the hash index would compare each tag with all of them
+    DELETE FROM casty_tag WHERE ctid = ANY(ARRAY(SELECT unnest(ARRAY(
+        SELECT ctid FROM casty_tag t WHERE t.position = v.position
+    )) FROM erased_events v))
+), left_events AS (
+    INSERT INTO casty_erasure (kind, id, revision)
+    SELECT kind, id, (SELECT max(revision) FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id)) FROM deleted d
+    WHERE d.until > 0 AND (SELECT true FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) LIMIT 1 OFFSET {MOST_ERASED})
+    ON CONFLICT (kind, id) DO UPDATE SET revision = excluded.revision
 ), erased_replies AS (
     UPDATE casty_answer SET reply = '', kind = NULL, id = NULL WHERE ask = ANY(ARRAY(SELECT unnest(ARRAY(
-        SELECT ask FROM casty_answer x WHERE (x.kind, x.id) = (d.kind, d.id)
+        SELECT ask FROM casty_answer x WHERE (x.kind, x.id) = (d.kind, d.id) LIMIT {MOST_ERASED_REPLIES}
     )) FROM deleted d WHERE d.until > 0)) RETURNING 1
 )
 """
@@ -474,6 +484,8 @@ class PostgresStore(SqlStore):
         >>> store = PostgresStore("postgresql://bank@db.internal/bank", schema="actors")
         >>> async with ClusteredActorSystem("bank", "10.0.0.1", 25520, "node-1", store=store) as system: ...
     """
+
+    _DELAY = "extract(epoch FROM due - now())::float8"
 
     def __init__(self, dsn: str, *, schema: str | None = None) -> None:
         try:
@@ -667,9 +679,12 @@ class PostgresStore(SqlStore):
             pass
 
     async def delete(self, kind: str, entity_id: str) -> bool:
-        return bool(await self._execute_script(DELETE, kind=kind, id=entity_id))
+        was_found = bool(await self._execute_script(DELETE, kind=kind, id=entity_id))
+        await self._finish_erasures()
+        return was_found
 
     async def remove_empty(self, age: int, limit: int) -> int:
+        await self._finish_erasures()
         await self._execute(REMOVE_DELETIONS, age, limit)
         [(examined,)] = await self._execute(REMOVE_EMPTY, age, limit)
         return int(examined)
@@ -678,7 +693,6 @@ class PostgresStore(SqlStore):
         return await self._connection.run(lambda connection: connection.execute(statement, arguments))
 
     async def _execute_script(self, script: LiteralString, **arguments: object) -> list[tuple[Any, ...]]:
-        """Run statements with ``%(name)s`` for their arguments in one transaction, and return the rows of the last one."""
         return await self._connection.run(lambda connection: connection.execute_script(script, arguments))
 
 

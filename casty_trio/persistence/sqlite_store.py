@@ -31,6 +31,8 @@ from casty_trio.persistence.store import (
     FIRST_DUE,
     KEEP_FIRST_DUE,
     LAST_POSITION,
+    MOST_ERASED,
+    MOST_ERASED_REPLIES,
     MOST_FAILURES,
     MOST_FORGOTTEN,
     REMOVE_DELETIONS,
@@ -102,6 +104,9 @@ TABLES: Final = (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL,
         at INTEGER NOT NULL
     )""",
+    """CREATE TABLE IF NOT EXISTS casty_erasure (
+        kind TEXT, id TEXT, revision INTEGER NOT NULL, PRIMARY KEY (kind, id)
+    ) WITHOUT ROWID""",
     "CREATE INDEX IF NOT EXISTS casty_deletion_at ON casty_deletion (at)",
     """CREATE TABLE IF NOT EXISTS casty_event (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL,
@@ -181,6 +186,8 @@ ORDER BY revision LIMIT :limit
 class SqliteTables(SqlStore):
     """Reads and writes the tables of a database, for both stores."""
 
+    _DELAY = "due - now()"
+
     @abstractmethod
     async def _run(self, work: Callable[[Database], T]) -> T:
         """Call a function with the open database."""
@@ -233,12 +240,15 @@ class SqliteTables(SqlStore):
             pass
 
     async def delete(self, kind: str, entity_id: str) -> bool:
-        return await self._transaction(lambda database: _delete(database, kind, entity_id))
+        was_found = await self._transaction(lambda database: _delete(database, kind, entity_id))
+        await self._finish_erasures()
+        return was_found
 
     async def change_members(self, system: str, change: MemberChange) -> bool:
         return await self._transaction(lambda database: _change_members(database, system, change))
 
     async def remove_empty(self, age: int, limit: int) -> int:
+        await self._finish_erasures()
         return await self._transaction(lambda database: _remove_empty(database, age, limit))
 
     async def _read(self, work: Callable[[Database], T]) -> T:
@@ -254,6 +264,10 @@ class SqliteTables(SqlStore):
         if statement.lstrip().startswith("SELECT"):  # only changes wait for other processes
             return await self._read(lambda database: execute(database.connection))
         return await self._transaction(execute)
+
+    async def _execute_script(self, script: LiteralString, **arguments: object) -> list[tuple[Any, ...]]:
+        statements = (script % {name: f":{name}" for name in arguments}).split(";")
+        return await self._transaction(lambda database: [database.execute(s, arguments).fetchall() for s in statements][-1])
 
 
 class SqliteStore(SqliteTables):
@@ -638,11 +652,13 @@ def _erase(database: sqlite3.Connection, key: tuple[str, str], until: int) -> bo
     before = database.total_changes
     is_erased = "name <> '' OR failures >= ? OR position <= ?"
     database.execute(f"DELETE FROM casty_message WHERE kind = ? AND id = ? AND ({is_erased})", (*key, MOST_FAILURES, until))
-    database.execute(
-        "DELETE FROM casty_tag WHERE position IN (SELECT position FROM casty_event WHERE kind = ? AND id = ?)", key
-    )
-    database.execute("DELETE FROM casty_event WHERE kind = ? AND id = ?", key)
-    database.execute("UPDATE casty_answer SET reply = x'', kind = NULL, id = NULL WHERE kind = ? AND id = ?", key)
+    events = f"SELECT position FROM casty_event WHERE kind = ? AND id = ? ORDER BY revision LIMIT {MOST_ERASED}"
+    database.execute(f"DELETE FROM casty_tag WHERE position IN ({events})", key)
+    database.execute(f"DELETE FROM casty_event WHERE position IN ({events})", key)
+    last_event = "SELECT kind, id, revision FROM casty_event WHERE kind = ? AND id = ? ORDER BY revision DESC LIMIT 1"
+    database.execute(f"REPLACE INTO casty_erasure {last_event}", key)
+    asks = f"SELECT ask FROM casty_answer WHERE kind = ? AND id = ? LIMIT {MOST_ERASED_REPLIES}"
+    database.execute(f"UPDATE casty_answer SET reply = x'', kind = NULL, id = NULL WHERE ask IN ({asks})", key)
     return database.total_changes > before
 
 

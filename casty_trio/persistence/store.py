@@ -24,7 +24,7 @@ from functools import partial
 from itertools import takewhile
 from queue import SimpleQueue
 from socket import socket, socketpair  # noqa: TID251 - for the thread of a database, which simulations refuse
-from typing import Any, Final, Generic, LiteralString, Protocol, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final, Generic, LiteralString, Protocol, TypeAlias, TypeVar
 
 import msgspec
 import trio
@@ -228,7 +228,9 @@ class StateCommit(msgspec.Struct, frozen=True):
         cancels_timers: whether all timers of the actor are deleted before ``messages`` are added.
         erases_until: if it is not 0, the commit first erases the past of the actor. It deletes the events with their tags,
             the timers, the messages that are set aside, and the other messages up to this position. Earlier answers stay,
-            so that their asks are not handled again, but their replies become empty.
+            so that their asks are not handled again, but their replies become empty. Of a long history, the
+            commit may delete only the first 1 000 events and 10 000 replies: `StateStore.remove_empty` then deletes the
+            other events, and the other replies expire.
     """
 
     claim: StateClaim
@@ -487,6 +489,18 @@ class StateStore(MemberStore):
         """Return the next messages that are set aside, after a position."""
 
     @abstractmethod
+    async def list_messages(self, key: tuple[str, str] | None, after: int, limit: int) -> list[StoredMessage]:
+        """Return the next stored messages after a position, with all timers and the messages that are set aside.
+
+        The ``delay`` of a message that is due is negative: it shows for how long the message has been due.
+
+        Parameters:
+            key: kind and id of their recipient; None for all actors.
+            after: position of the last message that the caller has seen; 0 for none.
+            limit: the largest number of messages.
+        """
+
+    @abstractmethod
     async def resolve(self, position: int, *, retry: bool) -> bool:
         """Let the actor get a message again that is set aside, or delete it. Returns whether there was one.
 
@@ -516,7 +530,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def delete(self, kind: str, entity_id: str) -> bool:
-        """Delete everything about an actor, in one transaction. Returns whether there was anything.
+        """Delete everything about an actor. Returns whether there was anything.
 
         This deletes its state, its id in `running`, and all that `StateCommit.erases_until` names, with all messages. It
         raises the revision by one, and sets ``state_revision`` to it and ``last_commit`` to 0. The claim ends. If there
@@ -539,7 +553,7 @@ class StateStore(MemberStore):
         """Remove old rows of actors that have their initial state and no events, and old notices of deletions.
 
         The age of a row begins anew with each claim, commit and deletion. It may also begin anew when this method finds that
-        the actor has events.
+        the actor has events. The method also deletes the events that commits have left; see `StateCommit.erases_until`.
 
         Parameters:
             age: a row is old after more than so many seconds of the age counter; see `advance_age`.
@@ -600,6 +614,38 @@ WHERE position IN (SELECT position FROM casty_deletion WHERE at < {AGE_COUNTER} 
 RETURNING 1
 """
 
+MOST_ERASED: Final = 1_000
+"""The events of one actor that one transaction deletes. If there are more, ``casty_erasure`` has their last revision."""
+
+MOST_ERASED_REPLIES: Final = 10_000
+
+ERASED_EVENTS: Final = "FROM casty_event WHERE kind = %(kind)s AND id = %(id)s AND revision <= %(until)s"
+
+CONTINUE_ERASURE: Final = f"""
+DELETE FROM casty_tag WHERE position IN (SELECT position {ERASED_EVENTS});
+DELETE {ERASED_EVENTS};
+DELETE FROM casty_erasure WHERE kind = %(kind)s AND id = %(id)s AND revision <= %(until)s
+"""
+
+IS_MOVED: Final = "NOT EXISTS (SELECT 1 FROM casty_entity WHERE kind = '' AND id = %(actor)s)"
+
+MOVE_ROWS: Final = "SET kind = %(kind)s, id = %(id)s WHERE kind = '' AND id = %(actor)s"
+
+MOVE: Final = f"""
+DELETE FROM casty_entity WHERE kind = %(kind)s AND id = %(id)s AND NOT {WAS_CHANGED} AND (claim = 0 OR %(force)s);
+UPDATE casty_entity {MOVE_ROWS} AND (claim = 0 OR %(force)s)
+    AND NOT EXISTS (SELECT 1 FROM casty_entity WHERE kind = %(kind)s AND id = %(id)s);
+UPDATE casty_event {MOVE_ROWS} AND {IS_MOVED};
+UPDATE casty_message {MOVE_ROWS} AND {IS_MOVED};
+UPDATE casty_answer {MOVE_ROWS} AND {IS_MOVED};
+UPDATE casty_erasure {MOVE_ROWS} AND {IS_MOVED};
+INSERT INTO casty_removed AS r (id, revision)
+SELECT 1, revision FROM casty_entity WHERE kind = %(kind)s AND id = %(id)s AND {IS_MOVED}
+ON CONFLICT (id) DO UPDATE SET revision = excluded.revision WHERE r.revision < excluded.revision;
+SELECT 1 WHERE {IS_MOVED}
+"""
+"""The row of the actor counts as removed, so its revisions do not repeat if a program uses its id again."""
+
 MOST_FORGOTTEN: Final = 10_000
 """Old answers that one statement deletes. Millions of them would exceed its time limit."""
 
@@ -629,9 +675,16 @@ def member_values(system: str, row: MemberRow) -> tuple[int, str, str, int, str,
 class SqlStore(StateStore):
     """The queries that SQLite and PostgreSQL have in common."""
 
+    _DELAY: ClassVar[LiteralString]
+    """An expression of SQL for the seconds until a message is due."""
+
     @abstractmethod
     async def _execute(self, statement: LiteralString, *arguments: object) -> list[tuple[Any, ...]]:
         """Run one statement with ``?`` for its arguments, and return its rows."""
+
+    @abstractmethod
+    async def _execute_script(self, script: LiteralString, **arguments: object) -> list[tuple[Any, ...]]:
+        """Run statements with ``%(name)s`` for their arguments in one transaction, and return the rows of the last one."""
 
     async def replay(self, kind: str, entity_id: str, after: int, limit: int) -> list[StoredEvent]:
         query = (
@@ -724,6 +777,14 @@ class SqlStore(StateStore):
         query = f"SELECT {COLUMNS} FROM casty_message WHERE failures >= ? AND position > ? ORDER BY position LIMIT ?"
         return [StoredMessage(*row) for row in await self._execute(query, MOST_FAILURES, after, limit)]
 
+    async def list_messages(self, key: tuple[str, str] | None, after: int, limit: int) -> list[StoredMessage]:
+        recipient, given = ("", ()) if key is None else ("kind = ? AND id = ? AND", key)
+        query = (
+            f"SELECT kind, id, message, name, {self._DELAY}, position, failures, attempts FROM casty_message "
+            f"WHERE {recipient} position > ? ORDER BY position LIMIT ?"
+        )
+        return [StoredMessage(*row) for row in await self._execute(query, *given, after, limit)]
+
     async def resolve(self, position: int, *, retry: bool) -> bool:
         change: LiteralString = (
             f"UPDATE casty_message SET attempts = 0, failures = 0, due = now(), {KEEP_FIRST_DUE}"
@@ -767,6 +828,33 @@ class SqlStore(StateStore):
     async def deletions(self, limit: int) -> list[Deletion]:
         query = "SELECT position, kind, id, revision FROM casty_deletion ORDER BY position DESC LIMIT ?"
         return [Deletion(*row) for row in await self._execute(query, limit)]
+
+    async def _finish_erasures(self) -> None:
+        """Delete the events that were too many for the transaction of a deletion. Other calls run between the steps."""
+        step = (
+            "SELECT revision FROM casty_event WHERE kind = ? AND id = ? AND revision < ? ORDER BY revision LIMIT 1 OFFSET ?"
+        )
+        while erasures := await self._execute("SELECT kind, id, revision FROM casty_erasure ORDER BY kind, id LIMIT 1"):
+            [(kind, entity_id, last)] = erasures
+            [(until,)] = await self._execute(step, kind, entity_id, last, MOST_ERASED - 1) or [(last,)]
+            await self._execute_script(CONTINUE_ERASURE, kind=kind, id=entity_id, until=until)
+
+    async def move(self, actor_id: str, kind: str, entity_id: str, *, force: bool = False) -> bool:
+        """Give the state, the events and the timers of an actor that is no entity to an entity, in one transaction.
+
+        Parameters:
+            actor_id: the ``entity_id=`` of the actor.
+            kind: name of the sharded type.
+            entity_id: id of the entity.
+            force: whether the rows may be claimed, for example by a node that has crashed.
+
+        Returns:
+            False if the actor has no row, if the entity has stored something, or if one of them is running.
+        """
+        has_row = "SELECT 1 FROM casty_entity WHERE kind = '' AND id = ?"
+        if not await self._execute(has_row, actor_id):
+            return False
+        return bool(await self._execute_script(MOVE, actor=actor_id, kind=kind, id=entity_id, force=force))
 
     async def confirm_deletion(self, position: int) -> None:
         await self._execute("DELETE FROM casty_deletion WHERE position = ? RETURNING 1", position)

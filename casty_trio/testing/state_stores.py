@@ -215,6 +215,16 @@ async def _find_past(store: StateStore, claim: StateClaim) -> list[bytes]:
     return sorted(filter(None, [*messages, *events, reply]))
 
 
+async def _check_message_lists(one: StateStore, other: StateStore) -> None:
+    claim = _claim("listed", 1)
+    await _store_past(one, claim)
+    found = await other.list_messages((claim.kind, claim.entity_id), 0, 10)
+    _expect([each.message for each in found], [b"1", b"2", b"aside", b"timer"], "list_messages() returns all sorts")
+    _require(found[0].delay <= 0 and 1e6 - 1e3 < found[3].delay <= 1e6, "list_messages() returns the remaining delays")
+    later = [each.message for each in await other.list_messages(None, found[0].position, 2)]
+    _expect(later, [b"2", b"aside"], "list_messages() continues after a position")
+
+
 async def _check_erasure(one: StateStore, other: StateStore) -> None:
     timers, some, whole = (_claim(f"erased-{number}", 1) for number in range(3))
     _, (first, _), _ = [await _store_past(one, claim) for claim in (timers, some, whole)]
@@ -232,6 +242,19 @@ async def _check_erasure(one: StateStore, other: StateStore) -> None:
     _expect(await other.answer("e.0.1"), b"new", "erases_until keeps the replies of the same commit")
     await one.delete(timers.kind, timers.entity_id)
     _expect(await _find_past(other, timers), [], "delete() deletes events, messages and replies")
+
+
+async def _check_long_histories(one: StateStore, other: StateStore) -> None:
+    erased, deleted, count = _claim("erased", 1, kind="long"), _claim("deleted", 2, kind="long"), 2_100
+    await one.claim([erased, deleted])
+    for claim in (erased, deleted):
+        await _commit(one, StateCommit(claim, count, 1, events=(b"old",) * count, tags=(("long",),) * count))
+    await one.delete("long", "deleted")
+    _expect(await other.replay("long", "deleted", 0, 1), [], "delete() deletes a long history")
+    await _commit(one, StateCommit(erased, count + 2, 2, None, count + 1, (b"new",), (("long",),), erases_until=1))
+    await one.remove_empty(1_000_000, 1)
+    found = [each.event for each in await other.events("long", 0, 2)]
+    _expect(found, [b"new"], "remove_empty() deletes the erased events that a commit has left, with their tags")
 
 
 async def _check_notices(one: StateStore, other: StateStore) -> None:
@@ -706,7 +729,9 @@ CHECKS: Final = (
     _check_errors,
     _check_concurrent_claims,
     _check_concurrent_events,
+    _check_message_lists,
     _check_erasure,
+    _check_long_histories,
     _check_notices,
     _check_removal,
 )

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import json
 import os
-import re
-import sqlite3
 import subprocess
 import sys
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from casty_trio import SqliteStore, StateClaim, StateCommit, StoredMessage
 from tests.docs.blocks import blocks
 from tests.persistence.postgres import new_database
 from tests.run_program import run_program
@@ -80,52 +77,3 @@ def test_cart_keeps_confirmed_items_when_nodes_are_killed(store: str, tmp_path: 
         customer.kill()
         *printed, _ = customer.stdout.read().split("\n")  # the last line may be incomplete
         assert printed == [f"{number} books" for number in range(2, len(printed) + 2)]
-
-
-async def test_documented_statements_turn_a_singleton_into_an_entity(tmp_path: Path) -> None:
-    [statements] = re.findall(
-        r"^```sql\n(UPDATE.*?)^```", (ROOT / "docs/persistence.md").read_text(encoding="utf-8"), re.M | re.S
-    )
-    claim, store = StateClaim("", "tickets", 1), SqliteStore(tmp_path / "shop.db")
-    timer = StoredMessage("", "tickets", b"close", "timer", 0.0)
-
-    async def read(kind: str) -> list[object]:
-        events = [event.event for event in await store.replay(kind, "tickets", 0, 10)]
-        messages = [message.message for message in await store.messages([(kind, "tickets")], 10)]
-        return [await store.read(kind, "tickets"), events, messages]
-
-    await store.open()
-    await store.claim([claim])
-    content = StateCommit(claim, 1, 1, b"7", 1, events=(b"drawn",), tags=((),), messages=(timer,))
-    assert await store.commit([content]) == [True]
-    before = await read("")
-    with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
-        database.executescript(statements)
-    assert await read("office") == before
-    assert await read("") == [None, [], []]
-    await store.close()
-
-
-async def test_documented_statement_deletes_only_the_rows_of_deleted_actors(tmp_path: Path) -> None:
-    [statement] = re.findall(
-        r"^```sql\n(DELETE FROM casty_entity\n.*?)^```",
-        (ROOT / "docs/persistence.md").read_text(encoding="utf-8"),
-        re.M | re.S,
-    )
-    store = SqliteStore(tmp_path / "shop.db")
-    deleted, stored, with_events = [StateClaim("cart", each, 1) for each in ("deleted", "stored", "with events")]
-    await store.open()
-    await store.claim([deleted, stored, with_events])
-    commits = [
-        StateCommit(deleted, 2, 1, None, 2),
-        StateCommit(stored, 1, 1, b"tea", 1),
-        StateCommit(with_events, 1, 1, events=(b"paid",), tags=((),)),
-    ]
-    assert all(await store.commit(commits))
-    with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
-        database.executescript(statement)
-        assert database.execute("SELECT id FROM casty_entity ORDER BY id").fetchall() == [("stored",), ("with events",)]
-    [state] = await store.claim([StateClaim("cart", "deleted", 2)])
-    assert state is not None
-    assert state.revision == 0
-    await store.close()

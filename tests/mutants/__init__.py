@@ -277,6 +277,48 @@ MUTANTS = [
         ("EventRetention._delete", "min(last, projection.position)", "last"),
     ),
     _mutant(
+        "D14-forget",
+        "the owner confirms a deletion, and keeps the state",
+        "persistence/test_cleanup.py::test_actor_that_is_no_entity_continues_with_its_initial_state",
+        ("Cleanup._forget", "actor.changes.loaded_revision < deletion.revision", "False"),
+    ),
+    _mutant(
+        "D14-timers",
+        "a deletion cancels only the timers that the actor has read",
+        "persistence/test_cleanup.py::test_no_timer_fires_on_a_deleted_entity",
+        ("ChangeQueue.next_commit", "any(...)", "False"),
+    ),
+    _mutant(
+        "D14-erase",
+        "a handler deletes only the state",
+        "persistence/test_cleanup.py::test_deletion_leaves_nothing_about_a_person",
+        ("DurableState._change", "LAST_POSITION", "0"),
+    ),
+    _mutant(
+        "D15-stay",
+        "empty rows stay for ever",
+        "persistence/test_cleanup.py::test_number_of_rows_stops_growing_under_constant_load",
+        ("Cleanup.remove_empty_rows", "self._age", "10**9"),
+    ),
+    _mutant(
+        "D15-early",
+        "the row of a deleted actor is removed at once",
+        "persistence/test_cleanup.py::test_row_of_a_deleted_entity_keeps_out_former_owners_until_it_is_removed",
+        ("Cleanup.remove_empty_rows", "self._age", "0"),
+    ),
+    _mutant(
+        "D15-running",
+        "a running actor does not claim its removed row again",
+        "persistence/test_cleanup.py::test_running_entity_continues_after_its_row_was_removed",
+        ("DurableActor.handle", "self.has_expired_claim", "False"),
+    ),
+    _mutant(
+        "D15-revisions",
+        "a new row starts with the first revision again",
+        "persistence/test_cleanup.py::test_revisions_never_repeat",
+        ("_remove_empty", "max(removed.values())", "0"),
+    ),
+    _mutant(
         "W3-secret",
         "any proof of the shared secret is accepted",
         "transport/test_secret.py::test_wrong_or_missing_secret_is_refused_on_both_sides",

@@ -198,9 +198,10 @@ MISTAKES = {
     "cancels timers of other ids": (OWN_TIMER, "DELETE FROM casty_message WHERE kind = ? AND ? <> '' AND name = ?"),
     "counts failures of other actors": ("position = ? AND kind = ? AND id = ?", "position = ? AND ? <> '' AND ? <> ''"),
     "replays events of other kinds": ("kind = ? AND id = ? AND revision > ?", "? <> '' AND id = ? AND revision > ?"),
-    "deletes events of other kinds": ("DELETE FROM casty_event WHERE kind = ?", "DELETE FROM casty_event WHERE ? <> ''"),
+    "deletes events of other kinds": ("position FROM casty_event WHERE kind = ?", "position FROM casty_event WHERE ? <> ''"),
     "deletes timers of other ids": ("id = ? AND name <> ''", "? <> '' AND name <> ''"),
     "deletes messages of other actors": ("id = ? AND name <> ''", "id = ?"),
+    "keeps the rest of a long history": ("REPLACE INTO casty_erasure ", ""),
     "erases later messages": ("OR position <= ?", "OR ? > 0"),
     "keeps erased replies": ("SET reply = x'', kind", "SET kind"),
     "removes rows of actors with events": ("kind LIKE '%/%' OR EXISTS", "kind LIKE '%/%' OR 0 AND EXISTS"),
@@ -496,7 +497,7 @@ async def test_postgres_store_does_not_create_its_tables_again() -> None:
     async with postgres_store() as (store, connection):
         connection.execute(
             "DROP TABLE casty_writer, casty_cluster, casty_member, casty_store, casty_entity, casty_event, casty_tag, "
-            "casty_message, casty_answer, casty_age, casty_running, casty_head, casty_removed, casty_deletion"
+            "casty_message, casty_answer, casty_age, casty_running, casty_head, casty_removed, casty_deletion, casty_erasure"
         )
         with pytest.raises(StoreLayoutError, match="tables are missing or empty"):
             await store.open()
@@ -510,7 +511,7 @@ async def test_postgres_store_can_be_used_after_its_tables_were_emptied() -> Non
     async with postgres_store() as (store, connection):
         connection.execute(
             "TRUNCATE casty_store, casty_entity, casty_event, casty_tag, "
-            "casty_message, casty_answer, casty_age, casty_running, casty_head, casty_removed, casty_deletion"
+            "casty_message, casty_answer, casty_age, casty_running, casty_head, casty_removed, casty_deletion, casty_erasure"
         )
         await store.claim([claim])
         with pytest.raises(psycopg.errors.NotNullViolation):  # the event would be lost

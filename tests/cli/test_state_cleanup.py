@@ -1,0 +1,211 @@
+"""``state timers``, ``messages``, ``stats``, ``delete`` and ``move``, on SQLite and on PostgreSQL."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TypeVar
+
+import pytest
+import trio
+
+from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, StateStore
+from casty_trio.cli import state_deletion, state_messages
+from casty_trio.cli.commands import main
+from casty_trio.persistence.locations import parse_store
+from casty_trio.persistence.store import MOST_ATTEMPTS, MOST_FAILURES, StateClaim, StateCommit, StoredMessage
+from casty_trio.serialization.state_codec import encode
+from tests.persistence.notes import Do, ask, with_events
+from tests.persistence.postgres import new_database
+
+T = TypeVar("T")
+Capture = pytest.CaptureFixture[str]
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+def location(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    return str(tmp_path / "shop.db") if request.param == "sqlite" else new_database()
+
+
+def use(location: str, work: Callable[[StateStore], Awaitable[T]]) -> T:
+    async def run() -> T:
+        store = parse_store(location)
+        await store.open()
+        try:
+            return await work(store)
+        finally:
+            await store.close()
+
+    return trio.run(run)
+
+
+def state(capsys: Capture, *arguments: str) -> list[list[str]]:
+    """Run a command that has to succeed, and return the cells of its table without the header."""
+    assert main(("state", *arguments)) == 0
+    return [re.split("  +", line) for line in capsys.readouterr().out.splitlines()[1:]]
+
+
+def text(value: str) -> bytes:
+    return encode(("str", 1, value))
+
+
+async def fill(store: StateStore) -> None:
+    claim = StateClaim("cart", "ann", 1)
+    messages = (
+        StoredMessage("cart", "ann", text("late"), "expire", 7_200.4),
+        StoredMessage("cart", "ann", text("soon"), "remind", 3_600.4),
+        StoredMessage("cart", "ann", text("failing")),
+        StoredMessage("cart", "ann", text("poison"), "crash"),
+        StoredMessage("cart", "bob", text("waiting")),
+        StoredMessage("order", "1", text("ordered")),
+        StoredMessage("order", "1", text("overdue"), "ship", -90.0),
+    )
+    await store.claim([claim])
+    await store.commit([StateCommit(claim, 1, 1, text("tea"), 1, messages=messages)])
+    found = await store.list_messages(None, 0, 10)
+    for _ in range(MOST_FAILURES):
+        await store.commit([StateCommit(claim, 1, 1, failed=(found[2].position,))])
+    await store.record_attempts(claim, found[3].position, MOST_ATTEMPTS + 1)
+    await store.release([claim])
+
+
+def test_timers_are_listed_in_the_order_of_their_due_times(location: str, capsys: Capture) -> None:
+    use(location, fill)
+    rows = state(capsys, "timers", location)
+    assert [row[2] for row in rows] == ["ship", "crash", "remind", "expire"]
+    assert re.fullmatch(r'cart/ann remind due in (1:00:00|0:59:\d\d) str "soon"', " ".join(rows[2][1:]))
+    assert re.fullmatch(r"waits for 0:01:[345]\d", rows[0][3])
+
+
+def test_messages_are_listed_with_their_status(location: str, capsys: Capture) -> None:
+    use(location, fill)
+    assert [(row[1], row[2].rstrip("0123456789:"), row[3]) for row in state(capsys, "messages", location)] == [
+        ("cart/ann", "set aside after 5 failures", 'str "failing"'),
+        ("cart/ann", "set aside as poison", 'str "poison"'),
+        ("cart/bob", "waits for ", 'str "waiting"'),
+        ("order/1", "waits for ", 'str "ordered"'),
+    ]
+
+
+def test_messages_are_selected(location: str, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    def selected(*arguments: str) -> list[str]:
+        assert main(("state", "messages", location, *arguments, "--json")) == 0
+        return [each["message"]["value"] for each in json.loads(capsys.readouterr().out)["messages"]]
+
+    use(location, fill)
+    monkeypatch.setattr(state_messages, "BATCH", 2)
+    assert selected("order") == ["ordered"]
+    assert selected("cart/bob") == ["waiting"]
+    assert selected("--set-aside") == ["failing", "poison"]
+    assert main(("state", "timers", location, "--limit", "1")) == 0
+    printed = capsys.readouterr()
+    assert "overdue" in printed.out
+    assert "the first 1 of 4" in printed.err
+
+
+def test_listed_number_can_be_retried(location: str, capsys: Capture) -> None:
+    use(location, fill)
+    numbers = [row[0] for row in state(capsys, "messages", location, "--set-aside")]
+    state(capsys, "retry", location, *numbers)
+    assert state(capsys, "messages", location, "--set-aside") == []
+
+
+def test_statistics_count_each_type(location: str, capsys: Capture) -> None:
+    use(location, fill)
+    cart, order = state(capsys, "stats", location)
+    assert cart[:-1] == ["cart", "1", str(len(text("tea"))), "2", "1", "2"]
+    assert order[:-1] == ["order", "0", "0", "1", "1", "0"]
+    assert order[-1].startswith("0:01:")
+
+
+def test_whole_type_is_deleted(location: str, capsys: Capture) -> None:
+    use(location, fill)
+    state(capsys, "delete", location, "cart", "--all")
+    assert [row[1] for row in state(capsys, "messages", location)] == ["order/1"]
+    assert [row[1] for row in state(capsys, "timers", location)] == ["order/1"]
+    assert state(capsys, "show", location, "cart/ann") == [["deleted"]]
+
+
+def person(entity_id: str) -> Behavior[Do]:
+    return with_events()
+
+
+@pytest.mark.slow
+async def test_running_entity_has_forgotten_when_the_command_ends(location: str, capsys: Capture) -> None:
+    """D14."""
+    async with ClusteredActorSystem("shop", store=location) as node:
+        node.spawn(Behaviors.sharded(person, num_shards=1, remember_entities=True), "person")
+        ann: ActorRef[Do] = node.entity_ref("person", "ann")
+        await ask(node, ann, "note secret", "timer 100")
+        assert await trio.to_thread.run_sync(main, ("state", "delete", location, "person/ann")) == 0
+        assert await ask(node, ann) == ()
+        assert [each async for each in node.persisted_events(str, follow=False)] == []
+    assert capsys.readouterr().err == ""
+
+
+async def crash(store: StateStore) -> None:
+    """Leaves the claim of a singleton."""
+    await store.claim([claim := StateClaim("", "tickets", 1)])
+    await store.commit([StateCommit(claim, 1, 1, text("7"), 1)])
+
+
+def test_deletion_that_no_owner_confirms_ends_with_a_note(
+    location: str, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use(location, crash)
+    monkeypatch.setattr(state_deletion, "CONFIRM_TIMEOUT", 0.2)
+    assert main(("state", "delete", location, "/tickets")) == 0
+    assert "/tickets is deleted, but no node has confirmed" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_singleton_becomes_an_entity(location: str, capsys: Capture) -> None:
+    async def before() -> None:
+        async with ActorSystem(store=location) as system:
+            await ask(system, system.spawn(with_events("tickets")), "note 1", "note 2", "note 3")
+            await ask(system, system.spawn(with_events("other")), "note other")
+        async with ActorSystem(store=location) as system:
+            await ask(system, system.spawn(with_events("tickets")), "note 4", "timer 1000")
+
+    async def after() -> tuple[str, ...]:
+        async with ClusteredActorSystem("shop", store=location) as node:
+            node.spawn(Behaviors.sharded(person, num_shards=1), "office")
+            return await ask(node, node.entity_ref("office", "first"))
+
+    trio.run(before)
+    state(capsys, "move", location, "/tickets", "office/first")
+    assert [row[0] for row in state(capsys, "ls", location)] == ["/other", "office/first"]
+    assert [row[1] for row in state(capsys, "timers", location)] == ["office/first"]
+    assert trio.run(after) == ("1", "2", "3", "4")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        (("move", "/tickets", "office/tickets"), "/tickets or office/tickets is running"),
+        (("move", "/tickets", "cart/ann", "--force"), "cart/ann has stored something already"),
+        (("move", "/missing", "office/tickets"), "has no state of /missing"),
+        (("move", "cart/ann", "cart/bob"), "name the actor that is no entity first"),
+        (("delete", "cart/ann", "--all"), "--all needs the name of a sharded type"),
+        (("delete", "cart"), "'cart' is not an entity"),
+        (("timers", "--limit", "0"), "--limit must be 1 or more"),
+    ],
+)
+def test_refused_command_changes_nothing(arguments: tuple[str, ...], error: str, location: str, capsys: Capture) -> None:
+    use(location, fill)
+    use(location, crash)
+    before = state(capsys, "ls", location)
+    assert main(("state", arguments[0], location, *arguments[1:])) == 1
+    assert error in capsys.readouterr().err
+    assert state(capsys, "ls", location) == before
+
+
+def test_actor_of_a_crashed_node_is_moved_by_force(location: str, capsys: Capture) -> None:
+    use(location, crash)
+    state(capsys, "move", location, "/tickets", "office/tickets", "--force")
+    assert state(capsys, "show", location, "office/tickets") == [['str "7"']]
+    [row] = use(location, lambda store: store.claim([StateClaim("", "tickets", 2)]))
+    assert row is not None
+    assert (row.revision, row.state) == (1, None)
