@@ -55,7 +55,7 @@ class Node:
     @asynccontextmanager
     async def client(self) -> AsyncGenerator[ClusterClient]:
         await wait_until(self.ready.exists)
-        async with ClusterClient([("127.0.0.1", self.port)], "shop", messages=[Harm]) as client:
+        async with ClusterClient([("127.0.0.1", self.port)], "shop", store=self.store, messages=[Harm]) as client:
             yield client
 
 
