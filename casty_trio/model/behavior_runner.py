@@ -194,7 +194,7 @@ def not_a_behavior(path: str, result: object) -> UsageError:
     if result is None or result is SAME:
         return UsageError(f"{path} began with {result!r}: begin with Behaviors.receive(...) or setup(...)")
     if result is DELETED or result is ERASED or type(result) is Persisted:
-        what = repr(result) if result is DELETED or result is ERASED else "Behaviors.persisted(...)"
+        what = "Behaviors.deleted()" if result is DELETED or result is ERASED else "Behaviors.persisted(...)"
         return UsageError(f"a handler of {path} returned {what}: only handlers of durable actors can")
     return UsageError(f"a handler of {path} returned {result!r}: return a Behavior, or None to keep the present one")
 

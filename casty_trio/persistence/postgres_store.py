@@ -643,7 +643,7 @@ class PostgresStore(SqlStore):
             arguments += _columns(3, [(n, each, hash_of(each)) for n, c in enumerate(commits) for each in c.started])
             arguments += _columns(2, [(n, each) for n, c in enumerate(commits) for each in c.stopped])
         if deleted := [(n, c.erases_until) for n, c in enumerate(commits) if c.erases_until or c.cancels_timers]:
-            statement += LIST_DELETED + ERASE
+            statement += LIST_DELETED + _literal(ERASE)
             arguments += _columns(2, deleted)
         accepted = {n for (n,) in await self._execute(statement + "SELECT n FROM accepted", *arguments)}
         return [n in accepted for n in range(len(commits))]
@@ -679,7 +679,7 @@ class PostgresStore(SqlStore):
             pass
 
     async def delete(self, kind: str, entity_id: str) -> bool:
-        was_found = bool(await self._execute_script(DELETE, kind=kind, id=entity_id))
+        was_found = bool(await self._execute_script(_literal(DELETE), kind=kind, id=entity_id))
         await self._finish_erasures()
         return was_found
 
@@ -694,6 +694,11 @@ class PostgresStore(SqlStore):
 
     async def _execute_script(self, script: LiteralString, **arguments: object) -> list[tuple[Any, ...]]:
         return await self._connection.run(lambda connection: connection.execute_script(script, arguments))
+
+
+def _literal(statement: str) -> LiteralString:
+    """Mark a constant of this module as safe. Type checkers cannot see that, because it contains formatted numbers."""
+    return statement  # pyright: ignore[reportReturnType] # see the docstring
 
 
 def _columns(count: int, rows: Sequence[tuple[Any, ...]]) -> list[list[Any]]:

@@ -37,7 +37,7 @@ from casty_trio.persistence import copying
 from casty_trio.persistence.bulk_access import open_bulk_access
 from casty_trio.persistence.copying import CLAIM_COLUMNS, NOT_COPIED, Progress, copied_tables, copy_store
 from casty_trio.persistence.locations import parse_store
-from casty_trio.persistence.store import MOST_ATTEMPTS, MOST_FAILURES
+from casty_trio.persistence.store import MOST_ATTEMPTS, MOST_ERASED, MOST_FAILURES
 from tests.persistence.postgres import new_database
 
 T = TypeVar("T")
@@ -118,6 +118,10 @@ async def fill(store: StateStore) -> None:
     [message, timer] = sorted(await store.messages([("cart", "ann")], 10), key=lambda each: each.name)
     assert await store.commit([StateCommit(claim_of("ann"), 9, 1, failed=(timer.position,))]) == [True]
     await store.record_attempts(claim_of("ann"), message.position, MOST_ATTEMPTS + 1)
+    erased, count = claim_of("erased"), MOST_ERASED + 1
+    await store.claim([erased])
+    assert await store.commit([StateCommit(erased, count, 1, events=(b"old",) * count, tags=((),) * count)]) == [True]
+    assert await store.commit([StateCommit(erased, count + 1, 2, None, count + 1, erases_until=1)]) == [True]
     shard = StateClaim("cart/running", "0/1", 7)
     await store.claim([shard])
     assert await store.commit([StateCommit(shard, 0, 1, started=("ann",))]) == [True]
@@ -173,6 +177,21 @@ def test_each_table_and_column_is_copied_or_left_out_on_purpose(tmp_path: Path) 
     assert copied_sequences == {"casty_event_position", "casty_message_position_seq"}  # see `BulkAccess.set_last_position`
     used = {(table, column) for table, rows in content(path).items() for row in rows for column in row if row[column]}
     assert columns - used == {("casty_entity", column) for column in CLAIM_COLUMNS}
+
+
+def test_shared_data_is_copied_if_its_revision_is_that_of_a_removed_row(tmp_path: Path) -> None:
+    async def store_shared_data(store: StateStore) -> None:
+        await store.claim([claim_of("removed")])
+        await store.commit([StateCommit(claim_of("removed"), 1, 1, None, 1)])
+        await store.advance_age(0, 40)
+        await store.remove_empty(30, 10)
+        await store.claim([claim := StateClaim("/shared data", "000", 1)])
+        await store.commit([StateCommit(claim, 1, state=b"values", state_revision=1)])
+
+    source, target = new_store("sqlite", tmp_path), new_store("sqlite", tmp_path)
+    use(source, store_shared_data)
+    copy(source, target)
+    assert [row["state"] for row in content(target)["casty_entity"]] == [b"values"]
 
 
 def test_copy_has_another_id_and_neither_members_nor_secret(source: str, target: str) -> None:
@@ -361,7 +380,7 @@ def test_command_reports_its_progress_and_warns_of_running_nodes(
 ) -> None:
     assert main(["state", "copy", source, str(tmp_path / "backup.db")]) == 0
     output = capsys.readouterr()
-    assert "casty_event: 2 of 2 rows\n" in output.err
+    assert "casty_event: 3 of 3 rows\n" in output.err
     assert "their later changes are not in the copy" in output.out
 
 
