@@ -214,7 +214,7 @@ class SqliteTables(SqlStore):
         def select(database: Database) -> list[CoveredEvent]:
             return [CoveredEvent(*row) for each in given for row in database.connection.execute(COVERED_EVENTS, each)]
 
-        return await self._run(select)
+        return await self._read(select)
 
     async def delete_events(self, positions: Sequence[int]) -> int:
         rows = [(position,) for position in positions]
