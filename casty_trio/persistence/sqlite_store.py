@@ -463,8 +463,9 @@ class Database:
     def close(self) -> None:
         guard, self._guard = self._guard, None
         with ExitStack() as stack:
-            for resource in filter(None, (self._lock_file, guard, self.connection)):
-                stack.callback(resource.close)
+            for resource in (self._lock_file, guard, self.connection):
+                if resource is not None:
+                    stack.callback(resource.close)
             if guard is not None and guard.changed_files():
                 self._save_log(guard)  # the guard keeps its locks, so that SQLite leaves the new files alone
             elif guard is not None:

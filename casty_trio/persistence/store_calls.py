@@ -320,7 +320,7 @@ class StoreCalls:
         self._connected = self._connected and self.store.is_refusal(error)
         if self._connected and may_refuse:
             reason = describe_error(error)
-            self._throttled_log.warning(type(error), "%r refuses some data: %s", self.store, reason)
+            self._throttled_log.warning(type(error).__name__, "%r refuses some data: %s", self.store, reason)
             raise RefusalError(reason) from error
         self._failed(error, start)
         raise StoreUnavailableError(self._problem) from error
