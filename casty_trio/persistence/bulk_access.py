@@ -98,7 +98,7 @@ def open_bulk_access(store: StateStore, *, read_only: bool) -> Generator[BulkAcc
 
 
 class SqliteAccess(BulkAccess):
-    RANDOM_ID = "lower(hex(randomblob(16)))"
+    RANDOM_ID: ClassVar[str] = "lower(hex(randomblob(16)))"
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -137,7 +137,7 @@ class SqliteAccess(BulkAccess):
 class PostgresAccess(BulkAccess):
     """Prepares no statement, and its settings end with their transactions. So it also works through a pooler."""
 
-    RANDOM_ID = "md5(random()::text || clock_timestamp()::text)"
+    RANDOM_ID: ClassVar[str] = "md5(random()::text || clock_timestamp()::text)"
 
     def __init__(self, connection: PostgresConnection) -> None:
         self._connection = connection

@@ -12,7 +12,7 @@ from casty_trio.logs import library_logger
 from casty_trio.persistence.layout import MIGRATE, refuse_unknown_layout
 from casty_trio.persistence.postgres_connection import PostgresConnection, qualify, quote
 
-log = library_logger("store")
+_log = library_logger("store")
 
 STORES: Final = """
 SELECT schemaname::text, schemaname = ANY(current_schemas(false)) FROM pg_tables WHERE tablename = ? ORDER BY 1
@@ -106,7 +106,7 @@ def migrate(connection: PostgresConnection, migrations: Sequence[str]) -> None:
             f"statements that `{MIGRATE} STORE --sql` prints"
         ) from error
     if stores and connection.schema not in stores:
-        log.warning("created an empty store in the schema %s; other stores are in %s", connection.schema, ", ".join(stores))
+        _log.warning("created an empty store in the schema %s; other stores are in %s", connection.schema, ", ".join(stores))
 
 
 def migration_script(connection: PostgresConnection, migrations: Sequence[str]) -> str:
