@@ -17,8 +17,8 @@ now: a node of another deployment with the same name and secret. There can be tw
 
 The members of a cluster that yields end their memberships, and join the other one as new members.
 
-With a store, its `MemberTable` says which cluster exists, and who may join it. Then a node founds a cluster only if the
-table says so, and ignores all other clusters.
+With a store, its `MemberTable` determines which cluster exists, and who may join it. Then a node founds a cluster only by a
+change of the table, and ignores all other clusters.
 """
 
 from __future__ import annotations
