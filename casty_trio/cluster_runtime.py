@@ -172,9 +172,9 @@ class ClusterRuntime:
         self._singletons = SingletonService(self.cluster)
         self.topology: ClientTopology = ClientTopology(self.cluster, self.sharding.shard_types)
         self._draining_clients: set[PeerConnection] = set()  # those that may still send messages for entities
-        self._store_calls = StoreCalls(runtime, store) if store is not None else None
+        calls = self._store_calls = StoreCalls(runtime, store) if store is not None else None
         self.store_membership: StoreMembership | None = (
-            StoreMembership(self.cluster, store, self._is_idle, self._on_clusters_merged) if store is not None else None
+            StoreMembership(self.cluster, calls, self._is_idle, self._on_clusters_merged) if calls is not None else None
         )
         if (membership := self.store_membership) is not None:
             membership.on_read.append(lambda: connector.use_stored_secrets(membership.table.secrets))

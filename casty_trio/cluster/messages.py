@@ -1,6 +1,6 @@
 """Messages between nodes about the members of their cluster. Pure.
 
-`FailureDetector` handles the `DetectorMessage`s, `ClusterService` the `CounterStandsStill`, and `Gossip` all others. Any
+`FailureDetector` handles the `DetectorMessage`s, `ClusterService` those about the store, and `Gossip` all others. Any
 message may be lost, repeated or late. The connection identifies its sender. The order of fields is the wire format: add new
 fields at the end, with a default. A new field in a `MembershipView` also changes its hash, see `casty_trio.model.member`.
 """
@@ -135,6 +135,10 @@ class CounterStandsStill(msgspec.Struct, frozen=True, array_like=True, tag=19):
     """Reports that the sender reaches the store, and that the counter of the receiver stands still there."""
 
 
+class Replaced(msgspec.Struct, frozen=True, array_like=True, tag=20):
+    """Reports that the sender has founded a new cluster in the store, and has deleted the row of the receiver."""
+
+
 # --- Sending and receiving --------------------------------------------------------------------------------------------
 
 Message: TypeAlias = (
@@ -148,6 +152,7 @@ Message: TypeAlias = (
     | GossipStatus
     | GossipView
     | CounterStandsStill
+    | Replaced
 )
 
 

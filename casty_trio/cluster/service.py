@@ -54,6 +54,7 @@ from casty_trio.cluster.messages import (
     CounterStandsStill,
     DetectorMessage,
     GossipView,
+    Replaced,
     SendToAddress,
     Survey,
     SurveyAnswer,
@@ -66,7 +67,7 @@ from casty_trio.model.events import ClusterState
 from casty_trio.model.failures import describe_error
 from casty_trio.model.lease import Lease
 from casty_trio.model.member import Member, MemberStatus
-from casty_trio.model.member_table import MemberTable
+from casty_trio.model.member_table import MemberRow, MemberTable
 from casty_trio.model.statistics import MembershipStatistics
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.remote.node import Node
@@ -362,6 +363,15 @@ class ClusterService:
             self.have_store.add(reporter)
             self._on_changed()
 
+    def report_replaced(self, rows: Iterable[MemberRow]) -> None:
+        """Tell the members of the former cluster that they are down. If they still run, they cannot read it in the store."""
+        for row in rows:
+            self._send(row.address, row.uid, Replaced())
+
+    def _on_replaced(self) -> None:
+        if self._has_store and self.members and not self._has_recent_table(self._now()):  # the sender may have a copy
+            self.down([self.runtime.uid], "it does not reach the store, and a new node has replaced its cluster there")
+
     def has_lost_store(self, role: str) -> bool:
         """Whether this node does not reach the store, while another member with a role does. "" stands for any role."""
         others = (self.by_uid[uid] for uid in self.have_store if uid in self.by_uid)
@@ -642,6 +652,8 @@ class ClusterService:
                 self.on_table_needed()
         elif isinstance(message, CounterStandsStill):
             self._on_counter_stands_still(peer.uid)
+        elif isinstance(message, Replaced):
+            self._on_replaced()
         else:
             self._on_gossip(Sender(peer.uid, (peer.host, peer.port)), message)
 

@@ -25,7 +25,6 @@ from casty_trio.logs import LOG_PERIOD
 from casty_trio.model.member import MemberStatus
 from casty_trio.model.member_table import MemberChange, MemberTable
 from casty_trio.persistence.sqlite_store import SqliteStore
-from casty_trio.persistence.store import StateStore
 from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.remote.admission import is_loopback
 from casty_trio.transport.session import LEAST_BYTES, secret_text
@@ -44,6 +43,9 @@ REMOVAL_TIMEOUT: Final = 2.0
 REPORT_AFTER: Final = 2.0
 """Seconds without a cluster after which the node logs what it waits for. It repeats this every `LOG_PERIOD` seconds."""
 
+BAD_ROUNDS: Final = 4
+"""Failed or slow rounds in a row after which the node logs the reason. It repeats this every `LOG_PERIOD` seconds."""
+
 LOOPBACK_HINT: Final = (
     ". Other machines cannot reach a loopback address, which is the default with a database or pooler on localhost: if the "
     "nodes run on several machines, pass host="
@@ -55,7 +57,8 @@ class StoreMembership:
 
     Parameters:
         cluster: the membership.
-        store: the store of the node. This class uses a connection of its own, so that slow commits do not delay the counter.
+        shared: the calls of the node's store. This class uses a connection of its own, so that slow commits do not delay
+            the counter.
         is_idle: returns whether this node hosts nothing, and has stored all changes.
         on_late_removal: called when the row of a member has outlasted its membership. It may have changed states meanwhile.
 
@@ -64,12 +67,13 @@ class StoreMembership:
     """
 
     def __init__(
-        self, cluster: ClusterService, store: StateStore, is_idle: Callable[[], bool], on_late_removal: Callable[[], None]
+        self, cluster: ClusterService, shared: StoreCalls, is_idle: Callable[[], bool], on_late_removal: Callable[[], None]
     ) -> None:
         self.on_read: list[Callable[[], None]] = []
         self._cluster = cluster
         self._runtime = cluster.runtime
-        self._calls = StoreCalls(cluster.runtime, store.duplicate() or store, is_quiet=True)
+        self._shared = shared
+        self._calls = StoreCalls(cluster.runtime, shared.store.duplicate() or shared.store, is_quiet=True)
         self._is_idle = is_idle
         self._on_late_removal = on_late_removal
         self._scope = trio.CancelScope()
@@ -79,6 +83,9 @@ class StoreMembership:
         self._former_uids: set[int] = set()  # of this node, until their rows are deleted
         self._began = -math.inf  # when this membership has read the table for the first time
         self._reported_at = -math.inf
+        self._former_cluster = 0  # the id that the table had before its present one
+        self._bad_rounds = 0  # failed or slow ones in a row
+        self._problem_reported_at = -math.inf
         cluster.on_table_needed = lambda: self._is_due.set()
         cluster.runtime.shutdown.add_step("connections", self._remove_own_rows)
 
@@ -102,8 +109,7 @@ class StoreMembership:
                     increases = trio.current_time() >= next_increment
                     if increases:
                         next_increment = trio.current_time() + INTERVAL
-                    if not await self._try_round(increases):
-                        self._watcher.restart_counts()
+                    await self._make_round(increases)
                     await trio.sleep(SHORTEST_PAUSE)
                     with trio.move_on_at(next_increment):
                         await self._is_due.wait()
@@ -112,15 +118,32 @@ class StoreMembership:
         finally:
             await self._calls.close()
 
-    async def _try_round(self, increases: bool) -> bool:
-        """Read the table, and change it until nothing is left to do. Returns whether the store has answered."""
-        with suppress(StoreUnavailableError), trio.move_on_after(ROUND_TIMEOUT):
-            change = await self._read(increases)
-            while change is not None:
-                await self._write(change)
-                change = await self._read(increases=False)
-            return True
-        return False
+    async def _make_round(self, increases: bool) -> None:
+        """Read the table, and change it until nothing is left to do."""
+        began = trio.current_time()
+        try:
+            with trio.fail_after(ROUND_TIMEOUT):
+                change = await self._read(increases)
+                while change is not None:
+                    await self._write(change)
+                    change = await self._read(increases=False)
+        except (StoreUnavailableError, trio.TooSlowError) as error:
+            self._watcher.restart_counts()
+            self._note_problem(str(error) or f"it has not answered for {ROUND_TIMEOUT:g} s")
+            return
+        if (seconds := trio.current_time() - began) > LATE_AFTER / 2:  # two of these rounds make an increment late
+            self._note_problem(f"its calls take {seconds:.1f} s, which is too slow")
+        elif increases:
+            self._bad_rounds = 0
+
+    def _note_problem(self, problem: str) -> None:
+        """Log why several rounds in a row have failed or were slow, unless the whole store is reported as unavailable."""
+        now = self._runtime.env.now()
+        self._bad_rounds = 0 if self._shared.problem else self._bad_rounds + 1
+        if self._bad_rounds >= BAD_ROUNDS and now >= self._problem_reported_at + LOG_PERIOD:
+            self._problem_reported_at = now
+            text = "the table of members in %r does not work, so nodes may neither join nor replace crashed ones: %s"
+            self._cluster.node.cluster_log.warning(text, self._calls.store, problem)
 
     async def _read(self, increases: bool) -> MemberChange | None:
         """Read the table, pass it to the membership, and return the next change."""
@@ -135,6 +158,8 @@ class StoreMembership:
         table = await self._call(partial(store.members, self._runtime.name))
         if self._uid != self._runtime.uid:  # this node has begun to join again, and has requested another round
             return None
+        if self.table.cluster not in (0, table.cluster):
+            self._former_cluster = self.table.cluster
         self._watcher.observe(began, now(), table, increased=increases)
         self._former_uids &= {row.uid for row in table.rows}
         for callback in self.on_read:
@@ -154,8 +179,9 @@ class StoreMembership:
             why = "their counters stand still" if change.counters else "a majority cannot reach them"
             cluster.log.downing(self._uid, members, f"the store decides: {why}")
         elif change.counters:
-            text = "the members in the store have stopped without leaving, so this node replaces them: %s"
+            text = "the members in the store have crashed or lost the store, so this node replaces them: %s"
             cluster.node.cluster_log.warning(text, ", ".join(map(str, marked)))
+            cluster.report_replaced(marked)
 
     async def _call(self, call: Callable[[], Awaitable[T]]) -> T:
         return await self._calls.attempt("members", call)
@@ -222,8 +248,9 @@ class StoreMembership:
         return self._cluster.has_seeds and not are_listed and (own is None or not own.counter)
 
     def _log_other_clusters(self, began: float) -> None:
+        own_clusters = (0, self.table.cluster, self._former_cluster)
         for address, survey in self._cluster.surveys.items():
-            if survey.cluster not in (0, self.table.cluster) and began - LATE_AFTER < survey.at < began:
+            if survey.cluster not in own_clusters and began - LATE_AFTER < survey.at < began:
                 text = "%s:%d is in a cluster that is not in %r, so the two never merge: give all nodes the same store"
                 self._cluster.node.throttled_log.warning(("other store", *address), text, *address, self._calls.store)
 

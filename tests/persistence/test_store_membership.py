@@ -17,6 +17,7 @@ from casty_trio import (
     KeepMajority,
     MemberChange,
     MemberRow,
+    MemberTable,
     MemoryStore,
     NodeDownedError,
 )
@@ -479,3 +480,59 @@ def test_terms_do_not_depend_on_the_wall_clock() -> None:
     run(lambda sim, store: scenario(sim, store, 0))
     run(lambda sim, store: scenario(sim, store, 1e6))
     assert tokens == [tokens[0]] * 2
+
+
+# --- What the log says ------------------------------------------------------------------------------------------------
+
+
+class ForbiddenTable(MemoryStore):
+    async def members(self, system: str) -> MemberTable:
+        raise PermissionError("no access to the members")
+
+
+class SlowTable(MemoryStore):
+    async def members(self, system: str) -> MemberTable:
+        await trio.sleep(1.5)
+        return await super().members(system)
+
+
+@pytest.mark.parametrize(("kind", "reason"), [(ForbiddenTable, "no access to the members"), (SlowTable, "too slow")])
+def test_node_says_why_only_the_table_of_members_does_not_work(
+    kind: type[MemoryStore], reason: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(sim: Simulation, store: MemoryStore) -> None:
+        async with cluster(sim, seed_nodes=None, store=kind()) as nodes:
+            nodes.start("n1")
+            await trio.sleep(30)
+
+    run(scenario)
+    assert caplog.text.count(reason) == 1
+
+
+def test_outage_of_the_whole_store_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(sim: Simulation, store: MemoryStore) -> None:
+        async with formed(sim, store, ["n1"]):
+            sim.host("n1").lose_store()
+            await trio.sleep(30)
+
+    run(scenario)
+    assert caplog.text.count("does not reach the store") == 1
+
+
+def test_members_that_have_lost_the_store_stop_when_a_new_node_replaces_them(caplog: pytest.LogCaptureFixture) -> None:
+    """C12: otherwise, they would answer from old states. The log does not blame different stores."""
+
+    async def scenario(sim: Simulation, store: MemoryStore) -> None:
+        async with formed(sim, store, THREE) as nodes:
+            await deposit_all(nodes.systems["n1"])
+            repairs = [sim.host(name).lose_store() for name in THREE]
+            await nodes.form("n4")
+            assert await deposit_all(nodes.systems["n4"]) == {2}
+            assert [nodes.systems[name].members for name in THREE] == [(), (), ()]
+            for repair in repairs:
+                repair()
+            await nodes.wait_formed(*THREE, "n4")
+            assert await deposit_all(nodes.systems["n1"]) == {3}
+
+    run(scenario)
+    assert "give all nodes the same store" not in caplog.text
