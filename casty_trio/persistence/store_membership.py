@@ -23,7 +23,7 @@ from casty_trio.cluster.table_watcher import INTERVAL, LATE_AFTER, TableWatcher
 from casty_trio.errors import StoreUnavailableError
 from casty_trio.logs import LOG_PERIOD
 from casty_trio.model.member import MemberStatus
-from casty_trio.model.member_table import MemberChange, MemberTable
+from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.persistence.sqlite_store import SqliteStore
 from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.remote.admission import is_loopback
@@ -266,8 +266,15 @@ class StoreMembership:
             )
             log.error(text, *strangers[0], self._calls.store)
         else:
-            problems = ", ".join(f"{row} ({self._cluster.dial_error(row.address) or 'no answer'})" for row in members[:5])
+            problems = ", ".join(f"{row} ({self._contact_with(row)})" for row in members[:5])
             text = "waiting until a member in the store admits this node, or until all of them have stopped: %s"
             may_be_remote = not isinstance(self._calls.store, SqliteStore)
             has_loopback = any(is_loopback(row.host) for row in self.table.rows)
-            log.warning(text, problems + (LOOPBACK_HINT if may_be_remote and has_loopback else ""))
+            needs_hint = may_be_remote and has_loopback and not any(map(self._is_connected, members))
+            log.warning(text, problems + (LOOPBACK_HINT if needs_hint else ""))
+
+    def _is_connected(self, row: MemberRow) -> bool:
+        return self._cluster.node.peers.connection_to(row.address, row.uid) is not None
+
+    def _contact_with(self, row: MemberRow) -> str:
+        return "connected" if self._is_connected(row) else self._cluster.dial_error(row.address) or "no answer"

@@ -26,6 +26,8 @@ MESSAGES = [
     messages.Pong(1),
     messages.Probe(1, 2),
     messages.ProbeAnswer(1, 2, alive=True),
+    messages.CounterStandsStill(),
+    messages.Replaced(),
 ]
 
 

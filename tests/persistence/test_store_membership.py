@@ -536,3 +536,4 @@ def test_members_that_have_lost_the_store_stop_when_a_new_node_replaces_them(cap
 
     run(scenario)
     assert "give all nodes the same store" not in caplog.text
+    assert "n1 at n1:2000 (connected)" in caplog.text
