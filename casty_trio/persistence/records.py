@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 import msgspec
+import trio
 
 from casty_trio.errors import StaleOwnerError
 from casty_trio.persistence.store import StateClaim, StateCommit, StateStore, StoredState
@@ -24,6 +25,9 @@ KINDS: Final = (PROJECTIONS, DELETED_EVENTS[0])
 MOST_CLAIMS: Final = 10
 """How often `update_record` claims a row that others claim, too."""
 
+FIRST_PAUSE: Final = 0.02
+"""The longest pause before the second claim, in seconds. It doubles, because nodes that claim in turns all fail."""
+
 
 def decode_record(row: StoredState | None, cls: type[T]) -> T | None:
     """Return the value in a row; None if there is none."""
@@ -41,8 +45,9 @@ async def update_record(store: StateStore, claim: StateClaim, cls: type[T], upda
     Raises:
         StaleOwnerError: others keep claiming the row.
     """
-    for _ in range(MOST_CLAIMS):
+    for attempt in range(MOST_CLAIMS):
         [row] = await store.claim([claim])
         if row is not None and all(await store.commit([record_commit(claim, row, update(decode_record(row, cls)))])):
             return
+        await trio.sleep(FIRST_PAUSE * 2**attempt * (claim.number % 1_001) / 1_001)  # the number is random
     raise StaleOwnerError(f"the {claim.kind} {claim.entity_id!r} cannot be changed, because others keep changing it")

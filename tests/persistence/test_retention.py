@@ -136,3 +136,20 @@ def test_retention_needs_a_store() -> None:
                 nodes.systems["n1"].spawn(sharded, "till")
 
     simulate(scenario, 1)
+
+
+async def test_nodes_that_delete_events_at_the_same_time_find_the_store_available(
+    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    store, ids = MemoryStore(), [f"till-{number}" for number in range(12)]
+
+    async def run(entity_id: str) -> None:
+        async with ActorSystem(store=store) as system:
+            sell(system.spawn(till(entity_id, retention=0)), 1, 10)
+            await trio.sleep(60)
+
+    async with trio.open_nursery() as nursery:
+        for entity_id in ids:
+            nursery.start_soon(run, entity_id)
+    assert [await revisions(store, each) for each in ids] == [[]] * len(ids)
+    assert "unavailable" not in caplog.text
