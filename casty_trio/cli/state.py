@@ -411,11 +411,11 @@ async def _events(
 
 
 def parse_entity(text: str) -> tuple[str, str]:
-    """Return the kind and the id in ``TYPE/ID``."""
+    """Return the kind and the id in ``TYPE/ID``. The rows of shared data have the type ``shared data``."""
     kind, slash, entity_id = text.partition("/")
     if not slash or not entity_id:
         raise SettingsError(f"{text!r} is not an entity: write TYPE/ID, or /ID for an actor that is no entity")
-    return kind, entity_id
+    return (storage.KIND if f"/{kind}" == storage.KIND else kind), entity_id
 
 
 def _key(row: StateSummary | StoredEvent | StoredMessage) -> dict[str, str]:

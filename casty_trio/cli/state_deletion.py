@@ -11,6 +11,7 @@ import trio
 
 from casty_trio.cli.state import BATCH, STORE, parse_entity, use_store
 from casty_trio.cli.state_messages import visit_actors, visit_messages
+from casty_trio.data import storage
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError
 from casty_trio.persistence.store import SqlStore, StateStore, is_storable
@@ -53,7 +54,8 @@ def delete_actors(options: argparse.Namespace, env: Env) -> None:
         deleted = {each for each in keys if await store.delete(*each)}
         if not deleted:
             raise SettingsError(f"{options.store} has no state of {options.entity}")
-        if unconfirmed := await _wait_forgotten(store, deleted):
+        actors = {each for each in deleted if each[0] != storage.KIND}  # no node confirms a row of shared data
+        if unconfirmed := await _wait_forgotten(store, actors):
             sys.stderr.write(UNCONFIRMED.format(name=options.entity, count=unconfirmed))
 
     use_store(options, delete, writes=True)

@@ -214,7 +214,7 @@ SET revision = w.revision, last_commit = w.number,
     state = CASE w.state_revision WHEN -1 THEN e.state ELSE w.state END,
     state_revision = CASE w.state_revision WHEN -1 THEN e.state_revision ELSE w.state_revision END,
     empty_since = CASE
-        WHEN (w.state IS NULL AND w.state_revision = w.revision) OR (w.revision = e.revision AND e.empty_since IS NOT NULL)
+        WHEN w.state IS NULL AND (w.state_revision = w.revision OR (w.revision = e.revision AND e.empty_since IS NOT NULL))
         THEN {AGE_COUNTER}
     END
 """

@@ -591,10 +591,10 @@ def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
     for ask_id, _ in commit.answers:
         if database.execute("SELECT 1 FROM casty_answer WHERE ask = ?", (ask_id,)).fetchone():
             return False
-    is_empty = "? OR (revision = ? AND empty_since IS NOT NULL)"
+    is_empty = "? AND (? OR (revision = ? AND empty_since IS NOT NULL))"
     changes = f"revision = ?, last_commit = ?, empty_since = CASE WHEN {is_empty} THEN {AGE_COUNTER} END"
-    is_deleted = commit.state is None and commit.state_revision == commit.revision
-    values: list[object] = [commit.revision, commit.number, is_deleted, commit.revision]
+    sets_state = commit.state_revision == commit.revision
+    values: list[object] = [commit.revision, commit.number, commit.state is None, sets_state, commit.revision]
     if commit.state_revision != UNCHANGED:
         changes += ", state = ?, state_revision = ?"
         values += [commit.state, commit.state_revision]

@@ -14,6 +14,7 @@ import trio
 from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, StateStore
 from casty_trio.cli import state_deletion, state_messages
 from casty_trio.cli.commands import main
+from casty_trio.data import storage
 from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.store import MOST_ATTEMPTS, MOST_FAILURES, StateClaim, StateCommit, StoredMessage
 from casty_trio.serialization.state_codec import encode
@@ -126,6 +127,20 @@ def test_whole_type_is_deleted(location: str, capsys: Capture) -> None:
     assert [row[1] for row in state(capsys, "messages", location)] == ["order/1"]
     assert [row[1] for row in state(capsys, "timers", location)] == ["order/1"]
     assert state(capsys, "show", location, "cart/ann") == [["deleted"]]
+
+
+@pytest.mark.parametrize("contents", [[b"\xc1"], [None, b"\xc1"]], ids=["new", "filled again"])
+def test_damaged_row_of_shared_data_is_deleted(location: str, capsys: Capture, contents: list[bytes | None]) -> None:
+    async def damage(store: StateStore) -> None:
+        claim = StateClaim(storage.KIND, "007", 1)
+        await store.claim([claim])
+        for content in contents:
+            await store.commit([StateCommit(claim, revision=1, state=content, state_revision=1)])
+
+    use(location, damage)
+    assert main(("state", "delete", location, "shared data/007")) == 0
+    assert capsys.readouterr().err == ""
+    assert state(capsys, "show", location, "shared data/007") == [["deleted"]]
 
 
 def person(entity_id: str) -> Behavior[Do]:
