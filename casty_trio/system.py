@@ -376,7 +376,7 @@ class ActorSystem(System):
         self._runtime.check_running()
         return await self._runtime.require_persistence().projections()
 
-    async def reset_projection(self, name: str) -> None:
+    async def reset_projection(self, name: str, *, force: bool = False) -> None:
         """Let a projection begin again with its ``on_reset`` and the first event; see `Behaviors.projection`.
 
         The call returns when the reset is stored, and waits while the store is unavailable. A running projection begins
@@ -384,10 +384,11 @@ class ActorSystem(System):
 
         Parameters:
             name: the name under which the projection was spawned.
+            force: whether to reset it although an ``event_retention`` has deleted events.
 
         Raises:
             UnknownActorError: no projection with this name has run on the store.
-            UsageError: the system has no store.
+            UsageError: the system has no store, or old events were deleted.
             SystemClosedError: outside the system's block.
 
         Examples:
@@ -395,7 +396,7 @@ class ActorSystem(System):
         """
         self._runtime.check_running()
         check_text("name", name)
-        await self._runtime.require_persistence().reset_projection(name)
+        await self._runtime.require_persistence().reset_projection(name, force)
 
     def store_statistics(self) -> StoreStatistics:
         """Return counters for the store of durable actors.

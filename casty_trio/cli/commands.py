@@ -583,14 +583,16 @@ async def _run_program(system: ClusteredActorSystem, program: Any, options: argp
         if inspect.isawaitable(begun):
             await begun
     if options.ready_file is not None:
-        await keep_ready_file(system, options.ready_file)
+        await keep_ready_file(system, options.ready_file, must_join=options.store is not None)
     await trio.sleep_forever()
 
 
-async def keep_ready_file(system: ClusteredActorSystem, path: Path) -> None:
+async def keep_ready_file(system: ClusteredActorSystem, path: Path, *, must_join: bool = False) -> None:
     """Create the ready file. Delete it while the node is in no cluster any more, and when this function is cancelled.
 
     The file is checked regularly, because the monitor deletes it while the event loop is blocked.
+
+    Without ``must_join``, the node is ready before it has joined for the first time: a discovery may find only ready nodes.
     """
 
     def update(*, ready: bool) -> None:
@@ -599,11 +601,10 @@ async def keep_ready_file(system: ClusteredActorSystem, path: Path) -> None:
         elif not path.exists():
             path.touch()
 
-    has_joined = False  # a node may be ready before it has joined for the first time
     try:
         while True:
-            has_joined = has_joined or bool(system.members)
-            update(ready=bool(system.members) or not has_joined)
+            must_join = must_join or bool(system.members)
+            update(ready=bool(system.members) or not must_join)
             await trio.sleep(BEAT)
     finally:
         update(ready=False)

@@ -33,7 +33,7 @@ from casty_trio.persistence.copying import copy_store
 from casty_trio.persistence.directory import existing_table, rotate_secret
 from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.postgres_store import PostgresStore
-from casty_trio.persistence.projections import list_projections, reset_projection
+from casty_trio.persistence.projections import list_projections, problem_of_reset, reset_projection
 from casty_trio.persistence.sqlite_store import SqliteStore
 from casty_trio.persistence.store import MOST_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
 from casty_trio.serialization import refs, state_codec
@@ -89,6 +89,7 @@ def add_state_commands(commands: Any) -> Any:
     projections.add_argument("--json", action="store_true", help="as JSON, for programs")
     projections.add_argument("--reset", metavar="NAME", help="let a projection begin again with the first event")
     projections.add_argument("--remove", metavar="NAME", help="forget a projection that no node runs any more")
+    parsers["projections"].add_argument("--force", action="store_true", help="reset it although old events were deleted")
     events = parsers["events"]
     events.add_argument("entity", nargs="?", metavar="TYPE/ID", help="the actor; without it, all")
     events.add_argument("--tag", help="only events with this tag")
@@ -293,6 +294,8 @@ def show_projections(options: argparse.Namespace, env: Env) -> None:
     async def change(store: StateStore) -> bool:
         if options.reset is None:
             return await store.delete(records.PROJECTIONS, options.remove)
+        if not options.force and (problem := await problem_of_reset(store)):
+            raise SettingsError(f"{problem}: add --force if {options.reset!r} does not need them")
         return await reset_projection(store, options.reset, env.uid())
 
     if options.reset is None and options.remove is None:

@@ -48,12 +48,14 @@ class MemberTable(msgspec.Struct, frozen=True):
         cluster: id of the cluster that was founded last; 0 if there was none.
         secrets: the secrets that nodes accept.
         rows: sorted by uid.
+        other_system: the name of another system that has rows in the same store; empty if there is none.
     """
 
     version: int = 0
     cluster: int = 0
     secrets: tuple[str, ...] = ()
     rows: tuple[MemberRow, ...] = ()
+    other_system: str = ""
 
     def __repr__(self) -> str:
         return f"<MemberTable version={self.version} cluster={self.cluster} rows={self.rows}>"  # without the secrets

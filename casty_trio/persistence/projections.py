@@ -25,7 +25,7 @@ from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.projection import Projection, ProjectionStatus
 from casty_trio.model.restart_strategies import OneForOneStrategy
 from casty_trio.persistence.event_reader import EventReader
-from casty_trio.persistence.records import PROJECTIONS, decode_record, record_commit, update_record
+from casty_trio.persistence.records import DELETED_EVENTS, PROJECTIONS, decode_record, record_commit, update_record
 from casty_trio.persistence.store import StateClaim, StateStore, StoredState
 from casty_trio.persistence.store_calls import BATCH, StoreCalls
 
@@ -178,6 +178,13 @@ async def list_projections(store: StateStore, now: float) -> tuple[ProjectionSta
             waiting = await store.events(progress.tag, progress.position, 1)
             found.append(ProjectionStatus(name, progress.position, max(0.0, now - waiting[0].at) if waiting else 0.0))
     return tuple(found)
+
+
+async def problem_of_reset(store: StateStore) -> str:
+    """The reason why a projection that is reset may lack events; empty if the store has deleted no old events."""
+    kinds = sorted(decode_record(await store.read(*DELETED_EVENTS), dict[str, int]) or ())
+    names = ", ".join(repr(kind) if kind else "an actor that is no entity" for kind in kinds)
+    return f"the event_retention of {names} has deleted events, which a read model would lack after a reset" if kinds else ""
 
 
 async def reset_projection(store: StateStore, name: str, number: int) -> bool:

@@ -48,7 +48,7 @@ from casty_trio.persistence.attempts import Attempts
 from casty_trio.persistence.cleanup import Cleanup
 from casty_trio.persistence.durable_actor import MOST_MESSAGES, UNCLEAR, Change, ChangeQueue, DurableActor, DurableState, Key
 from casty_trio.persistence.event_reader import EventReader, check_tag
-from casty_trio.persistence.projections import list_projections, projection_actor, reset_projection
+from casty_trio.persistence.projections import list_projections, problem_of_reset, projection_actor, reset_projection
 from casty_trio.persistence.retention import EventRetention
 from casty_trio.persistence.snapshot_cache import origin_of
 from casty_trio.persistence.store import (
@@ -180,8 +180,10 @@ class PersistenceService:
         """See `ActorSystem.projections`."""
         return await self._calls.retry(lambda: list_projections(self._store, self._runtime.env.wall_time()))
 
-    async def reset_projection(self, name: str) -> None:
+    async def reset_projection(self, name: str, force: bool) -> None:
         """See `ActorSystem.reset_projection`."""
+        if not force and (problem := await self._calls.retry(partial(problem_of_reset, self._store))):
+            raise UsageError(f"{problem}: pass force=True if {name!r} does not need them")
         if not await self._calls.retry(partial(reset_projection, self._store, name, self._calls.new_number())):
             raise UnknownActorError(f"no projection with the name {name!r} has run on this store")
 

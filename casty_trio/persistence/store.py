@@ -657,7 +657,8 @@ def claimed_state(*columns: Any) -> StoredState:
 
 
 MEMBERS: Final = """
-SELECT c.version, c.id, c.secrets, m.uid, m.host, m.port, m.node_id, m.roles, m.joined, m.counter
+SELECT c.version, c.id, c.secrets, (SELECT coalesce(min(o.system), '') FROM casty_member o WHERE o.system <> c.system),
+    m.uid, m.host, m.port, m.node_id, m.roles, m.joined, m.counter
 FROM casty_cluster c LEFT JOIN casty_member m ON m.system = c.system WHERE c.system = ? ORDER BY m.uid
 """
 
@@ -716,13 +717,13 @@ class SqlStore(StateStore):
         found = await self._execute(MEMBERS, system)
         if not found:
             return MemberTable()
-        version, cluster, secrets, *_ = found[0]
+        version, cluster, secrets, other_system, *_ = found[0]
         rows = [
             MemberRow(uid, host, port, node_id, msgspec.json.decode(roles, type=tuple[str, ...]), joined, counter)
             for *_, uid, host, port, node_id, roles, joined, counter in found
             if uid is not None
         ]
-        return MemberTable(version, cluster, tuple(secrets.split()), tuple(rows))
+        return MemberTable(version, cluster, tuple(secrets.split()), tuple(rows), other_system)
 
     async def increase_counter(self, uid: int) -> None:
         await self._execute("UPDATE casty_member SET counter = counter + 1 WHERE uid = ? RETURNING 1", uid)

@@ -160,6 +160,7 @@ class StoreMembership:
             return None
         if self.table.cluster not in (0, table.cluster):
             self._former_cluster = self.table.cluster
+        self._log_other_system(table)
         self._watcher.observe(began, now(), table, increased=increases)
         self._former_uids &= {row.uid for row in table.rows}
         for callback in self.on_read:
@@ -234,7 +235,7 @@ class StoreMembership:
         removal = self._watcher.removal(self._cluster.downed | self._former_uids)
         return removal or self._watcher.change_as_member(view, self._cluster.suspects())
 
-    # --- Nodes with other stores --------------------------------------------------------------------------------------
+    # --- Nodes of other clusters --------------------------------------------------------------------------------------
 
     def _strangers(self) -> list[Address]:
         """The seeds that run and have no row. If this node founded a cluster, there would be two with different states."""
@@ -246,6 +247,14 @@ class StoreMembership:
         own, listed, seeds = self._watcher.own_row, {row.address for row in self.table.rows}, self._cluster.gossip.seeds
         are_listed = bool(seeds) and listed.issuperset(seeds)
         return self._cluster.has_seeds and not are_listed and (own is None or not own.counter)
+
+    def _log_other_system(self, table: MemberTable) -> None:
+        if table.other_system not in ("", self.table.other_system):
+            text = (
+                "%r also has nodes of the system %r, and this system is %r. The two clusters take actors of the same type from "
+                "each other: correct the name, or give each system its own store"
+            )
+            self._cluster.node.cluster_log.error(text, self._calls.store, table.other_system, self._runtime.name)
 
     def _log_other_clusters(self, began: float) -> None:
         own_clusters = (0, self.table.cluster, self._former_cluster)

@@ -657,6 +657,7 @@ async def _check_concurrent_members(one: StateStore, other: StateStore) -> None:
             nursery.start_soon(add, one, version, 100 + 2 * version)
             nursery.start_soon(add, other, version, 101 + 2 * version)
     found = [row.uid for row in (await one.members("contested")).rows]
+    _expect((await one.members("shop")).other_system, "contested", "members() names another system that has rows")
     _require(found == accepted and len(found) == 10, "of two concurrent changes of the members, one is accepted")
 
 

@@ -291,7 +291,8 @@ class StoredSecret(SharedSecret):
     """
 
     remedy: str = (
-        "its secret is not the stored one, so both ends probably have different stores, or only one of them has secret="
+        "its secret is not the stored one. Unless the secret was just rotated, the two ends have different stores, or only "
+        "one of them has secret="
     )
 
     def __init__(self, *, is_required: bool = True) -> None:

@@ -11,11 +11,13 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
 import trio
 
+from casty_trio import MemoryStore
 from casty_trio.cli.commands import address, keep_ready_file, main
 from casty_trio.model.entity import shard_of
 from casty_trio.testing import Simulation, simulate
@@ -292,6 +294,25 @@ def test_ready_file_does_not_exist_while_a_node_that_joins_again_is_in_no_cluste
 
     simulate(scenario, 1)
     assert not ready.exists()
+
+
+def test_node_that_cannot_open_its_store_is_not_ready(tmp_path: Path) -> None:
+    """Otherwise, a rolling update with a wrong password would replace all healthy nodes."""
+    ready = tmp_path / "ready"
+
+    async def scenario(sim: Simulation) -> None:
+        reach_store = sim.host("n1").lose_store()
+        async with cluster(sim, store=MemoryStore()) as nodes, trio.open_nursery() as nursery:
+            nodes.start("n1")
+            nursery.start_soon(partial(keep_ready_file, await nodes.wait_started("n1"), ready, must_join=True))
+            await trio.sleep(10)
+            assert not ready.exists()
+            reach_store()
+            await trio.sleep(3)
+            assert ready.exists()
+            nursery.cancel_scope.cancel()
+
+    simulate(scenario, 1, quiet=True)
 
 
 @pytest.mark.slow

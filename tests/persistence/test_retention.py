@@ -90,6 +90,21 @@ async def test_retention_waits_for_a_projection_that_is_behind(
     assert "may miss events" not in caplog.text
 
 
+async def test_projection_is_reset_only_by_force_after_events_were_deleted(autojump_clock: MockClock) -> None:
+    sales = Sales()
+    async with ActorSystem(store=MemoryStore()) as system:
+        system.spawn(sales.projection(), "sales")
+        sell(system.spawn(till("a", retention=0)), 1, 12)
+        await trio.sleep(60)
+        with pytest.raises(UsageError, match="has deleted events, which a read model would lack after a reset: pass force"):
+            await system.reset_projection("sales")
+        await trio.sleep(5)
+        assert sales.numbers == list(range(1, 13))
+        await system.reset_projection("sales", force=True)
+        await trio.sleep(5)
+        assert sales.numbers == [11, 12]
+
+
 async def test_projection_that_holds_back_the_retention_is_reported(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
