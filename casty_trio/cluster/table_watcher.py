@@ -35,7 +35,7 @@ STILL_AFTER: Final = 6
 """Increments of this node after which an unchanged counter of another node stands still."""
 
 LATE_AFTER: Final = 2.5
-"""Seconds from the start of an increment after which the next one is late, and the table of that time confirms nothing. It
+"""Seconds after an increment after which the next one is late, and after a read after which its table confirms nothing. It
 is less than the shortest `removal_margin`."""
 
 
@@ -85,12 +85,11 @@ class TableWatcher:
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 
-    def observe(self, began: float, now: float, table: MemberTable, *, increased: bool) -> None:
+    def observe(self, now: float, table: MemberTable, *, increased: bool) -> None:
         """Take in a table.
 
         Parameters:
-            began: when the calls of the store began.
-            now: when they ended.
+            now: when the calls of the store have ended.
             table: the table.
             increased: whether the first call has increased the counter of this node.
         """
@@ -106,7 +105,7 @@ class TableWatcher:
             for row in table.rows
         }
         if own is not None and (increased or own.uid not in before):
-            self._increased_at = began
+            self._increased_at = now
 
     def restart_counts(self) -> None:
         """A call of the store has failed or was late. Other nodes may have had the same problem."""

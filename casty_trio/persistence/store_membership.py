@@ -131,7 +131,7 @@ class StoreMembership:
             self._watcher.restart_counts()
             self._note_problem(str(error) or f"it has not answered for {ROUND_TIMEOUT:g} s")
             return
-        if (seconds := trio.current_time() - began) > LATE_AFTER / 2:  # two of these rounds make an increment late
+        if (seconds := trio.current_time() - began) > LATE_AFTER:
             self._note_problem(f"its calls take {seconds:.1f} s, which is too slow")
         elif increases:
             self._bad_rounds = 0
@@ -161,7 +161,7 @@ class StoreMembership:
         if self.table.cluster not in (0, table.cluster):
             self._former_cluster = self.table.cluster
         self._log_other_system(table)
-        self._watcher.observe(began, now(), table, increased=increases)
+        self._watcher.observe(now(), table, increased=increases)
         self._former_uids &= {row.uid for row in table.rows}
         for callback in self.on_read:
             callback()
@@ -251,8 +251,8 @@ class StoreMembership:
     def _log_other_system(self, table: MemberTable) -> None:
         if table.other_system not in ("", self.table.other_system):
             text = (
-                "%r also has nodes of the system %r, and this system is %r. The two clusters take actors of the same type from "
-                "each other: correct the name, or give each system its own store"
+                "%r also has nodes of the system %r, and this system is %r. The two clusters take actors of the same type "
+                "from each other: correct the name, or give each system its own store"
             )
             self._cluster.node.cluster_log.error(text, self._calls.store, table.other_system, self._runtime.name)
 

@@ -505,7 +505,7 @@ class ForbiddenTable(MemoryStore):
 
 class SlowTable(MemoryStore):
     async def members(self, system: str) -> MemberTable:
-        await trio.sleep(1.5)
+        await trio.sleep(3)
         return await super().members(system)
 
 
