@@ -61,15 +61,22 @@ def projection_actor(
     """
 
     async def run(ctx: ActorContext[Any]) -> None:
+        last = Progress()  # for a projection without a row
         while True:
             claim = StateClaim(PROJECTIONS, name, calls.new_number(), member=member())
             row = await calls.claim(f"the projection {name!r}", claim)
-            progress = decode_record(row, Progress) or Progress()
-            await ProjectionRun(projection, calls, claim, row, read_after(progress.position)).run()
-            progress = decode_record(await calls.retry(partial(calls.store.read, PROJECTIONS, name)), Progress) or Progress()
-            if progress.position:
+            present = ProjectionRun(
+                projection, calls, claim, row, read_after((decode_record(row, Progress) or last).position)
+            )
+            await present.run()
+            last = Progress(present.position)
+            progress = decode_record(await calls.retry(partial(calls.store.read, PROJECTIONS, name)), Progress)
+            if progress is None:
+                ctx.log.warning("the projection was removed while it runs, so it continues: stop it first")
+            elif progress.position:
                 raise StaleOwnerError(f"another system runs the projection {name!r}, too, or this node is down")
-            ctx.log.info("the projection was reset, and begins with the first event")
+            else:
+                ctx.log.info("the projection was reset, and begins with the first event")
 
     def begin(ctx: ActorContext[Any]) -> Behavior[Any]:
         ctx.start_soon(run, ctx)
@@ -102,7 +109,7 @@ class ProjectionRun:
         self._saved: int | None = None
 
     @property
-    def _position(self) -> int:
+    def position(self) -> int:
         """The position up to which all events are handled or skipped."""
         return self._reader.position if self._unhandled is None else self._unhandled - 1
 
@@ -125,7 +132,7 @@ class ProjectionRun:
             raise failure
 
     async def _handle_events(self) -> None:
-        if self._position == 0 and self._projection.on_reset is not None:
+        if self.position == 0 and self._projection.on_reset is not None:
             await _call(self._projection.on_reset)
         async for stored in self._reader:
             self._unhandled = stored.position
@@ -143,14 +150,14 @@ class ProjectionRun:
                 run.cancel()
 
     async def _save_at_end(self) -> None:
-        if self._position != self._saved:
+        if self.position != self._saved:
             scope = trio.CancelScope(shield=True, deadline=trio.current_time() + LAST_SAVE_TIMEOUT)
             with scope, suppress(StoreUnavailableError, SystemClosedError):  # the next run handles some events again
                 await self._calls.attempt("commit", self._save)
 
     async def _save(self) -> bool:
         """Store the position if it has changed. Returns whether the claim is still valid."""
-        position, store = self._position, self._calls.store
+        position, store = self.position, self._calls.store
         if position == self._saved:
             row = await store.read(PROJECTIONS, self._claim.entity_id)
             return row is not None and row.last_commit == self._claim.number

@@ -10,6 +10,7 @@ from trio.testing import MockClock
 
 from casty_trio import ActorSystem, Behaviors, MemoryStore, SettingsError, StateRecovered, UsageError
 from casty_trio.persistence import retention
+from casty_trio.persistence.records import PROJECTIONS
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import cluster
 from tests.persistence.tills import Sales, Sold, sell, till, till_entity
@@ -103,6 +104,21 @@ async def test_projection_is_reset_only_by_force_after_events_were_deleted(autoj
         await system.reset_projection("sales", force=True)
         await trio.sleep(5)
         assert sales.numbers == [11, 12]
+
+
+async def test_running_projection_that_is_removed_keeps_its_read_model(autojump_clock: MockClock) -> None:
+    """Otherwise, it would begin again, without the deleted events."""
+    store, sales = MemoryStore(), Sales()
+    async with ActorSystem(store=store) as system:
+        system.spawn(sales.projection(), "sales")
+        ref = system.spawn(till("a", retention=0))
+        sell(ref, 1, 12)
+        await trio.sleep(60)
+        await store.delete(PROJECTIONS, "sales")
+        await trio.sleep(5)
+        ref.tell(13)
+        await trio.sleep(5)
+    assert sales.numbers == list(range(1, 14))
 
 
 async def test_projection_that_holds_back_the_retention_is_reported(
