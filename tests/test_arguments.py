@@ -357,7 +357,12 @@ METHODS: list[MethodRow] = [
     ("capacity", read_events_with_capacity, *whole_number(1)),
     ("event_type", read_events_of_type, *NO_EVENTS),
     ("mailbox", spawn_with_mailbox, *of_class("casty_trio.model.context.Mailbox")),
-    ("the delay of timer 'tick'", in_an_actor(lambda ctx, value: ctx.timers.once("tick", value, "now")), *REQUIRED),
+    (
+        "the delay of timer 'tick'",
+        in_an_actor(lambda ctx, value: ctx.timers.once("tick", value, "now")),
+        "seconds",
+        [*NO_NUMBERS, None],
+    ),
     ("the interval of timer 'tick'", in_an_actor(lambda ctx, value: ctx.timers.periodic("tick", value, "now")), *POSITIVE),
 ]
 

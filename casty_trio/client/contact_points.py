@@ -165,7 +165,7 @@ class ContactFinder:
         if not is_first:
             raise self._with_notes(ReconnectTimeoutError(f"there was no contact to {name} for {timeout:g} s"), errors)
         places = ", ".join(format_address(*contact) for contact in self.points)
-        places = places or f"none is known: {errors.pop('discovery', 'the discovery was not called')}"
+        places = places or f"none is known: {errors.get('discovery', 'the discovery was not called')}"
         text = f"no contact point of {name} answered within {timeout:g} s: {places}"
         raise self._with_notes(ConnectError(text), errors)
 

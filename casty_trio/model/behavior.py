@@ -384,7 +384,7 @@ class Behaviors:
         This also cancels the timers that earlier handlers have stored.
 
         Parameters:
-            events: whether to delete everything else about the actor, too: its events, its stored replies, and the stored
+            events: whether to delete everything else about the actor, too: its events, and the stored
                 messages that wait for it or were set aside. If a stored message causes the deletion, later ones stay. An
                 entity then stops without its ``stop_message``, and is no longer remembered. By default, the events stay in
                 the store, for `ActorSystem.persisted_events`.

@@ -26,7 +26,6 @@ from casty_trio.persistence.store import (
     KEEP_FIRST_DUE,
     LAST_POSITION,
     MOST_ERASED,
-    MOST_ERASED_REPLIES,
     MOST_FAILURES,
     MOST_FORGOTTEN,
     REMOVE_DELETIONS,
@@ -87,8 +86,7 @@ CREATE INDEX IF NOT EXISTS casty_message_waiting ON casty_message (due, position
 CREATE INDEX IF NOT EXISTS casty_message_timer_due ON casty_message (due, position) WHERE name <> '';
 CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, coalesce(first_due, due), position)
     WHERE name <> '';
-CREATE TABLE IF NOT EXISTS casty_answer (ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL, kind text, id text);
-CREATE INDEX IF NOT EXISTS casty_answer_actor ON casty_answer (kind, id) WHERE kind IS NOT NULL;
+CREATE TABLE IF NOT EXISTS casty_answer (ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL);
 CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at);
 CREATE TABLE IF NOT EXISTS casty_age (id integer PRIMARY KEY, seconds bigint NOT NULL);
 CREATE TABLE IF NOT EXISTS casty_cluster (
@@ -245,8 +243,7 @@ CHANGE_ONE_ROW: Final = f"""
 
 ADD_ANSWERS: Final = f"""
 , stored_answers AS (
-    INSERT INTO casty_answer (ask, reply, at, kind, id)
-    SELECT ask, reply, {AGE_COUNTER}, kind, id FROM answered JOIN accepted USING (n)
+    INSERT INTO casty_answer (ask, reply, at) SELECT ask, reply, {AGE_COUNTER} FROM answered JOIN accepted USING (n)
 )
 """
 
@@ -343,10 +340,6 @@ ERASE: Final = f"""
     SELECT kind, id, (SELECT max(revision) FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id)) FROM deleted d
     WHERE d.until > 0 AND (SELECT true FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) LIMIT 1 OFFSET {MOST_ERASED})
     ON CONFLICT (kind, id) DO UPDATE SET revision = excluded.revision
-), erased_replies AS (
-    UPDATE casty_answer SET reply = '', kind = NULL, id = NULL WHERE ask = ANY(ARRAY(SELECT unnest(ARRAY(
-        SELECT ask FROM casty_answer x WHERE (x.kind, x.id) = (d.kind, d.id) LIMIT {MOST_ERASED_REPLIES}
-    )) FROM deleted d WHERE d.until > 0)) RETURNING 1
 )
 """
 """It has no joins, for the same reason as `CHANGE_MESSAGES`. It does not see the rows that the same commit adds."""
@@ -361,7 +354,7 @@ WITH deleted AS (SELECT %(kind)s::text AS kind, %(id)s::text AS id, {LAST_POSITI
     SELECT claim, revision, empty_since FROM casty_entity WHERE (kind, id) = (%(kind)s, %(id)s)
 ), found AS (
     SELECT WHERE EXISTS (SELECT FROM former WHERE empty_since IS NULL) OR EXISTS (TABLE forgotten)
-        OR EXISTS (TABLE erased_messages) OR EXISTS (TABLE erased_events) OR EXISTS (TABLE erased_replies)
+        OR EXISTS (TABLE erased_messages) OR EXISTS (TABLE erased_events)
 ), emptied AS (
     UPDATE casty_entity
     SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, state_revision = revision + 1,

@@ -32,7 +32,6 @@ from casty_trio.persistence.store import (
     KEEP_FIRST_DUE,
     LAST_POSITION,
     MOST_ERASED,
-    MOST_ERASED_REPLIES,
     MOST_FAILURES,
     MOST_FORGOTTEN,
     REMOVE_DELETIONS,
@@ -80,6 +79,9 @@ BUSY_TIMEOUT: Final = 10.0
 LOG_PAGES: Final = 200
 """Pages of the log after which SQLite copies them into the database. A commit takes twice as long while the log grows."""
 
+MOST_VALUES: Final = 50
+"""Answers in one statement. Each number of them needs another statement in the cache of the connection."""
+
 CALL_TIMEOUT: Final = 30.0
 """Seconds after which a call is given up, because the disk hangs."""
 
@@ -124,10 +126,7 @@ TABLES: Final = (
     "CREATE INDEX IF NOT EXISTS casty_message_due ON casty_message (due) WHERE name = ''",
     "CREATE INDEX IF NOT EXISTS casty_message_timer_due ON casty_message (due) WHERE name <> ''",
     f"CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, {FIRST_DUE}) WHERE name <> ''",
-    """CREATE TABLE IF NOT EXISTS casty_answer (
-        ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL, kind TEXT, id TEXT
-    ) WITHOUT ROWID""",
-    "CREATE INDEX IF NOT EXISTS casty_answer_actor ON casty_answer (kind, id) WHERE kind IS NOT NULL",
+    "CREATE TABLE IF NOT EXISTS casty_answer (ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL) WITHOUT ROWID",
     "CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at)",
     "CREATE TABLE IF NOT EXISTS casty_age (id INTEGER PRIMARY KEY, seconds INTEGER NOT NULL)",
     """CREATE TABLE IF NOT EXISTS casty_cluster (
@@ -203,7 +202,7 @@ class SqliteTables(SqlStore):
         return await self._transaction(lambda database: [_claim(database, claim) for claim in claims])
 
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
-        return await self._transaction(lambda database: [_commit(database, commit) for commit in commits])
+        return await self._transaction(lambda database: _commit_all(database, commits))
 
     async def release(self, claims: Sequence[StateClaim]) -> None:
         await self._transaction(lambda database: _release(database, claims))
@@ -439,26 +438,33 @@ class Database:
                 self.connection.execute("PRAGMA query_only = ON")
                 self._guard_files()
                 return
-            self.connection.execute("PRAGMA journal_mode = WAL")
+            self._open_lock_file()
+            with self._turn():  # SQLite does not wait if another connection changes the mode of a new file, too
+                self.connection.execute("PRAGMA journal_mode = WAL")
             self.connection.execute("PRAGMA synchronous = FULL")
             self.connection.execute("PRAGMA fullfsync = ON")  # macOS otherwise leaves the data in the cache of the disk
             self.connection.execute("PRAGMA secure_delete = ON")  # deleted values otherwise stay in free pages
             self.connection.execute(f"PRAGMA wal_autocheckpoint = {LOG_PAGES}")
-            path = self._guard_files()
-            if fcntl is not None and path:
-                opener = partial(os.open, mode=Path(path).stat().st_mode & 0o777)
-                self._lock_file = open(f"{path}-lock", "ab", opener=opener)  # noqa: SIM115 - `close` closes it
+            self._guard_files()
         except BaseException:
             self.close()
             raise
 
-    def _guard_files(self) -> str:
-        """Create the guard if there is a log. Return the path of the database without links; empty in memory."""
-        self.connection.execute("PRAGMA schema_version").fetchall()  # opens the log
+    def _real_path(self) -> str:
+        """The path of the database without links; empty in memory."""
         [(_, _, path), *_] = self.connection.execute("PRAGMA database_list")
-        if self.connection.execute("PRAGMA journal_mode").fetchall() == [("wal",)]:
-            self._guard = FileGuard(path)
         return str(path)
+
+    def _open_lock_file(self) -> None:
+        if fcntl is not None and (path := self._real_path()):
+            opener = partial(os.open, mode=Path(path).stat().st_mode & 0o777)
+            self._lock_file = open(f"{path}-lock", "ab", opener=opener)  # noqa: SIM115 - `close` closes it
+
+    def _guard_files(self) -> None:
+        """Create the guard if there is a log."""
+        self.connection.execute("PRAGMA schema_version").fetchall()  # opens the log
+        if self.connection.execute("PRAGMA journal_mode").fetchall() == [("wal",)]:
+            self._guard = FileGuard(self._real_path())
 
     def close(self) -> None:
         guard, self._guard = self._guard, None
@@ -583,14 +589,33 @@ def _release(database: sqlite3.Connection, claims: Sequence[StateClaim]) -> None
     database.executemany(f"UPDATE casty_entity SET claim = 0 WHERE {is_claimed}", rows)
 
 
+def _commit_all(database: sqlite3.Connection, commits: Sequence[StateCommit]) -> list[bool]:
+    """Store the changes that are accepted. This takes few statements, because each has to wait for Python's lock again."""
+    down = {member for member in {commit.claim.member for commit in commits} if _is_down(database, member)}
+    asks = [ask_id for commit in commits for ask_id, _ in commit.answers]
+    answered: set[str] = set()
+    for part in _parts(asks):
+        query = f"SELECT ask FROM casty_answer WHERE ask IN ({', '.join('?' * len(part))})"
+        answered.update(ask_id for (ask_id,) in database.execute(query, part))
+    accepted: list[bool] = []
+    answers: dict[str, bytes] = {}
+    for commit in commits:
+        is_repeated = any(ask_id in answered or ask_id in answers for ask_id, _ in commit.answers)
+        accepted.append(commit.claim.member not in down and not is_repeated and _commit(database, commit))
+        answers.update(commit.answers if accepted[-1] else ())
+    for part in _parts([*answers.items()]):
+        values = f"SELECT *, {AGE_COUNTER} FROM (VALUES {', '.join(['(?, ?)'] * len(part))})"
+        database.execute(f"INSERT INTO casty_answer {values}", [value for answer in part for value in answer])
+    return accepted
+
+
+def _parts(items: list[T]) -> list[list[T]]:
+    return [items[start : start + MOST_VALUES] for start in range(0, len(items), MOST_VALUES)]
+
+
 def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
     claim = commit.claim
     key = (claim.kind, claim.entity_id)
-    if _is_down(database, claim.member):
-        return False
-    for ask_id, _ in commit.answers:
-        if database.execute("SELECT 1 FROM casty_answer WHERE ask = ?", (ask_id,)).fetchone():
-            return False
     is_empty = "? AND (? OR (revision = ? AND empty_since IS NOT NULL))"
     changes = f"revision = ?, last_commit = ?, empty_since = CASE WHEN {is_empty} THEN {AGE_COUNTER} END"
     sets_state = commit.state_revision == commit.revision
@@ -608,9 +633,6 @@ def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
         insert = "INSERT INTO casty_event (kind, id, revision, at, event) VALUES (?, ?, ?, ?, ?)"
         position = database.execute(insert, (*key, revision, commit.at, event)).lastrowid
         database.executemany("INSERT OR IGNORE INTO casty_tag VALUES (?, ?)", [(tag, position) for tag in tags])
-    if commit.answers:
-        answers = [(*answer, *key) for answer in commit.answers]
-        database.executemany(f"INSERT INTO casty_answer VALUES (?, ?, {AGE_COUNTER}, ?, ?)", answers)
     _commit_messages(database, commit)
     _commit_running(database, commit)
     return True
@@ -658,8 +680,6 @@ def _erase(database: sqlite3.Connection, key: tuple[str, str], until: int) -> bo
     database.execute(f"DELETE FROM casty_event WHERE position IN ({events})", key)
     last_event = "SELECT kind, id, revision FROM casty_event WHERE kind = ? AND id = ? ORDER BY revision DESC LIMIT 1"
     database.execute(f"REPLACE INTO casty_erasure {last_event}", key)
-    asks = f"SELECT ask FROM casty_answer WHERE kind = ? AND id = ? LIMIT {MOST_ERASED_REPLIES}"
-    database.execute(f"UPDATE casty_answer SET reply = x'', kind = NULL, id = NULL WHERE ask IN ({asks})", key)
     return database.total_changes > before
 
 

@@ -228,9 +228,8 @@ class StateCommit(msgspec.Struct, frozen=True):
         cancels_timers: whether all timers of the actor are deleted before ``messages`` are added.
         erases_until: if it is not 0, the commit first erases the past of the actor. It deletes the events with their tags,
             the timers, the messages that are set aside, and the other messages up to this position. Earlier answers stay,
-            so that their asks are not handled again, but their replies become empty. Of a long history, the
-            commit may delete only the first 1 000 events and 10 000 replies: `StateStore.remove_empty` then deletes the
-            other events, and the other replies expire.
+            so that their asks are not handled again. Of a long history, the commit may delete only the first 1 000 events:
+            `StateStore.remove_empty` then deletes the others.
     """
 
     claim: StateClaim
@@ -617,8 +616,6 @@ RETURNING 1
 MOST_ERASED: Final = 1_000
 """The events of one actor that one transaction deletes. If there are more, ``casty_erasure`` has their last revision."""
 
-MOST_ERASED_REPLIES: Final = 10_000
-
 ERASED_EVENTS: Final = "FROM casty_event WHERE kind = %(kind)s AND id = %(id)s AND revision <= %(until)s"
 
 CONTINUE_ERASURE: Final = f"""
@@ -637,7 +634,6 @@ UPDATE casty_entity {MOVE_ROWS} AND (claim = 0 OR %(force)s)
     AND NOT EXISTS (SELECT 1 FROM casty_entity WHERE kind = %(kind)s AND id = %(id)s);
 UPDATE casty_event {MOVE_ROWS} AND {IS_MOVED};
 UPDATE casty_message {MOVE_ROWS} AND {IS_MOVED};
-UPDATE casty_answer {MOVE_ROWS} AND {IS_MOVED};
 UPDATE casty_erasure {MOVE_ROWS} AND {IS_MOVED};
 INSERT INTO casty_removed AS r (id, revision)
 SELECT 1, revision FROM casty_entity WHERE kind = %(kind)s AND id = %(id)s AND {IS_MOVED}

@@ -210,9 +210,8 @@ async def _find_past(store: StateStore, claim: StateClaim) -> list[bytes]:
     messages = [each.message for each in (*await store.messages([key], 10), *aside)]
     events = [each.event for each in await store.replay(*key, 0, 10)]
     _expect([each.event for each in await store.events(name, 0, 10)], events, "tags are deleted with their events")
-    reply = await store.answer(name)
-    _require(reply is not None, "an answer stays when its reply is erased")
-    return sorted(filter(None, [*messages, *events, reply]))
+    _expect(await store.answer(name), b"reply", "an answer stays until it expires, so that its ask is not handled again")
+    return sorted([*messages, *events])
 
 
 async def _check_message_lists(one: StateStore, other: StateStore) -> None:
@@ -233,15 +232,14 @@ async def _check_erasure(one: StateStore, other: StateStore) -> None:
         one,
         replace(_state(timers, 2, None), cancels_timers=True),
         replace(_state(some, 2, None), erases_until=first),
-        replace(_state(whole, 2, None), erases_until=LAST_POSITION, messages=(new_timer,), answers=(("e.0.1", b"new"),)),
+        replace(_state(whole, 2, None), erases_until=LAST_POSITION, messages=(new_timer,)),
     )
-    expected = [b"1", b"2", b"aside", b"event", b"reply"]
+    expected = [b"1", b"2", b"aside", b"event"]
     _expect(await _find_past(other, timers), expected, "cancels_timers deletes only the timers")
     _expect(await _find_past(other, some), [b"2"], "erases_until deletes all but later messages")
     _expect(await _find_past(other, whole), [b"new"], "erases_until keeps the messages of the same commit")
-    _expect(await other.answer("e.0.1"), b"new", "erases_until keeps the replies of the same commit")
     await one.delete(timers.kind, timers.entity_id)
-    _expect(await _find_past(other, timers), [], "delete() deletes events, messages and replies")
+    _expect(await _find_past(other, timers), [], "delete() deletes events and messages")
 
 
 async def _check_long_histories(one: StateStore, other: StateStore) -> None:

@@ -225,10 +225,10 @@ async def test_timers_started_after_the_end_of_an_actor_do_nothing(autojump_cloc
 
 @pytest.mark.parametrize("value", [-1.0, math.nan])
 async def test_timers_refuse_invalid_times(value: float) -> None:
-    """L13: 0 is invalid only for periodic timers."""
+    """L13: 0 and negative times are invalid only for periodic timers."""
     async with checked_system() as system:
         for call in (
-            lambda ctx: ctx.timers.once("t", value, "x"),
+            lambda ctx: ctx.timers.once("t", math.nan, "x"),
             lambda ctx: ctx.timers.periodic("t", value, "x"),
             lambda ctx: ctx.timers.periodic("t", 0, "x"),
         ):

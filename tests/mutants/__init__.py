@@ -268,7 +268,7 @@ MUTANTS = [
         "D12",
         "a projection skips the event at which its handler has failed",
         "persistence/test_projections.py::test_projection_gets_the_event_again_at_which_its_handler_has_failed",
-        ("ProjectionRun._position", "self._unhandled - 1", "self._unhandled"),
+        ("ProjectionRun.position", "self._unhandled - 1", "self._unhandled"),
     ),
     _mutant(
         "D13",

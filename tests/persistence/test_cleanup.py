@@ -125,6 +125,7 @@ def test_deletion_leaves_nothing_about_a_person(person: Person, way: Way) -> Non
             else:
                 await office.delete(way, "ann")
             await trio.sleep(1)
+            await store.forget_answers(-1)  # as the nodes do after ten minutes
             assert "secret" not in str(tables(store))
             assert await store.list_messages(None, 0, 10) == []
             assert await office.remembered() == ["bob"]

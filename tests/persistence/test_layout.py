@@ -313,3 +313,8 @@ async def test_order_of_texts_does_not_depend_on_the_operating_system() -> None:
     await identity_of(PostgresStore(database))
     columns = "information_schema.columns WHERE starts_with(table_name, 'casty_') AND table_name <> 'casty_store'"
     assert query(database, f"SELECT DISTINCT collation_name FROM {columns} AND data_type = 'text'") == [("C",)]
+
+
+async def test_nodes_that_start_together_open_a_new_file_without_an_error(tmp_path: Path) -> None:
+    for number in range(20):
+        assert len(await open_together(str(tmp_path / f"{number}.db"))) == 1

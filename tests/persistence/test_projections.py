@@ -22,7 +22,6 @@ from casty_trio import (
     UnknownActorError,
     UsageError,
 )
-from casty_trio.persistence.records import PROJECTIONS
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import cluster
 from tests.persistence.accounts import FaultyStore
@@ -128,19 +127,6 @@ async def test_projection_that_is_behind_cannot_overwrite_a_reset(autojump_clock
         await system.reset_projection("sales")
         await trio.sleep(10)
     assert sales.numbers == list(range(1, 51))
-
-
-async def test_projection_that_is_removed_while_it_runs_begins_again(autojump_clock: MockClock) -> None:
-    store, sales = MemoryStore(), Sales()
-    async with ActorSystem(store=store) as system:
-        system.spawn(sales.projection(), "sales")
-        sell(system.spawn(till("a")), 1, 3)
-        await trio.sleep(5)
-        sales.numbers.append(99)
-        await store.delete(PROJECTIONS, "sales")
-        await trio.sleep(5)
-        assert await system.projections() == (ProjectionStatus("sales", 3, 0.0),)
-    assert sales.numbers == [1, 2, 3]
 
 
 async def test_second_system_with_the_same_projection_is_reported(

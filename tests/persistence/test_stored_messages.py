@@ -857,8 +857,8 @@ def test_stored_timer_of_a_type_that_is_no_longer_durable_fires_at_its_time() ->
     async def scenario(sim: Simulation) -> None:
         nonlocal is_durable
         node = Node(sim, entity)
+        due = trio.current_time() + 100
         await node.run(tell("ann", "open", 1))
-        due = trio.current_time() + 99
         is_durable = False
         for text in "12":
             await node.run(tell("sender", text, 10))
@@ -1040,9 +1040,13 @@ def test_recipients_that_cannot_start_delay_the_messages_of_others_by_a_second_p
         claim, message = StateClaim("diary", "clock", 1), encode(("str", 1, "wake up"))
         recipients = (*(str(number) for number in range(100)), "good")
         messages = tuple(StoredMessage("diary", recipient, message) for recipient in recipients)
-        await node.store.claim([claim])
-        await node.store.commit([StateCommit(claim, 0, 1, messages=messages)])
-        await node.run(sleep(60))
+
+        async def store_messages(system: ClusteredActorSystem) -> None:
+            await node.store.claim([claim])
+            await node.store.commit([StateCommit(claim, 0, 1, messages=messages)])
+            await trio.sleep(60)
+
+        await node.run(store_messages)
 
     simulate(scenario, 1)
     assert 4 < received_at[0] < 8

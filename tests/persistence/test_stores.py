@@ -203,7 +203,6 @@ MISTAKES = {
     "deletes messages of other actors": ("id = ? AND name <> ''", "id = ?"),
     "keeps the rest of a long history": ("REPLACE INTO casty_erasure ", ""),
     "erases later messages": ("OR position <= ?", "OR ? > 0"),
-    "keeps erased replies": ("SET reply = x'', kind", "SET kind"),
     "removes rows of actors with events": ("kind LIKE '%/%' OR EXISTS", "kind LIKE '%/%' OR 0 AND EXISTS"),
     "removes rows of shards": ("kind LIKE '%/%' OR", ""),
     "forgets removed revisions": ("VALUES (1, max(?,", "VALUES (1, min(?,"),
