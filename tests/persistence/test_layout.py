@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
@@ -315,6 +316,15 @@ async def test_order_of_texts_does_not_depend_on_the_operating_system() -> None:
     assert query(database, f"SELECT DISTINCT collation_name FROM {columns} AND data_type = 'text'") == [("C",)]
 
 
-async def test_nodes_that_start_together_open_a_new_file_without_an_error(tmp_path: Path) -> None:
-    for number in range(20):
-        assert len(await open_together(str(tmp_path / f"{number}.db"))) == 1
+async def test_node_waits_for_another_one_that_prepares_a_new_file(tmp_path: Path) -> None:
+    """SQLite itself does not wait if two connections turn on its log at the same time."""
+    path = tmp_path / "new.db"
+    with closing(sqlite3.connect(path, isolation_level=None)) as other, Path(f"{path}-lock").open("ab") as turn:
+        fcntl.flock(turn, fcntl.LOCK_EX)
+        other.execute("BEGIN IMMEDIATE")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(identity_of, parse_store(path))
+            with trio.move_on_after(0.2):  # the nursery ends the test earlier if the store fails
+                await trio.sleep_forever()
+            other.execute("COMMIT")
+            fcntl.flock(turn, fcntl.LOCK_UN)
