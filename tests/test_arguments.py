@@ -361,7 +361,7 @@ METHODS: list[MethodRow] = [
         "the delay of timer 'tick'",
         in_an_actor(lambda ctx, value: ctx.timers.once("tick", value, "now")),
         "seconds",
-        [*NO_NUMBERS, None],
+        ["1", True, math.nan, None],
     ),
     ("the interval of timer 'tick'", in_an_actor(lambda ctx, value: ctx.timers.periodic("tick", value, "now")), *POSITIVE),
 ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import io
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
@@ -319,7 +320,7 @@ async def test_order_of_texts_does_not_depend_on_the_operating_system() -> None:
 async def test_node_waits_for_another_one_that_prepares_a_new_file(tmp_path: Path) -> None:
     """SQLite itself does not wait if two connections turn on its log at the same time."""
     path = tmp_path / "new.db"
-    with closing(sqlite3.connect(path, isolation_level=None)) as other, Path(f"{path}-lock").open("ab") as turn:
+    with closing(sqlite3.connect(path, isolation_level=None)) as other, io.FileIO(f"{path}-lock", "a") as turn:
         fcntl.flock(turn, fcntl.LOCK_EX)
         other.execute("BEGIN IMMEDIATE")
         async with trio.open_nursery() as nursery:
