@@ -603,9 +603,9 @@ def _commit_all(database: sqlite3.Connection, commits: Sequence[StateCommit]) ->
         is_repeated = any(ask_id in answered or ask_id in answers for ask_id, _ in commit.answers)
         accepted.append(commit.claim.member not in down and not is_repeated and _commit(database, commit))
         answers.update(commit.answers if accepted[-1] else ())
-    for part in _parts([*answers.items()]):
-        values = f"SELECT *, {AGE_COUNTER} FROM (VALUES {', '.join(['(?, ?)'] * len(part))})"
-        database.execute(f"INSERT INTO casty_answer {values}", [value for answer in part for value in answer])
+    for rows in _parts([*answers.items()]):
+        values = f"SELECT *, {AGE_COUNTER} FROM (VALUES {', '.join(['(?, ?)'] * len(rows))})"
+        database.execute(f"INSERT INTO casty_answer {values}", [value for answer in rows for value in answer])
     return accepted
 
 
