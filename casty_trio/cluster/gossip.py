@@ -256,8 +256,8 @@ class Gossip:
         Parameters:
             now: the time in seconds.
             table: the table.
-            began: when the read began. Only then does a missing row mean something.
-            known: the members of that time.
+            began: when the read began. A node that asked to join later may be missing from the table.
+            known: the members when the read began. Only these are down if their rows are missing.
         """
         former, self.table, own = self.table, table, table.row(self.me.uid)
         if self.view is not None:
@@ -318,6 +318,7 @@ class Gossip:
             return self._receive_outside(now, sender, message)
         match message:
             case Survey(cluster, size):
+                # With a store, all sizes are 0. A new node joins at the largest size, so members that can admit it add 1.
                 prefer_this_node = self.reaches_store and not cluster
                 answer = send_to(sender, SurveyAnswer(view.cluster, self._size() + prefer_this_node))
                 return [answer, *self._compare_clusters(now, sender, view, cluster, size)]

@@ -114,7 +114,7 @@ class ClusterService:
         required: how many nodes found a cluster together, this node included; None for a majority of the seeds.
         has_store: whether the node has a store, and so a row in its table of members.
         hosts_nothing: returns whether no shard and no singleton runs on this node.
-        on_changed: called when `state` or `have_store` has changed.
+        on_changed: called when `state` or `members_with_store` has changed.
         on_merged: called when a node has joined whose last cluster has yielded. That cluster may have used the same store.
         on_ended: called when this node is no longer a member.
 
@@ -128,7 +128,7 @@ class ClusterService:
         on_seeds_needed: called when the seeds should be looked up soon.
         on_table_needed: called when the table of members should be read soon.
         downed: the members that were declared down, until their rows are deleted.
-        have_store: the members that report that they reach the store, while this node does not.
+        members_with_store: the members that report that they reach the store, while this node does not.
         surveys: the nodes that have recently asked this node for its cluster, or answered it; only with a store.
     """
 
@@ -170,7 +170,7 @@ class ClusterService:
         self.on_seeds_needed: Callable[[], None] = lambda: None
         self.on_table_needed: Callable[[], None] = lambda: None
         self.downed: set[int] = set()
-        self.have_store: set[int] = set()
+        self.members_with_store: set[int] = set()
         self.surveys: dict[Address, LastSurvey] = {}
         self._table_read_at = -math.inf  # when the last read began that has found the row of this node
         self._suspects: tuple[float, tuple[int, ...]] | None = None  # time and result of the decision, if the store decides
@@ -196,7 +196,7 @@ class ClusterService:
         self._no_check_before = -math.inf
         rng, settings = runtime.env.rng, self._settings
         former = [member.address for member in self._former_members]
-        self.downed, self.have_store, self._suspects, self._table_read_at = set(), set(), None, -math.inf
+        self.downed, self.members_with_store, self._suspects, self._table_read_at = set(), set(), None, -math.inf
         self.gossip = Gossip(
             self.self_node, self._seeds, former, settings, rng, now, self._required, moves=moves, has_store=self._has_store
         )
@@ -337,8 +337,8 @@ class ClusterService:
         if not self.members:
             self._update_connections(self.state)
         self._finish_check_if_confirmed()
-        if self.have_store:
-            self.have_store = set()
+        if self.members_with_store:
+            self.members_with_store = set()
             self.node.cluster_log.info("this node reaches the store again")
             self._on_changed()
 
@@ -351,16 +351,16 @@ class ClusterService:
         side = [uid for uid in self.by_uid if uid not in uids and self._detector.answered_ping_sent_at(uid) >= since]
         return Suspects(frozenset(uids), frozenset(side))
 
-    def report_still(self, uids: Iterable[int]) -> None:
+    def report_still_counters(self, uids: Iterable[int]) -> None:
         """Tell members that their counters stand still."""
         for uid in uids:
             self._send(self.by_uid[uid].address, uid, CounterStandsStill())
 
     def _on_counter_stands_still(self, reporter: int) -> None:
-        if reporter in self.by_uid and reporter not in self.have_store and not self._has_recent_table(self._now()):
-            if not self.have_store:
+        if reporter in self.by_uid and reporter not in self.members_with_store and not self._has_recent_table(self._now()):
+            if not self.members_with_store:
                 self.node.cluster_log.warning("other members reach the store, and this node does not")
-            self.have_store.add(reporter)
+            self.members_with_store.add(reporter)
             self._on_changed()
 
     def report_replaced(self, rows: Iterable[MemberRow]) -> None:
@@ -374,7 +374,7 @@ class ClusterService:
 
     def has_lost_store(self, role: str) -> bool:
         """Whether this node does not reach the store, while another member with a role does. "" stands for any role."""
-        others = (self.by_uid[uid] for uid in self.have_store if uid in self.by_uid)
+        others = (self.by_uid[uid] for uid in self.members_with_store if uid in self.by_uid)
         return any(member.status == MemberStatus.UP and role in ("", *member.roles) for member in others)
 
     def _has_recent_table(self, now: float) -> bool:
@@ -768,7 +768,7 @@ class ClusterService:
         if state == old:
             return
         if self._has_store:
-            self._note_for_table(old, state)
+            self._request_table_if_needed(old, state)
         if state.members:  # without members, this node itself was removed
             for member in old.members:
                 if member.uid not in self.by_uid:
@@ -786,8 +786,8 @@ class ClusterService:
             if connection is not None:
                 connection.link.request_confirmation()
 
-    def _note_for_table(self, old: ClusterState, state: ClusterState) -> None:
-        """Have the table read if this node has joined, or if a member is down and may still have a row."""
+    def _request_table_if_needed(self, old: ClusterState, state: ClusterState) -> None:
+        """Request a read of the table if this node has just joined, or if a member is down and may still have a row."""
         before = {member.uid for member in old.members if member.status == MemberStatus.DOWN}
         down = {member.uid for member in state.members if member.status == MemberStatus.DOWN} - before
         if down or not old.members:

@@ -46,17 +46,17 @@ def _without_jump(message: StoredMessage) -> StoredMessage:
 
 
 def _of_one_actor(rows: list[_Row], limit: int) -> list[StoredMessage]:
-    letters = sorted((row for row in rows if not row.message.name), key=lambda row: row.message.position)
+    messages = sorted((row for row in rows if not row.message.name), key=lambda row: row.message.position)
     timers = sorted((row for row in rows if row.message.name), key=lambda row: (row.first_due, row.message.position))
     fired = deque(row for row in timers if not row.message.is_future)
     future = [row.message for row in timers if row.message.is_future]
-    return [*islice(_merge(letters, fired), limit), *future[:limit]]
+    return [*islice(_merge(messages, fired), limit), *future[:limit]]
 
 
-def _merge(letters: list[_Row], timers: deque[_Row]) -> Iterator[StoredMessage]:
+def _merge(messages: list[_Row], timers: deque[_Row]) -> Iterator[StoredMessage]:
     """A timer precedes a message if it was set and was due before the message was stored."""
-    for stored_at, letter in letters:
-        while timers and timers[0].first_due < stored_at and timers[0].message.position < letter.position:
+    for stored_at, message in messages:
+        while timers and timers[0].first_due < stored_at and timers[0].message.position < message.position:
             yield timers.popleft().message
-        yield letter
+        yield message
     yield from (timer.message for timer in timers)

@@ -167,7 +167,7 @@ class StoreMembership:
             callback()
         self._apply(began, known)
         if increases:
-            cluster.report_still([uid for uid in cluster.by_uid if self._watcher.stands_still(uid)])
+            cluster.report_still_counters([uid for uid in cluster.by_uid if self._watcher.stands_still(uid)])
         return self._next_change()
 
     async def _write(self, change: MemberChange) -> None:
