@@ -8,8 +8,8 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
@@ -95,10 +95,8 @@ class Processes:
         proxies: the proxies through which nodes connect to each other; empty if they connect directly.
     """
 
-    def __init__(self, names: Sequence[str], nursery: trio.Nursery, logs: Path, rng: Random, module: str = CHILD) -> None:
-        self.nodes: dict[str, Node] = {
-            name: Node(name, port) for name, port in zip(names, free_ports(len(names), rng), strict=True)
-        }
+    def __init__(self, ports: Mapping[str, int], nursery: trio.Nursery, logs: Path, module: str = CHILD) -> None:
+        self.nodes: dict[str, Node] = {name: Node(name, port) for name, port in ports.items()}
         self.proxies: Proxies = {}
         self._nursery = nursery
         self._logs = logs
@@ -255,8 +253,9 @@ async def processes(count: int, *, proxied: bool = False, seed: int = 0, module:
     names = [f"n{number}" for number in range(1, count + 1)]
     async with AsyncExitStack() as stack:
         logs = Path(stack.enter_context(TemporaryDirectory(prefix="chaos")))
+        ports = stack.enter_context(reserve_ports(count, Random(seed)))
         nursery = await stack.enter_async_context(trio.open_nursery())
-        cluster = Processes(names, nursery, logs, Random(seed), module)
+        cluster = Processes(dict(zip(names, ports, strict=True)), nursery, logs, module)
         if proxied:
             nodes = cluster.nodes
             cluster.proxies = {
@@ -272,15 +271,18 @@ async def processes(count: int, *, proxied: bool = False, seed: int = 0, module:
                 await cluster.kill_all()
 
 
-def free_ports(count: int, rng: Random) -> list[int]:
-    """Return unused ports in ascending order."""
-    ports: set[int] = set()
-    while len(ports) < count:
-        port = rng.choice(PORTS)
-        with socket.socket() as candidate:
-            try:
+@contextmanager
+def reserve_ports(count: int, rng: Random) -> Generator[list[int]]:
+    """Yield unused TCP ports in ascending order. Tests that run at the same time get other ones, also with the same seed.
+
+    A port is free while its node is down, so a bound UDP socket with the same number reserves it.
+    """
+    ports: list[int] = []
+    with ExitStack() as reservations:
+        while len(ports) < count:
+            port = rng.choice(PORTS)
+            with suppress(OSError), socket.socket() as candidate:
+                reservations.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind((HOST, port))
                 candidate.bind((HOST, port))
-            except OSError:
-                continue
-        ports.add(port)
-    return sorted(ports)
+                ports.append(port)
+        yield sorted(ports)

@@ -26,7 +26,7 @@ NODES: Final = ("n1", "n2", "n3", "n4", "n5")
 ENTITIES: Final = 20
 """Of each kind."""
 
-FORMING: Final = 120.0
+FORMING: Final = 90.0
 READING: Final = 60.0
 FAULT_INTERVAL: Final = 20.0
 SETTINGS: Final[dict[str, dict[str, Any]]] = {
