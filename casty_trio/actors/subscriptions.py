@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import msgspec
 
+from casty_trio.actors.event_subscriptions import EventSubscriptions, ListingIterators
 from casty_trio.actors.refs import (
     AskableRef,
     LocalRef,
@@ -41,7 +42,6 @@ from casty_trio.model.services import (
     check_key,
     listing_of,
 )
-from casty_trio.transport.event_subscriptions import EventSubscriptions, ListingIterators
 from casty_trio.validation import check_given
 
 if TYPE_CHECKING:

@@ -19,6 +19,7 @@ import cattrs
 import msgspec
 from msgspec.structs import replace
 
+from casty_trio.actors.event_subscriptions import ListingIterators
 from casty_trio.client.actors import ClientActors, report_end
 from casty_trio.client.contact_points import SERVING, Contact, ContactFinder, accepting_members
 from casty_trio.client.refs import ClientData, ClientEntityRef, ClientRef, ClientRefs, ClientRegionRef, PathRef
@@ -56,7 +57,6 @@ from casty_trio.tls import Config
 from casty_trio.transport import messages
 from casty_trio.transport.connection import Connector, Link, LinkStatistics
 from casty_trio.transport.event_loops import BlockTaskGroup, delay_ctrl_c
-from casty_trio.transport.event_subscriptions import ListingIterators
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import MOST_SERVICES, PUBLISH, RECEPTIONIST, SEND, SEND_LOCALLY, SEND_TO_ALL
 from casty_trio.transport.session import Secrets, StoredSecret

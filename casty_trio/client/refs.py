@@ -45,9 +45,9 @@ from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.serialization import refs as ref_codec
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.sharding.send_windows import SendWindows
 from casty_trio.transport import messages
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.send_windows import SendWindows
 
 M = TypeVar("M", contravariant=True)
 

@@ -19,6 +19,7 @@ import msgspec
 from anyio.abc import TaskGroup
 from anyio.lowlevel import checkpoint, checkpoint_if_cancelled
 
+from casty_trio.actors.event_subscriptions import EventSubscriptions
 from casty_trio.env import Env, entered, running_thread
 from casty_trio.errors import (
     AskTimeoutError,
@@ -52,7 +53,6 @@ from casty_trio.transport.event_loops import (
     running_loop_check,
     task_context,
 )
-from casty_trio.transport.event_subscriptions import EventSubscriptions
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.session import Dial, Identity, Offer, uid_of
 from casty_trio.validation import check_given, check_seconds, message_factory_error

@@ -24,6 +24,7 @@ import anyio
 import msgspec
 from anyio.lowlevel import checkpoint_if_cancelled
 
+from casty_trio.actors.event_subscriptions import BufferedEvents
 from casty_trio.client.runtime import ClientRuntime, log
 from casty_trio.errors import (
     AskTimeoutError,
@@ -38,7 +39,6 @@ from casty_trio.serialization.refs import RefReader
 from casty_trio.settings import ASK_TIMEOUT
 from casty_trio.transport import messages
 from casty_trio.transport.connection import Link
-from casty_trio.transport.event_subscriptions import BufferedEvents
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import Follow, Following, FollowRefused, PublishedFrame, Unfollow
 

@@ -7,6 +7,7 @@
 | how a shard moves to another node | `region_assignments`, then `region`, `entities` and `held_messages` |
 | which node gets a shard, and when | `coordinator` |
 | how entities start and stop | `entities` |
+| how `send` waits for room in the mailbox of an entity | `send_windows`, `entity_mailbox` |
 | how remembered entities and daemons start without a message | `remembered_entities` |
 | which node runs a singleton | `singleton_placement`, then `singleton` |
 """

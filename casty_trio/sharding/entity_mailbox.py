@@ -4,7 +4,7 @@
 | --- | --- |
 | `tell`, ask | the overflow rule decides; except with ``"reject"``, one ask may follow each `send` that has filled it |
 | `AcceptedMessage`; `MessagesWaiting`; `tell` of the entity to itself | it is taken, up to the hard limit |
-| `RoomQuery` | it is answered when there is room; see `transport.send_windows` |
+| `RoomQuery` | it is answered when there is room; see `sharding.send_windows` |
 | timer, result of `pipe_to_self`, stored message, stop message | it is taken, and needs no room |
 
 A sender with credit may exceed the bound by a few messages. These stay encoded until their turn, so they take only their
@@ -32,8 +32,8 @@ from casty_trio.actors.refs import AskedMessage, ReplySlot, running_task
 from casty_trio.errors import MailboxFullError
 from casty_trio.model.context import Mailbox
 from casty_trio.sharding.held_messages import AcceptedMessage, mailbox_item
+from casty_trio.sharding.send_windows import MOST_CREDIT
 from casty_trio.transport.messages import RoomQuery
-from casty_trio.transport.send_windows import MOST_CREDIT
 
 DEFAULT_CAPACITY: Final = 10_000
 DEFAULT_BYTES: Final = 32 * 1024 * 1024

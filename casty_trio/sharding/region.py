@@ -79,9 +79,9 @@ from casty_trio.sharding.region_assignments import (
     StartShard,
 )
 from casty_trio.sharding.routing import NodeContext, ShardRouter
+from casty_trio.sharding.send_windows import CREDIT_BYTES
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import RoomQuery, pack
-from casty_trio.transport.send_windows import CREDIT_BYTES
 
 M = TypeVar("M", contravariant=True)
 
@@ -346,7 +346,7 @@ class Region:
         await self._send_accepted(entity_id, AcceptedMessage(message))
 
     async def _wait_for_credit(self, entity_id: str, message: Any) -> None:
-        """Wait until the entity's mailbox allows a message; see `transport.send_windows`.
+        """Wait until the entity's mailbox allows a message; see `sharding.send_windows`.
 
         Raises:
             CircularAskError: the mailbox is full, and the entity waits for the caller.

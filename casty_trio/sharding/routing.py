@@ -52,9 +52,9 @@ from casty_trio.sharding.coordinator import can_host
 from casty_trio.sharding.held_messages import AcceptedMessage, EntityMessage, ShardMessageBuffer, unwrapped
 from casty_trio.sharding.messages import AssignmentsAck, RegionMessage, RegionReport, ShardTypeMessage
 from casty_trio.sharding.region_assignments import RegionAssignments
+from casty_trio.sharding.send_windows import SendWindows
 from casty_trio.transport import messages as wire
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.send_windows import SendWindows
 
 if TYPE_CHECKING:
     from casty_trio.actors.refs import ReplySlot

@@ -30,10 +30,9 @@ from casty_trio import (
     UsageError,
 )
 from casty_trio.settings import Overflow
-from casty_trio.sharding import entity_mailbox
+from casty_trio.sharding import entity_mailbox, send_windows
+from casty_trio.sharding.send_windows import FIRST_CREDIT
 from casty_trio.testing import Conditions, Simulation, simulate
-from casty_trio.transport import send_windows
-from casty_trio.transport.send_windows import FIRST_CREDIT
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster
 from tests.sim.shop import NAME, make_client, make_node
 
