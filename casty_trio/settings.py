@@ -37,6 +37,21 @@ from casty_trio.validation import (
     refuse,
 )
 
+__all__ = [
+    "AccessSettings",
+    "ActorSettings",
+    "ClientSettings",
+    "ClusterSettings",
+    "DetectorSettings",
+    "EntitySettings",
+    "LinkSettings",
+    "ReceptionistSettings",
+    "Settings",
+    "ShardingSettings",
+    "ShutdownSettings",
+    "SingletonSettings",
+]
+
 Overflow = Literal["drop_new", "drop_oldest", "reject"]
 """What happens to a message for a full mailbox; see `Mailbox`."""
 

@@ -1,33 +1,40 @@
-"""The public names of `casty_trio`."""
+"""The public names of `casty_trio` and of its public modules."""
 
-import inspect
 import subprocess
 import sys
-import types
+from types import ModuleType
 
 import pytest
 
 import casty_trio
+from casty_trio import errors, events, settings, statistics, stores
+from casty_trio.model import events as event_definitions, lease, statistics as statistics_definitions
 
 
-def test_every_public_name_is_exported_explicitly() -> None:
-    """With ``X as X``, so that no name becomes public by accident."""
-    source = inspect.getsource(casty_trio)
-    values = {name: value for name, value in inspect.getmembers(casty_trio) if not name.startswith("_")}
-    public = {name for name, value in values.items() if not isinstance(value, types.ModuleType)}
-    assert {name for name in public if f"{name} as {name}" not in source} == set()
-    assert "ShardingService" not in public
+def subclasses_in(module: ModuleType, base: type) -> set[str]:
+    classes = {name: value for name, value in vars(module).items() if isinstance(value, type)}
+    return {name for name, cls in classes.items() if issubclass(cls, base) and cls.__module__ == module.__name__}
+
+
+def test_package_exports_at_most_110_names() -> None:
+    """A name that few programs use belongs in `events`, `errors`, `settings`, `stores` or `statistics`."""
+    assert len(casty_trio.__all__) <= 110
+
+
+@pytest.mark.parametrize("module", [casty_trio, events, statistics, stores], ids=lambda module: module.__name__)
+def test_no_name_becomes_public_by_accident(module: ModuleType) -> None:
+    names = {name for name, value in vars(module).items() if not name.startswith("_") and not isinstance(value, ModuleType)}
+    assert names == set(module.__all__)
+
+
+def test_public_modules_have_all_names_of_their_kind() -> None:
+    assert subclasses_in(errors, Exception) == set(errors.__all__)
+    assert subclasses_in(event_definitions, events.Event) | subclasses_in(lease, events.Event) <= set(events.__all__)
+    assert subclasses_in(statistics_definitions, object) <= set(statistics.__all__)
+    assert {name for name in vars(settings) if name.endswith("Settings")} == set(settings.__all__)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "program",
-    [
-        "import sys, casty_trio; assert not {'casty_trio.client', 'casty_trio.discovery'} & sys.modules.keys()",
-        "import casty_trio; casty_trio.discovery.Dns, casty_trio.leases.EtcdLease, casty_trio.ClusterClient",
-        "from casty_trio import *; ActorSystem, ClusterClient, discovery",
-    ],
-    ids=["not before", "as attributes", "with a star"],
-)
-def test_client_and_discovery_are_imported_when_they_are_used(program: str) -> None:
+def test_public_modules_are_attributes_of_the_package() -> None:
+    program = "import casty_trio as c; c.discovery, c.errors, c.events, c.leases, c.settings, c.statistics, c.stores, c.tls"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

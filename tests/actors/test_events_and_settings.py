@@ -128,7 +128,7 @@ ELSEWHERE = {
 
 def test_every_public_event_type_has_a_test() -> None:
     """L14: add a function to `PROVOKE` for a new event type."""
-    public = {thing for thing in vars(casty_trio).values() if isinstance(thing, type) and issubclass(thing, Event)}
+    public = {thing for thing in vars(casty_trio.events).values() if isinstance(thing, type) and issubclass(thing, Event)}
     local = {event for event in public if not issubclass(event, ClusterEvent | ClientEvent | LeaseEvent | ShardEvent)}
     assert local == PROVOKE.keys() | ELSEWHERE
 
@@ -361,7 +361,7 @@ DIFFERENCES: list[tuple[str, Callable[[ActorSettings], Awaitable[object]], Any, 
 def test_every_public_setting_has_a_test() -> None:
     """L14: add a line to `DIFFERENCES` for a new actor setting. Other classes of settings have their own tests."""
     assert {name for name, *_ in DIFFERENCES} == {field.name for field in dataclasses.fields(ActorSettings)}
-    settings = {name for name, thing in vars(casty_trio).items() if name.endswith("Settings") and isinstance(thing, type)}
+    settings = set(casty_trio.settings.__all__)
     cluster_settings = {"AccessSettings", "ClusterSettings", "DetectorSettings", "LinkSettings"}
     feature_settings = {
         "ClientSettings",

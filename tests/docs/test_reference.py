@@ -1,6 +1,5 @@
 """The API reference in docs/api.md, which is built from the docstrings."""
 
-import inspect
 import re
 from pathlib import Path
 from types import FunctionType
@@ -9,10 +8,14 @@ from typing import get_args, get_type_hints
 import pytest
 
 import casty_trio
-from casty_trio import StateStore
+from casty_trio import StateStore, errors, events, settings, statistics, stores
 
 PACKAGE = Path(casty_trio.__file__).parent
 PAGE = (Path(__file__).parents[2] / "docs" / "api.md").read_text(encoding="utf-8")
+MODULES = (errors, events, settings, statistics, stores, casty_trio)
+PLACES = {name: module for module in MODULES for name in module.__all__}
+"""The module under which the page lists a name. `casty_trio` takes precedence."""
+PUBLIC = {name: getattr(module, name) for name, module in PLACES.items()}
 
 
 def test_docstrings_call_the_section_examples() -> None:
@@ -21,17 +24,17 @@ def test_docstrings_call_the_section_examples() -> None:
     assert [path.name for path in PACKAGE.rglob("*.py") if wrong.search(path.read_text(encoding="utf-8"))] == []
 
 
-def test_every_public_class_and_function_is_on_the_page() -> None:
-    public = {name for name, value in inspect.getmembers(casty_trio) if isinstance(value, type | FunctionType)}
-    public -= {"__dir__", "__getattr__"}
-    assert {name for name in public if f"::: casty_trio.{name}\n" not in PAGE} == set()
+def test_every_public_class_and_function_is_on_the_page_once() -> None:
+    for name, value in PUBLIC.items():
+        if isinstance(value, type | FunctionType):
+            assert re.findall(rf"^::: ((?!casty_trio.testing)[\w.]+)\.{name}$", PAGE, re.MULTILINE) == [PLACES[name].__name__], name
 
 
 def documented_members(cls: type) -> set[str] | None:
     """The members of a class on the page, with those of its base classes. None if the page contains all members."""
     names = set[str]()
     for base in cls.__mro__:
-        section = re.search(rf"^::: casty_trio\.{base.__name__}\n((?:    .*\n)*)", PAGE, re.MULTILINE)
+        section = re.search(rf"^::: casty_trio\.(?:(?:errors|events|settings|statistics|stores)\.)?{base.__name__}\n((?:    .*\n)*)", PAGE, re.MULTILINE)
         members = re.search(r"^      members: \[(.+)\]", section[1], re.MULTILINE) if section is not None else None
         if members is not None:
             names |= {name for name in members[1].split(", ") if not name.startswith("_")}
@@ -42,7 +45,7 @@ def documented_members(cls: type) -> set[str] | None:
 
 CLASSES = {
     name: cls
-    for name, cls in inspect.getmembers(casty_trio)
+    for name, cls in PUBLIC.items()
     if isinstance(cls, type) and documented_members(cls) is not None
 }
 
@@ -68,5 +71,4 @@ def test_all_types_in_the_signatures_of_a_store_are_public() -> None:
         todo.extend(get_args(each))
         if getattr(each, "__module__", "").startswith("casty_trio"):
             types.add(each.__name__)
-    assert types - vars(casty_trio).keys() == set()
-    assert {name for name in types if f"::: casty_trio.{name}\n" not in PAGE} == set()
+    assert types - set(stores.__all__) == set()

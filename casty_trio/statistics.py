@@ -1,0 +1,32 @@
+"""The counters and gauges that systems and clients report, for example through ``system.statistics()``.
+
+Each value is a frozen copy from the moment of the call.
+"""
+
+from casty_trio.client.client import ClientStatistics
+from casty_trio.model.projection import ProjectionStatus
+from casty_trio.model.statistics import (
+    AccessStatistics,
+    DetectorStatistics,
+    MembershipStatistics,
+    PeerStatistics,
+    RegionState,
+    ShardingStatistics,
+    StoreStatistics,
+    SystemStatistics,
+)
+from casty_trio.transport.connection import LinkStatistics
+
+__all__ = [
+    "AccessStatistics",
+    "ClientStatistics",
+    "DetectorStatistics",
+    "LinkStatistics",
+    "MembershipStatistics",
+    "PeerStatistics",
+    "ProjectionStatus",
+    "RegionState",
+    "ShardingStatistics",
+    "StoreStatistics",
+    "SystemStatistics",
+]
