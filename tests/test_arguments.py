@@ -9,24 +9,26 @@ import pytest
 import trio
 
 from casty_trio import (
-    AccessSettings,
-    ActorSettings,
     ActorSystem,
     Backoff,
     Behavior,
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    EntitySettings,
-    Event,
-    LinkSettings,
     Mailbox,
     OneForOneStrategy,
     Passivation,
-    SettingsError,
+    UsageError,
+)
+from casty_trio.errors import SettingsError
+from casty_trio.events import Event
+from casty_trio.settings import (
+    AccessSettings,
+    ActorSettings,
+    EntitySettings,
+    LinkSettings,
     ShutdownSettings,
     SingletonSettings,
-    UsageError,
 )
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.internals import node_of, runtime_of

@@ -4,7 +4,8 @@ import pickle
 
 import pytest
 
-from casty_trio import ActorStoppedError, BroadcastAskTimeoutError, HandshakeError, HandshakeTimeoutError
+from casty_trio import ActorStoppedError
+from casty_trio.errors import BroadcastAskTimeoutError, HandshakeError, HandshakeTimeoutError
 from casty_trio.testing import InvariantError
 
 ERRORS: list[Exception] = [

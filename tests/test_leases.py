@@ -18,8 +18,9 @@ import trustme
 from anyio.abc import ByteStream
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from casty_trio import HandshakeError, Lease, SettingsError, leases
+from casty_trio import Lease, leases
 from casty_trio.cluster.service import LEASE_TIMEOUT
+from casty_trio.errors import HandshakeError, SettingsError
 from casty_trio.tls import TlsStream
 from tests.etcd import etcd_server
 from tests.kubernetes import NEEDS_KUBERNETES, Namespace

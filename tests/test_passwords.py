@@ -18,9 +18,10 @@ import pytest
 import trio
 from hypothesis import given, settings, strategies as st
 
-from casty_trio import ActorSystem, ClusterClient, ClusteredActorSystem, PostgresStore, SettingsError, SqliteStore, leases
+from casty_trio import ActorSystem, ClusterClient, ClusteredActorSystem, PostgresStore, SqliteStore, leases
 from casty_trio.cli.commands import main
 from casty_trio.connection_strings import SECRET_KEYS, parse_dsn
+from casty_trio.errors import SettingsError
 from casty_trio.persistence.locations import parse_store
 from tests.persistence.postgres import new_database
 

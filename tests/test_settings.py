@@ -13,19 +13,10 @@ from typing import Any
 import pytest
 
 import casty_trio
-from casty_trio import (
-    AccessSettings,
-    ActorSettings,
-    ActorSystem,
-    ClientSettings,
-    ClusterClient,
-    ClusteredActorSystem,
-    LinkSettings,
-    Settings,
-    SettingsError,
-)
+from casty_trio import ActorSystem, ClusterClient, ClusteredActorSystem, Settings
 from casty_trio.actors.watchdog import CLUSTERED_LIMIT
-from casty_trio.settings import load_settings, merge_settings
+from casty_trio.errors import SettingsError
+from casty_trio.settings import AccessSettings, ActorSettings, ClientSettings, LinkSettings, load_settings, merge_settings
 from tests.internals import node_of, runtime_of
 
 ROOT = Path(__file__).parents[1]

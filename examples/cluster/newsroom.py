@@ -10,15 +10,9 @@ from dataclasses import dataclass
 
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    BroadcastAskError,
-    ClusteredActorSystem,
-    MemberUp,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
+from casty_trio.errors import BroadcastAskError
+from casty_trio.events import MemberUp
 
 Seeds = list[tuple[str, int]]
 

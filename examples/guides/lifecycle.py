@@ -4,17 +4,8 @@ from __future__ import annotations
 
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorStarted,
-    ActorStopped,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    DeadLetter,
-    Event,
-    UnhandledMessage,
-)
+from casty_trio import ActorContext, ActorStopped, ActorSystem, Behavior, Behaviors
+from casty_trio.events import ActorStarted, DeadLetter, Event, UnhandledMessage
 
 
 def handle(ctx: ActorContext[str], text: str) -> Behavior[str]:

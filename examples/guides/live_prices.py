@@ -6,16 +6,8 @@ from dataclasses import dataclass
 
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    Lagged,
-    Topic,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, Topic
+from casty_trio.events import Lagged
 
 
 @dataclass(frozen=True)

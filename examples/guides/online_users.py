@@ -7,7 +7,8 @@ from pathlib import Path
 
 import trio
 
-from casty_trio import ClusteredActorSystem, MemberEvent, MemberRemoved, MemberUp, SharedSet
+from casty_trio import ClusteredActorSystem, SharedSet
+from casty_trio.events import MemberEvent, MemberRemoved, MemberUp
 
 
 class OnlineUsers:

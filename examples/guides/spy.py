@@ -6,7 +6,8 @@ from dataclasses import dataclass
 
 import trio
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, SpyEvent
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
+from casty_trio.events import SpyEvent
 
 
 @dataclass(frozen=True)

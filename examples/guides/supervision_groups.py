@@ -68,7 +68,7 @@ async def main() -> None:
         await show(system, casty.AllForOneStrategy())
 
         ref = system.spawn(manager(), "manager")
-        async with system.events(casty.ActorRestarted) as restarts:
+        async with system.events(casty.events.ActorRestarted) as restarts:
             for text in ("something", "boom"):
                 ref.tell(text)
             await anext(restarts)

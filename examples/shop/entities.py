@@ -14,13 +14,13 @@ from casty_trio import (
     ActorRef,
     Behavior,
     Behaviors,
-    ClusterSettings,
     Passivation,
     ServiceKey,
     Settings,
     ShardEnvelope,
     ShardingSettings,
 )
+from casty_trio.settings import ClusterSettings
 
 SYSTEM = "shop"
 ROLE = "back"

@@ -25,8 +25,8 @@ from casty_trio import (
     ClusterClient,
     ClusteredActorSystem,
     ShardEnvelope,
-    ShardHomeChanged,
 )
+from casty_trio.events import ShardHomeChanged
 from examples.shop.entities import (
     NUM_SHARDS,
     OPEN_ACCOUNTS,

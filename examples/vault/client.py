@@ -11,7 +11,8 @@ from pathlib import Path
 
 import trio
 
-from casty_trio import ActorRef, ClusterClient, HandshakeError, tls
+from casty_trio import ActorRef, ClusterClient, tls
+from casty_trio.errors import HandshakeError
 from examples.vault.messages import SHARD_TYPE, SYSTEM, BoxMessage, Lock, Look
 
 

@@ -17,12 +17,12 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    LinkSettings,
-    NodeGoneError,
     Terminated,
     UnknownActorError,
     tls,
 )
+from casty_trio.errors import NodeGoneError
+from casty_trio.settings import LinkSettings
 from examples.warehouse.messages import SYSTEM, Close, Count, Deliver, StockMessage
 
 

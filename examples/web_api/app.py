@@ -11,16 +11,8 @@ from typing import Annotated
 from fastapi import Depends, FastAPI, Request
 from fastapi.responses import JSONResponse
 
-from casty_trio import (
-    ActorRef,
-    AskError,
-    ClusterClient,
-    EncodeError,
-    MailboxFullError,
-    MessageTooLargeError,
-    NotConnectedError,
-    OverloadedError,
-)
+from casty_trio import ActorRef, AskError, ClusterClient, MailboxFullError
+from casty_trio.errors import EncodeError, MessageTooLargeError, NotConnectedError, OverloadedError
 from examples.web_api.messages import NUM_SHARDS, SHARD_TYPE, SYSTEM, AccountMessage, Deposit, GetBalance
 
 

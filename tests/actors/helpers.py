@@ -8,7 +8,8 @@ import trio
 import trio.testing
 from trio.lowlevel import Task, current_root_task
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, AskError, Behavior, Behaviors, SystemStatistics
+from casty_trio import ActorContext, ActorRef, ActorSystem, AskError, Behavior, Behaviors
+from casty_trio.statistics import SystemStatistics
 
 R = TypeVar("R")
 

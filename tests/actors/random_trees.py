@@ -12,8 +12,6 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from casty_trio import (
-    ActorSettings,
-    ActorStarted,
     ActorStopped,
     ActorSystem,
     AllForOneStrategy,
@@ -21,17 +19,17 @@ from casty_trio import (
     Backoff,
     Behavior,
     Behaviors,
-    DeadLetter,
     Directive,
     Mailbox,
     MailboxFullError,
     OneForOneStrategy,
     RestForOneStrategy,
-    StashFullError,
     SupervisionStrategy,
-    SystemClosedError,
     Terminated,
 )
+from casty_trio.errors import StashFullError, SystemClosedError
+from casty_trio.events import ActorStarted, DeadLetter
+from casty_trio.settings import ActorSettings
 from casty_trio.testing import Simulation
 from tests.actors.helpers import Ctx, Ref, assert_no_message_lost, running_tasks
 from tests.actors.supervised_actors import Boom

@@ -7,16 +7,9 @@ from typing import Any
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from casty_trio import (
-    ActorSettings,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    Directive,
-    Event,
-    OneForOneStrategy,
-    SupervisionStrategy,
-)
+from casty_trio import ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy, SupervisionStrategy
+from casty_trio.events import Event
+from casty_trio.settings import ActorSettings
 from tests.actors.helpers import Ctx, Ref, assert_no_message_lost, recorder, running_tasks
 
 Log = list[Any]

@@ -21,13 +21,11 @@ from casty_trio import (
     Behaviors,
     Mailbox,
     MailboxFullError,
-    RequestRefusedError,
-    SelfAskError,
-    SystemClosedError,
     UnknownActorError,
     UsageError,
 )
 from casty_trio.actors.ask import deadline_of
+from casty_trio.errors import RequestRefusedError, SelfAskError, SystemClosedError
 from tests.actors.helpers import (
     Ctx,
     Fail,

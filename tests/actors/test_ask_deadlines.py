@@ -8,7 +8,8 @@ import trio
 from hypothesis import given, strategies as st
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from casty_trio import ActorSystem, AskTimeoutError, Behaviors, DeadLetter, UsageError
+from casty_trio import ActorSystem, AskTimeoutError, Behaviors, UsageError
+from casty_trio.events import DeadLetter
 from tests.actors.helpers import Ctx, Gated, Get, Ref, ask_into, assert_no_message_lost, counter, recorder, run, silent
 
 

@@ -7,19 +7,17 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from casty_trio import (
-    ActorFailed,
     ActorFailedError,
-    ActorRestarted,
     ActorStopped,
     ActorSystem,
     Backoff,
     Behaviors,
-    DeadLetter,
     Directive,
     Mailbox,
     OneForOneStrategy,
-    SystemClosedError,
 )
+from casty_trio.errors import SystemClosedError
+from casty_trio.events import ActorFailed, ActorRestarted, DeadLetter
 from tests.actors.helpers import Ctx, Get, assert_no_message_lost, counter, recorder, running_tasks
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised
 

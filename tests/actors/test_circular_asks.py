@@ -7,16 +7,9 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    ActorRef,
-    ActorSystem,
-    Behaviors,
-    CircularAskError,
-    SelfAskError,
-)
+from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behaviors
 from casty_trio.actors import ask
+from casty_trio.errors import CircularAskError, SelfAskError
 from tests.actors.helpers import Get
 
 Ref = ActorRef[Any]

@@ -14,22 +14,19 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from casty_trio import (
     ActorFailedError,
     ActorRef,
-    ActorSettings,
     ActorStoppedError,
     ActorSystem,
     Behavior,
     Behaviors,
-    CircularAskError,
-    DeadLetter,
     Directive,
-    LoopBlocked,
     Mailbox,
     OneForOneStrategy,
-    SelfAskError,
-    SpyEvent,
     Terminated,
 )
 from casty_trio.actors.hosted_cell import HostedCell
+from casty_trio.errors import CircularAskError, SelfAskError
+from casty_trio.events import DeadLetter, LoopBlocked, SpyEvent
+from casty_trio.settings import ActorSettings
 from tests.actors.helpers import Ctx, Fail, Get, async_counter, counter, recorder
 from tests.internals import runtime_of
 

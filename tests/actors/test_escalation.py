@@ -7,17 +7,8 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from casty_trio import (
-    ActorFailed,
-    ActorRestarted,
-    ActorStopped,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    Directive,
-    OneForOneStrategy,
-    SupervisionStrategy,
-)
+from casty_trio import ActorStopped, ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy, SupervisionStrategy
+from casty_trio.events import ActorFailed, ActorRestarted
 from tests.actors.helpers import Ctx
 from tests.actors.supervised_actors import Boom, checked_system, collect_events, scripted_actor
 

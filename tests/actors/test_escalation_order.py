@@ -6,18 +6,9 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from casty_trio import (
-    ActorFailed,
-    ActorRestarted,
-    ActorSettings,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    Directive,
-    Mailbox,
-    OneForOneStrategy,
-    SupervisionStrategy,
-)
+from casty_trio import ActorSystem, Behavior, Behaviors, Directive, Mailbox, OneForOneStrategy, SupervisionStrategy
+from casty_trio.events import ActorFailed, ActorRestarted
+from casty_trio.settings import ActorSettings
 from tests.actors.helpers import Ctx, Fail, counter, recorder, running_tasks
 from tests.actors.supervised_actors import Boom, Log, always, checked_system, collect_events, scripted_actor, supervised
 

@@ -7,23 +7,9 @@ import trio
 from hypothesis import given, strategies as st
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from casty_trio import (
-    ActorFailed,
-    ActorStarted,
-    ActorStopped,
-    ActorSystem,
-    Backoff,
-    Behavior,
-    Behaviors,
-    DeadLetter,
-    Directive,
-    Event,
-    Lagged,
-    Mailbox,
-    OneForOneStrategy,
-    SettingsError,
-    SystemClosedError,
-)
+from casty_trio import ActorStopped, ActorSystem, Backoff, Behavior, Behaviors, Directive, Mailbox, OneForOneStrategy
+from casty_trio.errors import SettingsError, SystemClosedError
+from casty_trio.events import ActorFailed, ActorStarted, DeadLetter, Event, Lagged
 from tests.actors.helpers import Ctx, Gated, assert_no_message_lost, counter, recorder, run
 from tests.internals import runtime_of
 

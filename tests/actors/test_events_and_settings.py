@@ -16,17 +16,23 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 import casty_trio
 from casty_trio import (
-    ActorFailed,
     ActorRef,
-    ActorRestarted,
-    ActorSettings,
-    ActorStarted,
     ActorStopped,
     ActorSystem,
     AllForOneStrategy,
     Backoff,
     Behavior,
     Behaviors,
+    Mailbox,
+    OneForOneStrategy,
+    RestForOneStrategy,
+    SupervisionStrategy,
+)
+from casty_trio.errors import SettingsError, StashFullError
+from casty_trio.events import (
+    ActorFailed,
+    ActorRestarted,
+    ActorStarted,
     ClientEvent,
     ClusterEvent,
     DeadLetter,
@@ -35,24 +41,19 @@ from casty_trio import (
     LeaseEvent,
     LinkLost,
     LoopBlocked,
-    Mailbox,
     MailboxHighWater,
     NodeGone,
-    OneForOneStrategy,
-    RestForOneStrategy,
-    SettingsError,
     ShardEvent,
     ShutdownHookFailed,
     SpyEvent,
-    StashFullError,
     StateRecovered,
     StateRecoveryFailed,
     StoreAvailable,
     StoreUnavailable,
-    SupervisionStrategy,
     TakeOverAdvanced,
     UnhandledMessage,
 )
+from casty_trio.settings import ActorSettings
 from tests.actors.helpers import Ctx, Fail, counter, hung, run
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised
 from tests.internals import runtime_of

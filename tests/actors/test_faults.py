@@ -8,24 +8,26 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from casty_trio import (
-    ActorFailed,
     ActorFailedError,
-    ActorRestarted,
-    ActorStarted,
     ActorStopped,
     ActorStoppedError,
     AskTimeoutError,
     Behavior,
     Behaviors,
-    DeadLetter,
     Directive,
-    Event,
     Mailbox,
     MailboxFullError,
-    MailboxHighWater,
-    NameInUseError,
     OneForOneStrategy,
     Terminated,
+)
+from casty_trio.errors import NameInUseError
+from casty_trio.events import (
+    ActorFailed,
+    ActorRestarted,
+    ActorStarted,
+    DeadLetter,
+    Event,
+    MailboxHighWater,
     UnhandledMessage,
 )
 from tests.actors.helpers import Ctx, Fail, Gated, Get, Ref, counter, hung, recorder

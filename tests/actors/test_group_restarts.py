@@ -8,15 +8,14 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from casty_trio import (
     ActorFailedError,
-    ActorRestarted,
     AllForOneStrategy,
     Backoff,
     Behavior,
     Behaviors,
-    DeadLetter,
     RestForOneStrategy,
     SupervisionStrategy,
 )
+from casty_trio.events import ActorRestarted, DeadLetter
 from tests.actors.helpers import Ctx, Fail, Get, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, parent, supervised
 

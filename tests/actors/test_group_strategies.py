@@ -9,7 +9,6 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from casty_trio import (
-    ActorRestarted,
     ActorStopped,
     AllForOneStrategy,
     Backoff,
@@ -20,6 +19,7 @@ from casty_trio import (
     RestForOneStrategy,
     SupervisionStrategy,
 )
+from casty_trio.events import ActorRestarted
 from tests.actors.helpers import Ctx, Ref, counter
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, parent, scripted_actor, supervised
 

@@ -7,7 +7,8 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from casty_trio import ActorFailed, ActorFailedError, ActorStopped, ActorSystem, Behavior, Behaviors
+from casty_trio import ActorFailedError, ActorStopped, ActorSystem, Behavior, Behaviors
+from casty_trio.events import ActorFailed
 from casty_trio.model.failures import leaf_errors
 from tests.actors.helpers import Ctx, Fail, Get, Panic, async_counter, counter, kept_cancellation, recorder, running_tasks
 from tests.cancelled_nursery import fail_when_cancelled

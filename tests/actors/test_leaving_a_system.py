@@ -12,16 +12,8 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from casty_trio import (
-    ActorRef,
-    ActorStopped,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    Directive,
-    OneForOneStrategy,
-    SystemClosedError,
-)
+from casty_trio import ActorRef, ActorStopped, ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy
+from casty_trio.errors import SystemClosedError
 from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, counter, hung, recorder, running_tasks, silent
 from tests.internals import runtime_of
 

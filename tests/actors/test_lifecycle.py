@@ -6,20 +6,10 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from casty_trio import (
-    ActorFailed,
-    ActorRestarted,
-    ActorSettings,
-    ActorStarted,
-    ActorStopped,
-    ActorSystem,
-    Backoff,
-    Behavior,
-    Behaviors,
-    Directive,
-    OneForOneStrategy,
-    SystemClosedError,
-)
+from casty_trio import ActorStopped, ActorSystem, Backoff, Behavior, Behaviors, Directive, OneForOneStrategy
+from casty_trio.errors import SystemClosedError
+from casty_trio.events import ActorFailed, ActorRestarted, ActorStarted
+from casty_trio.settings import ActorSettings
 from tests.actors.helpers import Ctx, Fail, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised, with_hooks
 

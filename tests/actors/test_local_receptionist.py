@@ -14,7 +14,6 @@ from casty_trio import (
     ActorSystem,
     Behavior,
     Behaviors,
-    DeadLetter,
     Deregister,
     Find,
     Listing,
@@ -22,14 +21,13 @@ from casty_trio import (
     OneForOneStrategy,
     Register,
     ServiceKey,
-    SettingsError,
-    SpyEvent,
     Subscribe,
-    SystemClosedError,
     Unsubscribe,
     UsageError,
 )
 from casty_trio.actors.subscriptions import REPORT_INTERVAL
+from casty_trio.errors import SettingsError, SystemClosedError
+from casty_trio.events import DeadLetter, SpyEvent
 from tests.internals import runtime_of
 
 ECHO: ServiceKey[str] = ServiceKey("echo")

@@ -9,7 +9,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from casty_trio import ActorContext, ActorSystem, Behaviors, MemoryStore, StateClaim, StoredState
+from casty_trio import ActorContext, ActorSystem, Behaviors, MemoryStore
+from casty_trio.stores import StateClaim, StoredState
 from tests.actors.helpers import run
 
 Ctx = ActorContext[Any]

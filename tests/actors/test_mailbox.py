@@ -6,7 +6,9 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from casty_trio import ActorStopped, ActorSystem, Behavior, Behaviors, DeadLetter, Mailbox, MailboxFullError, SelfAskError
+from casty_trio import ActorStopped, ActorSystem, Behavior, Behaviors, Mailbox, MailboxFullError
+from casty_trio.errors import SelfAskError
+from casty_trio.events import DeadLetter
 from tests.actors.helpers import Ctx, Gated, Get, Ref, assert_no_message_lost, recorder
 
 

@@ -14,19 +14,18 @@ from hypothesis import given, strategies as st
 from trio.testing import wait_all_tasks_blocked
 
 from casty_trio import (
-    ActorStarted,
     ActorStopped,
     ActorSystem,
     AskError,
     Behavior,
     Behaviors,
-    DeadLetter,
     Mailbox,
     MailboxFullError,
     OutcomeUnknownError,
-    SystemClosedError,
 )
 from casty_trio.actors.ask import AskSlot
+from casty_trio.errors import SystemClosedError
+from casty_trio.events import ActorStarted, DeadLetter
 from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, counter, recorder, run, running_tasks
 from tests.internals import runtime_of
 

@@ -9,16 +9,9 @@ import trio
 from hypothesis import given, strategies as st
 from trio.testing import wait_all_tasks_blocked
 
-from casty_trio import (
-    ActorFailed,
-    ActorFailedError,
-    ActorSettings,
-    ActorStarted,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    UsageError,
-)
+from casty_trio import ActorFailedError, ActorSystem, Behavior, Behaviors, UsageError
+from casty_trio.events import ActorFailed, ActorStarted
+from casty_trio.settings import ActorSettings
 from tests.actors.helpers import Ctx, Get, Ref, async_counter, counter, recorder, run, running_tasks
 
 BATCH = ActorSettings().batch

@@ -8,16 +8,9 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from casty_trio import (
-    ActorFailed,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    DeadLetter,
-    SettingsError,
-    SystemClosedError,
-    UsageError,
-)
+from casty_trio import ActorSystem, Behavior, Behaviors, UsageError
+from casty_trio.errors import SettingsError, SystemClosedError
+from casty_trio.events import ActorFailed, DeadLetter
 from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, recorder, silent
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, parent, scripted_actor, supervised
 from tests.internals import event_subscribers_of

@@ -9,7 +9,8 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from casty_trio import ActorAddress, ActorContext, ActorRef, ActorSystem, Behaviors, DeadLetter, Mailbox
+from casty_trio import ActorAddress, ActorContext, ActorRef, ActorSystem, Behaviors, Mailbox
+from casty_trio.events import DeadLetter
 from tests.actors.helpers import Get, assert_no_message_lost, counter, recorder
 from tests.internals import runtime_of
 

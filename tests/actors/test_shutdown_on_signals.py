@@ -14,7 +14,8 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from casty_trio import ActorSystem, SettingsError, SystemClosedError, UsageError, shutdown_on_signals
+from casty_trio import ActorSystem, UsageError, shutdown_on_signals
+from casty_trio.errors import SettingsError, SystemClosedError
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import hung, running_tasks
 

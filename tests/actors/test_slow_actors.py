@@ -10,17 +10,9 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from casty_trio import (
-    ActorContext,
-    ActorFailed,
-    ActorRef,
-    ActorSettings,
-    ActorSystem,
-    AskTimeoutError,
-    Behavior,
-    Behaviors,
-    OneForOneStrategy,
-)
+from casty_trio import ActorContext, ActorRef, ActorSystem, AskTimeoutError, Behavior, Behaviors, OneForOneStrategy
+from casty_trio.events import ActorFailed
+from casty_trio.settings import ActorSettings
 
 
 async def call_service(seconds: float) -> None:

@@ -6,7 +6,8 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from casty_trio import ActorFailed, ActorFailedError, Behavior, Behaviors, Mailbox, OneForOneStrategy, SpyEvent, Terminated
+from casty_trio import ActorFailedError, Behavior, Behaviors, Mailbox, OneForOneStrategy, Terminated
+from casty_trio.events import ActorFailed, SpyEvent
 from tests.actors.helpers import Ctx, Fail, Get, async_counter, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor
 

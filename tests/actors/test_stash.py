@@ -7,19 +7,18 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from casty_trio import (
-    ActorFailed,
     ActorFailedError,
-    ActorSettings,
     ActorStoppedError,
     Behavior,
     Behaviors,
-    DeadLetter,
     Mailbox,
     MailboxFullError,
     OneForOneStrategy,
-    StashFullError,
     Terminated,
 )
+from casty_trio.errors import StashFullError
+from casty_trio.events import ActorFailed, DeadLetter
+from casty_trio.settings import ActorSettings
 from tests.actors.helpers import Ctx, Get, assert_no_message_lost, counter
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor
 

@@ -10,20 +10,17 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from casty_trio import (
-    ActorFailed,
     ActorStopped,
     ActorStoppedError,
     ActorSystem,
     Behavior,
     Behaviors,
-    DeadLetter,
-    InvalidNameError,
     Mailbox,
     MailboxFullError,
-    NameInUseError,
-    SystemClosedError,
     UsageError,
 )
+from casty_trio.errors import InvalidNameError, NameInUseError, SystemClosedError
+from casty_trio.events import ActorFailed, DeadLetter
 from tests.actors.helpers import Ctx, Gated, Get, Ref, ask_into, assert_no_message_lost, counter, hung, recorder, silent
 from tests.actors.supervised_actors import collect_events
 

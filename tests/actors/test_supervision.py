@@ -8,9 +8,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from casty_trio import (
-    ActorFailed,
     ActorFailedError,
-    ActorRestarted,
     ActorStopped,
     ActorStoppedError,
     AllForOneStrategy,
@@ -22,6 +20,7 @@ from casty_trio import (
     RestForOneStrategy,
     SupervisionStrategy,
 )
+from casty_trio.events import ActorFailed, ActorRestarted
 from tests.actors.helpers import Ctx, Fail, Get, ask_into, async_counter, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, always, checked_system, collect_events, supervised, with_hooks
 

@@ -10,17 +10,11 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from casty_trio import (
-    ActorSettings,
-    ActorStopped,
-    ActorSystem,
-    LinkSettings,
-    Settings,
-    ShutdownHookFailed,
-    ShutdownSettings,
-    SystemClosedError,
-)
+from casty_trio import ActorStopped, ActorSystem, Settings
 from casty_trio.actors.system_shutdown import PHASES, Phase
+from casty_trio.errors import SystemClosedError
+from casty_trio.events import ShutdownHookFailed
+from casty_trio.settings import ActorSettings, LinkSettings, ShutdownSettings
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import Get, counter, hung

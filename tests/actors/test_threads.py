@@ -20,13 +20,13 @@ from casty_trio import (
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    Event,
     Mailbox,
     MemoryStore,
     ServiceKey,
     ShardEnvelope,
     UsageError,
 )
+from casty_trio.events import Event
 from tests.internals import actors_of
 
 ERROR_TEXT = "write trio.from_thread.run_sync"

@@ -10,7 +10,8 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from casty_trio import ActorSystem, Behavior, Behaviors, Mailbox, OneForOneStrategy, SettingsError
+from casty_trio import ActorSystem, Behavior, Behaviors, Mailbox, OneForOneStrategy
+from casty_trio.errors import SettingsError
 from tests.actors.helpers import Ctx, counter
 from tests.actors.supervised_actors import Boom, Log, checked_system, scripted_actor, supervised
 from tests.internals import runtime_of

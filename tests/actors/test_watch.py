@@ -8,22 +8,21 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from casty_trio import (
-    ActorFailed,
     ActorFailedError,
     ActorStopped,
     ActorSystem,
     Behavior,
     Behaviors,
-    DeathPactError,
     Directive,
     Mailbox,
     MailboxFullError,
     OneForOneStrategy,
     Terminated,
-    UnhandledMessage,
     UsageError,
 )
 from casty_trio.actors.refs import LastingRef
+from casty_trio.errors import DeathPactError
+from casty_trio.events import ActorFailed, UnhandledMessage
 from casty_trio.model.address import ActorAddress
 from tests.actors.helpers import Ctx, Fail, Gated, Get, Ref, assert_no_message_lost, counter, hung, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised

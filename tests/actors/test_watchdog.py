@@ -17,17 +17,11 @@ import pytest
 import trio
 import trio.testing
 
-from casty_trio import (
-    ActorSettings,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    LoopBlocked,
-    Settings,
-)
+from casty_trio import ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Settings
 from casty_trio.actors.watchdog import Watchdog, find_running_actor
 from casty_trio.env import RealEnv
+from casty_trio.events import LoopBlocked
+from casty_trio.settings import ActorSettings
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import Ctx, silent
 from tests.actors.supervised_actors import collect_events

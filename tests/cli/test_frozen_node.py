@@ -17,8 +17,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from casty_trio import ClusterClient, PoisonMessageError
+from casty_trio import ClusterClient
 from casty_trio.cli.commands import main
+from casty_trio.errors import PoisonMessageError
 from tests.cli.program import Harm
 
 ROOT = Path(__file__).parents[2]

@@ -27,13 +27,13 @@ from casty_trio import (
     PostgresStore,
     ShardEnvelope,
     SqliteStore,
-    StateStore,
 )
 from casty_trio.cli import state
 from casty_trio.cli.commands import main
 from casty_trio.cli.state import plain_value
 from casty_trio.persistence.store import MOST_FAILURES, StateClaim, StateCommit, StateSummary, StoredMessage
 from casty_trio.serialization.state_codec import encode
+from casty_trio.stores import StateStore
 from tests.cli import program
 from tests.persistence.postgres import new_database
 from tests.persistence.tills import Sales, sell, till

@@ -20,7 +20,9 @@ from statistics import median
 import trio
 import trio.testing
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Connected, Disconnected, LinkSettings, Settings, ShardEnvelope
+from casty_trio import ClusterClient, ClusteredActorSystem, Settings, ShardEnvelope
+from casty_trio.events import Connected, Disconnected
+from casty_trio.settings import LinkSettings
 from tests.fault_proxy import FaultProxy, fault_proxy
 from tests.internals import node_of
 from tests.sim.shop import NAME, Carts, Name, Put, carts_of, entity_request, open_shop

@@ -16,36 +16,36 @@ from casty_trio import (
     ActorAddress,
     ActorFailedError,
     ActorRef,
-    ActorSettings,
     ActorStoppedError,
     Backoff,
     Behavior,
     Behaviors,
-    ClientEvent,
     ClusterClient,
     ClusteredActorSystem,
-    Connected,
     Directive,
-    InvalidNameError,
-    LinkLost,
     Listing,
-    NameInUseError,
-    NotSupportedOnClientError,
     OneForOneStrategy,
     OutcomeUnknownError,
-    RequestRefusedError,
-    SelfAskError,
     ServiceKey,
     Settings,
-    SettingsError,
     ShardEnvelope,
     Subscribe,
-    SystemClosedError,
     Terminated,
     UsageError,
 )
 from casty_trio.client.refs import ClientRef
+from casty_trio.errors import (
+    InvalidNameError,
+    NameInUseError,
+    NotSupportedOnClientError,
+    RequestRefusedError,
+    SelfAskError,
+    SettingsError,
+    SystemClosedError,
+)
+from casty_trio.events import ClientEvent, Connected, LinkLost
 from casty_trio.remote.connection import ClientActorRef
+from casty_trio.settings import ActorSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.actors.helpers import Panic, kept_cancellation
 from tests.actors.supervised_actors import collect_events

@@ -45,22 +45,23 @@ from casty_trio import (
     ActorRef,
     Behavior,
     Behaviors,
-    ClientSettings,
     ClusterClient,
+    ClusteredActorSystem,
+    ConnectError,
+    OutcomeUnknownError,
+    Settings,
+)
+from casty_trio.errors import ReconnectTimeoutError
+from casty_trio.events import (
     ClusterClientEvent,
     ClusterClientUp,
-    ClusteredActorSystem,
     Connected,
-    ConnectError,
     ContactPointRemoved,
     ContactPoints,
     Disconnected,
-    LinkSettings,
     MessageDropped,
-    OutcomeUnknownError,
-    ReconnectTimeoutError,
-    Settings,
 )
+from casty_trio.settings import ClientSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.internals import node_of, runtime_of

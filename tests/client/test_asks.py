@@ -18,16 +18,14 @@ from casty_trio import (
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    DeadLetter,
-    Lagged,
     MailboxFullError,
-    RequestRefusedError,
-    ShardCountError,
     ShardEnvelope,
     UnknownActorError,
     UsageError,
 )
 from casty_trio.client.refs import ClientRef, ClientRegionRef
+from casty_trio.errors import RequestRefusedError, ShardCountError
+from casty_trio.events import DeadLetter, Lagged
 from casty_trio.model.address import ActorAddress
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.serialization.refs import EncodedMessage

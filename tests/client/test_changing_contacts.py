@@ -13,28 +13,27 @@ import trio.testing
 from casty_trio import (
     Behavior,
     Behaviors,
-    ClientEvent,
-    ClientSettings,
     ClusterClient,
-    Connected,
     ConnectError,
+    MailboxFullError,
+    OutcomeUnknownError,
+    Settings,
+    ShardEnvelope,
+)
+from casty_trio.errors import LinkFullError, ReconnectTimeoutError, SettingsError, SystemClosedError
+from casty_trio.events import (
+    ClientEvent,
+    Connected,
     ContactPointAdded,
     ContactPointRemoved,
     ContactPoints,
     Disconnected,
     Event,
     Lagged,
-    MailboxFullError,
     MemberUp,
     MessageDropped,
-    OutcomeUnknownError,
-    ReconnectTimeoutError,
-    Settings,
-    SettingsError,
-    ShardEnvelope,
-    SystemClosedError,
 )
-from casty_trio.errors import LinkFullError
+from casty_trio.settings import ClientSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import pack_reply

@@ -9,17 +9,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorRef,
-    Behaviors,
-    ClusterClient,
-    HandshakeError,
-    ReceptionistSettings,
-    ServiceKey,
-    Settings,
-    SettingsError,
-)
-from casty_trio.settings import load_settings
+from casty_trio import ActorRef, Behaviors, ClusterClient, ServiceKey, Settings
+from casty_trio.errors import HandshakeError, SettingsError
+from casty_trio.settings import ReceptionistSettings, load_settings
 from casty_trio.testing import Simulation, simulate
 from tests.client.test_direct_streams import SHARDS, Desks, Where, spawn_desks, to_entity, wait_for_assignments
 from tests.client.test_libraries import NodeInThread

@@ -14,13 +14,10 @@ from casty_trio import (
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    EncodeError,
-    MessageTooLargeError,
-    ReplyDecodeError,
     ShardEnvelope,
-    UnsupportedTypeError,
 )
 from casty_trio.client.runtime import ClientAsk
+from casty_trio.errors import EncodeError, MessageTooLargeError, ReplyDecodeError, UnsupportedTypeError
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import Ctx, Fill, GetAll, Host, carts_of, entity_request, make_client, make_node, open_shop, small_link
 

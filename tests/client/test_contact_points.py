@@ -4,10 +4,11 @@ from collections import Counter
 from types import SimpleNamespace
 from typing import Any
 
-from casty_trio import ClientSettings, Settings
+from casty_trio import Settings
 from casty_trio.client.contact_points import Contact, ContactFinder, accepting_members
 from casty_trio.model.events import TopologySnapshot
 from casty_trio.model.member import Member, MemberStatus
+from casty_trio.settings import ClientSettings
 
 
 def member(number: int, status: MemberStatus = MemberStatus.UP) -> Member:

@@ -19,7 +19,6 @@ from casty_trio import (
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    HandshakeError,
     MailboxFullError,
     OutcomeUnknownError,
     ServiceKey,
@@ -30,6 +29,7 @@ from casty_trio import (
     Terminated,
 )
 from casty_trio.client.streams import SETTLED, NodeStream
+from casty_trio.errors import HandshakeError
 from casty_trio.testing import Conditions, Simulation, simulate
 from casty_trio.transport.connection import Link
 from tests.cluster import simulated_clusters

@@ -6,19 +6,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ClusterClient,
-    ClusteredActorSystem,
-    ConnectError,
-    HandshakeError,
-    InvalidNameError,
-    SettingsError,
-    ShardCountError,
-    ShardEnvelope,
-    SystemClosedError,
-    UnknownActorError,
-    UsageError,
-)
+from casty_trio import ClusterClient, ClusteredActorSystem, ConnectError, ShardEnvelope, UnknownActorError, UsageError
+from casty_trio.errors import HandshakeError, InvalidNameError, SettingsError, ShardCountError, SystemClosedError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.client.fake_nodes import fake_node, serve, silent_node

@@ -14,9 +14,10 @@ import pytest
 import trio
 from psycopg.conninfo import make_conninfo
 
-from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, MemoryStore, StateStore
+from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, MemoryStore
 from casty_trio.errors import ConnectError
 from casty_trio.persistence.directory import rotate_secret
+from casty_trio.stores import StateStore
 from casty_trio.testing import Simulation, simulate
 from tests.persistence.accounts import account_entity, deposit
 from tests.persistence.postgres import new_database

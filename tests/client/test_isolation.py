@@ -6,7 +6,8 @@ import logging
 
 import pytest
 
-from casty_trio import ClientSettings, LinkSettings, Settings
+from casty_trio import Settings
+from casty_trio.settings import ClientSettings, LinkSettings
 from tests.client.isolation import run_isolations
 
 CYCLES = 100

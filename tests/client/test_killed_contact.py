@@ -5,18 +5,9 @@ from __future__ import annotations
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    AskError,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    Connected,
-    Disconnected,
-    ServiceKey,
-)
+from casty_trio import ActorContext, ActorRef, AskError, Behavior, Behaviors, ClusterClient, ServiceKey
 from casty_trio.client.streams import SETTLED
+from casty_trio.events import Connected, Disconnected
 from casty_trio.testing import Simulation, simulate
 from tests.client.test_changing_contacts import contact_of
 from tests.internals import runtime_of

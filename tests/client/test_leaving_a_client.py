@@ -7,17 +7,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ClientSettings,
-    ClusterClient,
-    ClusteredActorSystem,
-    ConnectError,
-    OutcomeUnknownError,
-    ReconnectTimeoutError,
-    Settings,
-    ShardEnvelope,
-    SystemClosedError,
-)
+from casty_trio import ClusterClient, ClusteredActorSystem, ConnectError, OutcomeUnknownError, Settings, ShardEnvelope
+from casty_trio.errors import ReconnectTimeoutError, SystemClosedError
+from casty_trio.settings import ClientSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.internals import node_of
 from tests.sim.shop import (

@@ -21,28 +21,21 @@ from casty_trio import (
     AskTimeoutError,
     Behavior,
     Behaviors,
-    ClientEvent,
-    ClientSettings,
     ClusterClient,
     ClusteredActorSystem,
-    Connected,
     ConnectError,
-    ContactPoints,
     Directive,
-    Disconnected,
-    Event,
-    HandshakeError,
     Mailbox,
-    MessageDropped,
     OneForOneStrategy,
     OutcomeUnknownError,
-    ReconnectTimeoutError,
     Settings,
     ShardEnvelope,
-    SystemClosedError,
     UsageError,
     discovery,
 )
+from casty_trio.errors import HandshakeError, ReconnectTimeoutError, SystemClosedError
+from casty_trio.events import ClientEvent, Connected, ContactPoints, Disconnected, Event, MessageDropped
+from casty_trio.settings import ClientSettings
 from tests.client import client_program
 from tests.run_program import run_program
 from tests.sim.shop import NAME, SHARDS, Carts, GetAll, Ignore, Put, cart, entity_request, open_shop

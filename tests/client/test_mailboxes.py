@@ -14,22 +14,19 @@ import trio.testing
 
 from casty_trio import (
     ActorRef,
-    ActorSettings,
     Behavior,
     Behaviors,
-    ClientSettings,
     ClusterClient,
     ClusteredActorSystem,
     Mailbox,
     MailboxFullError,
-    MessageDropped,
     OneForOneStrategy,
-    SelfAskError,
     Settings,
-    SettingsError,
     ShardEnvelope,
 )
-from casty_trio.settings import Overflow
+from casty_trio.errors import SelfAskError, SettingsError
+from casty_trio.events import MessageDropped
+from casty_trio.settings import ActorSettings, ClientSettings, Overflow
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import Ctx, GetAll, make_client, make_node
 

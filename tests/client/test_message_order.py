@@ -7,16 +7,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    LinkSettings,
-    MessageTooLargeError,
-    ShardEnvelope,
-)
+from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
+from casty_trio.errors import MessageTooLargeError
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import (
     NAME,

@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 import trio
 
-from casty_trio import ClientSettings, ClusterClient, Connected, ContactPointRemoved, Disconnected, LinkSettings, Settings
+from casty_trio import ClusterClient, Settings
+from casty_trio.events import Connected, ContactPointRemoved, Disconnected
+from casty_trio.settings import ClientSettings, LinkSettings
 from tests.client.node_process import KEY, PATH, Count, Hi
 from tests.cluster.chaos.child import HOST, NAME
 from tests.cluster.chaos.processes import Processes, processes

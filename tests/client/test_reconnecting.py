@@ -10,19 +10,16 @@ import trio
 from casty_trio import (
     ActorStoppedError,
     Behaviors,
-    ClientSettings,
     ClusterClient,
     ClusteredActorSystem,
     ConnectError,
     MailboxFullError,
-    NotConnectedError,
     OutcomeUnknownError,
-    ReconnectTimeoutError,
     Settings,
     ShardEnvelope,
-    SystemClosedError,
 )
-from casty_trio.settings import LinkSettings
+from casty_trio.errors import NotConnectedError, ReconnectTimeoutError, SystemClosedError
+from casty_trio.settings import ClientSettings, LinkSettings
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
 from casty_trio.transport import messages as wire
 from casty_trio.transport.connection import open_link

@@ -9,7 +9,8 @@ import anyio
 import pytest
 import trio
 
-from casty_trio import ClusterClient, ClusteredActorSystem, ConnectError, HandshakeError
+from casty_trio import ClusterClient, ClusteredActorSystem, ConnectError
+from casty_trio.errors import HandshakeError
 from casty_trio.testing import Simulation, simulate
 from tests.client.test_libraries import NodeInThread
 from tests.sim.shop import (

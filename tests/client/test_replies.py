@@ -17,14 +17,13 @@ from casty_trio import (
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    EncodeError,
-    LinkSettings,
-    ReplyNotSentError,
     ShardEnvelope,
     UnknownActorError,
 )
 from casty_trio.client.refs import ClientRef
+from casty_trio.errors import EncodeError, ReplyNotSentError
 from casty_trio.model.address import ActorAddress
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.internals import node_of, runtime_of, services_of
 from tests.sim.shop import (

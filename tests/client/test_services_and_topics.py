@@ -14,21 +14,19 @@ import sniffio
 from casty_trio import (
     ActorRef,
     Behaviors,
-    ClientSettings,
     ClusterClient,
     ClusteredActorSystem,
-    Lagged,
-    ReconnectTimeoutError,
-    RequestRefusedError,
     ServiceKey,
     Settings,
     ShardEnvelope,
-    SystemClosedError,
     Topic,
     UnknownActorError,
 )
 from casty_trio.client.refs import ClientRef
+from casty_trio.errors import ReconnectTimeoutError, RequestRefusedError, SystemClosedError
+from casty_trio.events import Lagged
 from casty_trio.model.address import ActorAddress
+from casty_trio.settings import ClientSettings
 from tests.client.test_libraries import NodeInThread
 from tests.internals import runtime_of
 from tests.sim.shop import NAME, Carts, Ctx, GetAll, Late, Name, Put, carts_of, entity_request, request

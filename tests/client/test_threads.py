@@ -14,7 +14,8 @@ import anyio.lowlevel
 import anyio.to_thread
 import pytest
 
-from casty_trio import ActorRef, Behaviors, ClientEvent, ClusterClient, ServiceKey, ShardEnvelope, UsageError
+from casty_trio import ActorRef, Behaviors, ClusterClient, ServiceKey, ShardEnvelope, UsageError
+from casty_trio.events import ClientEvent
 from tests.client.test_libraries import NodeInThread
 from tests.sim.shop import NAME, SHARDS, Carts, GetAll, Name, Put, entity_request
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 import trio
 
-from casty_trio import ClusterClient, ProtocolError, TopologySnapshot
+from casty_trio import ClusterClient, TopologySnapshot
 from casty_trio.client.client import topology_of
+from casty_trio.errors import ProtocolError
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.testing import Simulation, simulate
 from casty_trio.transport import messages

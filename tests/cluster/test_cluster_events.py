@@ -7,11 +7,10 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    Behaviors,
-    ClusteredActorSystem,
+from casty_trio import Behaviors, ClusteredActorSystem, ClusterState, MemberStatus, UsageError
+from casty_trio.errors import SettingsError, SystemClosedError
+from casty_trio.events import (
     ClusterEvent,
-    ClusterState,
     DeadLetter,
     Event,
     LeaderChanged,
@@ -22,13 +21,9 @@ from casty_trio import (
     MemberJoined,
     MemberLeft,
     MemberRemoved,
-    MemberStatus,
     MemberUp,
     ReachableMember,
-    SettingsError,
-    SystemClosedError,
     UnreachableMember,
-    UsageError,
 )
 from casty_trio.testing import Conditions, Simulation
 from casty_trio.testing.observer import EventRef

@@ -15,14 +15,12 @@ from casty_trio import (
     Behaviors,
     ClusteredActorSystem,
     ClusterState,
-    DetectorSettings,
-    LinkSettings,
     MemberStatus,
     NodeDownedError,
     Settings,
-    SystemClosedError,
-    WaitTimeoutError,
 )
+from casty_trio.errors import SystemClosedError, WaitTimeoutError
+from casty_trio.settings import DetectorSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import PORT, cluster, run
 from tests.internals import member_of, runtime_of

@@ -15,12 +15,12 @@ from casty_trio import (
     KeepLease,
     KeepOldest,
     Lease,
-    LinkSettings,
-    MemberRemoved,
     NodeDownedError,
     Situation,
     StaticQuorum,
 )
+from casty_trio.events import MemberRemoved
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cancelled_nursery import fail_when_cancelled
 from tests.cluster.simulated_clusters import cluster, run

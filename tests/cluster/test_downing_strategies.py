@@ -9,7 +9,6 @@ from functools import partial
 import pytest
 from hypothesis import given, strategies as st
 
-from casty_trio import SettingsError
 from casty_trio.cluster.downing import (
     Decision,
     DownAll,
@@ -22,6 +21,7 @@ from casty_trio.cluster.downing import (
     StaticQuorum,
     stable_after,
 )
+from casty_trio.errors import SettingsError
 from casty_trio.model.lease import Lease
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.settings import ClusterSettings

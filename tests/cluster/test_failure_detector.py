@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given, strategies as st
 from msgspec.msgpack import Decoder, encode
 
-from casty_trio import SettingsError
 from casty_trio.cluster.failure_detector import (
     MAX_HELPER_PROBES,
     MAX_OPEN_PINGS,
@@ -22,6 +21,7 @@ from casty_trio.cluster.failure_detector import (
     ring_position,
 )
 from casty_trio.cluster.messages import DetectorMessage, Ping, Pong, Probe, ProbeAnswer
+from casty_trio.errors import SettingsError
 from casty_trio.settings import DetectorSettings
 from tests.cluster.detector_figures import crash_detection_times, partition_detection_times, pause_a_node, run_without_faults
 from tests.cluster.detector_model import Cluster

@@ -7,8 +7,9 @@ import math
 import pytest
 import trio
 
-from casty_trio import ClusterSettings, DetectorSettings, LinkSettings, NodeDownedError, Settings
+from casty_trio import NodeDownedError, Settings
 from casty_trio.cluster.downing import Decision, DowningStrategy, MembershipCheck, Situation
+from casty_trio.settings import ClusterSettings, DetectorSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import Cluster, cluster
 from tests.internals import is_downed, member_of, runtime_of

@@ -3,7 +3,8 @@
 import pytest
 import trio
 
-from casty_trio import Behaviors, ClusteredActorSystem, WaitTimeoutError
+from casty_trio import Behaviors, ClusteredActorSystem
+from casty_trio.errors import WaitTimeoutError
 from casty_trio.testing import Simulation, simulate
 from casty_trio.transport import messages
 from casty_trio.transport.frames import FrameKind

@@ -22,11 +22,11 @@ from casty_trio import (
     KeepLease,
     KeepMajority,
     KeepOldest,
-    MemberChange,
     MemoryStore,
-    StaleOwnerError,
     StaticQuorum,
 )
+from casty_trio.errors import StaleOwnerError
+from casty_trio.stores import MemberChange
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster, run
 from tests.sim.splits import ExpiringLease, KeepBoth

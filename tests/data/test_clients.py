@@ -11,23 +11,20 @@ import anyio.to_thread
 import pytest
 import trio
 
-from casty_trio import (
-    AccessSettings,
-    ActorRef,
-    Behaviors,
-    ClusterClient,
-    Disconnected,
+from casty_trio import ActorRef, Behaviors, ClusterClient, OutcomeUnknownError
+from casty_trio.errors import (
     NotConnectedError,
     NotEnoughNodesError,
     NotSupportedOnClientError,
-    OutcomeUnknownError,
     ProtocolError,
     RequestRefusedError,
     SettingsError,
 )
+from casty_trio.events import Disconnected
 from casty_trio.model.shared_data import Delta, ValueChange
 from casty_trio.serialization.refs import pack_singleton
 from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.settings import AccessSettings
 from casty_trio.testing import Simulation
 from casty_trio.transport import messages
 from tests.client.test_libraries import NodeInThread

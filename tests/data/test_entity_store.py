@@ -9,16 +9,10 @@ from typing import Any, cast
 import pytest
 import trio
 
-from casty_trio import (
-    ClusterClient,
-    NotEnoughNodesError,
-    RequestRefusedError,
-    Settings,
-    SettingsError,
-    StaleOwnerError,
-)
+from casty_trio import ClusterClient, Settings
 from casty_trio.data.entity_store import SharedEntityStore
 from casty_trio.data.replica import Edit, Replica
+from casty_trio.errors import NotEnoughNodesError, RequestRefusedError, SettingsError, StaleOwnerError
 from casty_trio.model.entity import ShardClaim
 from casty_trio.model.shared_data import RESERVED, Entries, EntryId, Level, SharedFlag, ValueChange
 from casty_trio.testing import Conditions, Simulation

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ClusterClient, RequestRefusedError, UsageError
+from casty_trio import ClusterClient, UsageError
 from casty_trio.data import kinds, storage
+from casty_trio.errors import RequestRefusedError
 from casty_trio.model.shared_data import SharedData, SharedValue, ValueChange
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster
 from tests.data.test_clients import Unknown, with_client

@@ -12,20 +12,12 @@ from typing import Any, TypedDict
 import pytest
 import trio
 
-from casty_trio import (
-    ActorRef,
-    Behaviors,
-    ClusteredActorSystem,
-    EncodeError,
-    LinkSettings,
-    NotEnoughNodesError,
-    SettingsError,
-    SystemClosedError,
-    UsageError,
-)
+from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, UsageError
 from casty_trio.data import replica, service
+from casty_trio.errors import EncodeError, NotEnoughNodesError, SettingsError, SystemClosedError
 from casty_trio.model.shared_data import Level, SharedData, SharedSet, SharedValue, ValueName
 from casty_trio.model.shared_views import ItemReader
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.internals import node_of, services_of

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorRef, Behaviors, MemoryStore, NotEnoughNodesError
+from casty_trio import ActorRef, Behaviors, MemoryStore
 from casty_trio.data import storage
+from casty_trio.errors import NotEnoughNodesError
 from casty_trio.persistence.store import StateClaim, StateCommit, StoredState
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import Cluster, cluster, run

@@ -10,7 +10,8 @@ import dns.rrset
 import pytest
 import sniffio
 
-from casty_trio import DiscoveryError, SettingsError, discovery
+from casty_trio import discovery
+from casty_trio.errors import DiscoveryError, SettingsError
 
 NAME = "_casty._tcp.shop.test."
 

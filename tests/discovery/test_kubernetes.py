@@ -22,7 +22,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from casty_trio import DiscoveryError, SettingsError, discovery
+from casty_trio import discovery
+from casty_trio.errors import DiscoveryError, SettingsError
 from tests.kubernetes import Pod
 
 SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices?labelSelector=kubernetes.io%2Fservice-name%3Dshop"

@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 import sniffio
 
-from casty_trio import DiscoveryError, discovery
+from casty_trio import discovery
+from casty_trio.errors import DiscoveryError
 from tests.kubernetes import NEEDS_KUBERNETES, Namespace, wait_until
 
 pytestmark = NEEDS_KUBERNETES

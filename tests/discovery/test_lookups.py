@@ -7,9 +7,11 @@ import pytest
 import sniffio
 import trio
 
-from casty_trio import ClientSettings, ClusterClient, ConnectError, DiscoveryError, Settings, SettingsError, discovery
+from casty_trio import ClusterClient, ConnectError, Settings, discovery
 from casty_trio.discovery.lookups import parse_address
 from casty_trio.env import RealEnv
+from casty_trio.errors import DiscoveryError, SettingsError
+from casty_trio.settings import ClientSettings
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import NAME, PORT, GetAll, Host, carts_of, entity_request, make_node, open_shop
 

@@ -8,7 +8,8 @@ from typing import get_args, get_type_hints
 import pytest
 
 import casty_trio
-from casty_trio import StateStore, errors, events, settings, statistics, stores
+from casty_trio import errors, events, settings, statistics, stores
+from casty_trio.stores import StateStore
 
 PACKAGE = Path(casty_trio.__file__).parent
 PAGE = (Path(__file__).parents[2] / "docs" / "api.md").read_text(encoding="utf-8")
@@ -27,14 +28,20 @@ def test_docstrings_call_the_section_examples() -> None:
 def test_every_public_class_and_function_is_on_the_page_once() -> None:
     for name, value in PUBLIC.items():
         if isinstance(value, type | FunctionType):
-            assert re.findall(rf"^::: ((?!casty_trio.testing)[\w.]+)\.{name}$", PAGE, re.MULTILINE) == [PLACES[name].__name__], name
+            assert re.findall(rf"^::: ((?!casty_trio.testing)[\w.]+)\.{name}$", PAGE, re.MULTILINE) == [
+                PLACES[name].__name__
+            ], name
 
 
 def documented_members(cls: type) -> set[str] | None:
     """The members of a class on the page, with those of its base classes. None if the page contains all members."""
     names = set[str]()
     for base in cls.__mro__:
-        section = re.search(rf"^::: casty_trio\.(?:(?:errors|events|settings|statistics|stores)\.)?{base.__name__}\n((?:    .*\n)*)", PAGE, re.MULTILINE)
+        section = re.search(
+            rf"^::: casty_trio\.(?:(?:errors|events|settings|statistics|stores)\.)?{base.__name__}\n((?:    .*\n)*)",
+            PAGE,
+            re.MULTILINE,
+        )
         members = re.search(r"^      members: \[(.+)\]", section[1], re.MULTILINE) if section is not None else None
         if members is not None:
             names |= {name for name in members[1].split(", ") if not name.startswith("_")}
@@ -43,11 +50,7 @@ def documented_members(cls: type) -> set[str] | None:
     return names
 
 
-CLASSES = {
-    name: cls
-    for name, cls in PUBLIC.items()
-    if isinstance(cls, type) and documented_members(cls) is not None
-}
+CLASSES = {name: cls for name, cls in PUBLIC.items() if isinstance(cls, type) and documented_members(cls) is not None}
 
 
 @pytest.mark.parametrize("name", sorted(CLASSES))

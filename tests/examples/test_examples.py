@@ -14,16 +14,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from casty_trio import (
-    ActorSystem,
-    AskError,
-    AskTimeoutError,
-    Behaviors,
-    MailboxFullError,
-    MemoryStore,
-    NotConnectedError,
-    OverloadedError,
-)
+from casty_trio import ActorSystem, AskError, AskTimeoutError, Behaviors, MailboxFullError, MemoryStore
+from casty_trio.errors import NotConnectedError, OverloadedError
 from casty_trio.testing import Simulation
 from examples.guides import online_users, totals
 from examples.web_api.app import app

@@ -4,7 +4,8 @@ from typing import Any
 
 import pytest
 
-from casty_trio import Behavior, Behaviors, SettingsError, ShardEnvelope
+from casty_trio import Behavior, Behaviors, ShardEnvelope
+from casty_trio.errors import SettingsError
 
 
 def test_behaviours_are_frozen_and_compare_by_identity() -> None:

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from casty_trio import Mailbox, SettingsError
+from casty_trio import Mailbox
+from casty_trio.errors import SettingsError
 
 
 @pytest.mark.parametrize("capacity", [1, 1000, math.inf])

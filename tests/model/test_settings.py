@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from casty_trio import LinkSettings, SettingsError
+from casty_trio.errors import SettingsError
+from casty_trio.settings import LinkSettings
 
 
 def test_defaults_match_the_documentation() -> None:

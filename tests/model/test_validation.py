@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from casty_trio import ActorRef, Behaviors, SettingsError
+from casty_trio import ActorRef, Behaviors
+from casty_trio.errors import SettingsError
 from casty_trio.model.address import checked_address_map
 from casty_trio.model.behavior import behavior_message_types
 from casty_trio.validation import (

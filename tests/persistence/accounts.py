@@ -8,18 +8,9 @@ from typing import Literal, TypeAlias
 
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    MemoryStore,
-    StateClaim,
-    StateCommit,
-    StoredEvent,
-    StoredState,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, MemoryStore
 from casty_trio.persistence.store import StoredMessage
+from casty_trio.stores import StateClaim, StateCommit, StoredEvent, StoredState
 
 __all__ = ["Balance", "Command", "Deposit", "Fail", "FaultyStore", "account", "account_entity", "deposit"]
 

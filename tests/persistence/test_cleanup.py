@@ -10,22 +10,12 @@ from typing import Any, Literal, TypeAlias
 import pytest
 import trio
 
-from casty_trio import (
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    EntitySettings,
-    Env,
-    MemoryStore,
-    OutcomeUnknownError,
-    StateClaim,
-    StateCommit,
-    StoredMessage,
-)
+from casty_trio import ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Env, MemoryStore, OutcomeUnknownError
 from casty_trio.persistence import service
 from casty_trio.persistence.store import MOST_ATTEMPTS
 from casty_trio.serialization.state_codec import encode
+from casty_trio.settings import EntitySettings
+from casty_trio.stores import StateClaim, StateCommit, StoredMessage
 from casty_trio.testing import BehaviorTestKit, Simulation, effects, simulate
 from tests.persistence.accounts import FaultyStore
 from tests.persistence.notes import Do, Notes, ask, with_events, with_state

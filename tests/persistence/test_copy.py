@@ -16,28 +16,16 @@ import psycopg
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    MemoryStore,
-    SettingsError,
-    StateClaim,
-    StateCommit,
-    StateStore,
-    StoredMessage,
-    StoreLayoutError,
-)
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, MemoryStore
 from casty_trio.cli.commands import main
+from casty_trio.errors import SettingsError, StoreLayoutError
 from casty_trio.model.member_table import MemberChange, MemberRow
 from casty_trio.persistence import copying
 from casty_trio.persistence.bulk_access import open_bulk_access
 from casty_trio.persistence.copying import CLAIM_COLUMNS, NOT_COPIED, Progress, copied_tables, copy_store
 from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.store import MOST_ATTEMPTS, MOST_ERASED, MOST_FAILURES
+from casty_trio.stores import StateClaim, StateCommit, StateStore, StoredMessage
 from tests.persistence.postgres import new_database
 
 T = TypeVar("T")

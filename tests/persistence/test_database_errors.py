@@ -11,21 +11,10 @@ import psycopg
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    DeadLetter,
-    PostgresStore,
-    SqliteStore,
-    StateClaim,
-    StateCommit,
-    StateStore,
-    StoredMessage,
-)
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, PostgresStore, SqliteStore
+from casty_trio.events import DeadLetter
 from casty_trio.serialization.state_codec import encode
+from casty_trio.stores import StateClaim, StateCommit, StateStore, StoredMessage
 from tests.persistence.postgres import new_database
 
 CLAIM = StateClaim("", "diary", 1)

@@ -26,12 +26,9 @@ from casty_trio import (
     MemoryStore,
     OneForOneStrategy,
     OutcomeUnknownError,
-    RequestRefusedError,
-    StateRecovered,
-    StoreAvailable,
-    StoreUnavailable,
-    StoreUnavailableError,
 )
+from casty_trio.errors import RequestRefusedError, StoreUnavailableError
+from casty_trio.events import StateRecovered, StoreAvailable, StoreUnavailable
 from casty_trio.testing import TestProbe
 from tests.persistence.accounts import Balance, Command, Deposit, Fail, FaultyStore, account, deposit
 

@@ -27,13 +27,12 @@ from casty_trio import (
     Passivation,
     Settings,
     ShardEnvelope,
-    StateClaim,
-    StateStore,
     SupervisionStrategy,
     UnknownActorError,
     daemon_id,
 )
 from casty_trio.actors.refs import instance_of
+from casty_trio.stores import StateClaim, StateStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import cluster
 from tests.persistence.accounts import Balance, Command, Deposit, FaultyStore, account, account_entity, deposit

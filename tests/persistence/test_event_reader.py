@@ -10,20 +10,11 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from casty_trio import (
-    ActorContext,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    DecodeError,
-    MemoryStore,
-    PersistedEvent,
-    SettingsError,
-    StoredEvent,
-    UsageError,
-)
+from casty_trio import ActorContext, ActorSystem, Behavior, Behaviors, MemoryStore, PersistedEvent, UsageError
+from casty_trio.errors import DecodeError, SettingsError
 from casty_trio.serialization import type_names
 from casty_trio.serialization.state_codec import encode
+from casty_trio.stores import StoredEvent
 from tests.persistence.accounts import FaultyStore
 
 

@@ -19,11 +19,11 @@ from casty_trio import (
     OneForOneStrategy,
     OutcomeUnknownError,
     SnapshotEvery,
-    StateRecovered,
-    StoredEvent,
     message,
 )
+from casty_trio.events import StateRecovered
 from casty_trio.serialization import type_names
+from casty_trio.stores import StoredEvent
 
 
 @dataclass(frozen=True)

@@ -16,21 +16,13 @@ import pytest
 import trio
 from psycopg.conninfo import make_conninfo
 
-from casty_trio import (
-    ActorSettings,
-    ActorSystem,
-    PostgresStore,
-    Settings,
-    SettingsError,
-    StateClaim,
-    StateCommit,
-    StateStore,
-    StoreLayoutError,
-    StoreUnavailableError,
-)
+from casty_trio import ActorSystem, PostgresStore, Settings
 from casty_trio.cli.commands import main
+from casty_trio.errors import SettingsError, StoreLayoutError, StoreUnavailableError
 from casty_trio.persistence import postgres_store, sqlite_store
 from casty_trio.persistence.locations import parse_store
+from casty_trio.settings import ActorSettings
+from casty_trio.stores import StateClaim, StateCommit, StateStore
 from casty_trio.testing import check_state_store
 from tests.persistence.accounts import account, deposit
 from tests.persistence.postgres import new_database, query

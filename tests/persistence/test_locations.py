@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from casty_trio import ActorSystem, ClusteredActorSystem, MemoryStore, PostgresStore, SettingsError, SqliteStore
+from casty_trio import ActorSystem, ClusteredActorSystem, MemoryStore, PostgresStore, SqliteStore
+from casty_trio.errors import SettingsError
 from casty_trio.persistence.locations import parse_store
 
 

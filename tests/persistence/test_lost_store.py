@@ -19,8 +19,8 @@ from casty_trio import (
     MemoryStore,
     OutcomeUnknownError,
     PersistedEvent,
-    StateCommit,
 )
+from casty_trio.stores import StateCommit
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
 
 PORT: Final = 25_520

@@ -18,11 +18,9 @@ from casty_trio import (
     ClusteredActorSystem,
     MemoryStore,
     OneForOneStrategy,
-    StateClaim,
-    StateCommit,
-    StoredMessage,
 )
 from casty_trio.serialization.state_codec import encode
+from casty_trio.stores import StateClaim, StateCommit, StoredMessage
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import Carts, run_node_and_client
 

@@ -16,24 +16,23 @@ import trio
 from casty_trio import (
     ActorContext,
     ActorRef,
-    ActorSettings,
     ActorSystem,
     Behavior,
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    DeadLetter,
     Env,
     MemoryStore,
     OneForOneStrategy,
-    PoisonMessageError,
     PostgresStore,
     SqliteStore,
-    StateClaim,
-    StateStore,
 )
 from casty_trio.cli.state import plain_value
+from casty_trio.errors import PoisonMessageError
+from casty_trio.events import DeadLetter
 from casty_trio.persistence.store import MOST_ATTEMPTS, MessageId
+from casty_trio.settings import ActorSettings
+from casty_trio.stores import StateClaim, StateStore
 from casty_trio.testing import Simulation, simulate
 from tests.actors.supervised_actors import collect_events
 from tests.persistence.postgres import new_database

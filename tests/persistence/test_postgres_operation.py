@@ -15,9 +15,10 @@ import pytest
 import trio
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from casty_trio import PostgresStore, StateClaim, StateCommit, StoredMessage, StoredState
+from casty_trio import PostgresStore
 from casty_trio.leases import PostgresLease
 from casty_trio.model.member_table import MemberChange, MemberRow
+from casty_trio.stores import StateClaim, StateCommit, StoredMessage, StoredState
 from casty_trio.testing import check_state_store
 from tests.persistence.postgres import crash, new_database, pgbouncer, query, with_standby
 from tests.remote.nodes import until

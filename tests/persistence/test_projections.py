@@ -17,11 +17,11 @@ from casty_trio import (
     MemoryStore,
     OneForOneStrategy,
     PersistedEvent,
-    ProjectionStatus,
-    SettingsError,
     UnknownActorError,
     UsageError,
 )
+from casty_trio.errors import SettingsError
+from casty_trio.statistics import ProjectionStatus
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import cluster
 from tests.persistence.accounts import FaultyStore

@@ -19,22 +19,22 @@ from casty_trio import (
     ActorSystem,
     Behavior,
     Behaviors,
-    ClientSettings,
     ClusterClient,
     ClusteredActorSystem,
     MemoryStore,
     OutcomeUnknownError,
-    ReplyNotSentError,
     Settings,
     ShardEnvelope,
-    StateCommit,
     UnknownActorError,
 )
 from casty_trio.actors.refs import LocalRef, ReplySlot
 from casty_trio.client import runtime
+from casty_trio.errors import ReplyNotSentError
 from casty_trio.persistence import service
 from casty_trio.serialization.state_codec import encode
+from casty_trio.settings import ClientSettings
 from casty_trio.sharding import routing
+from casty_trio.stores import StateCommit
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import cluster
 from tests.persistence.accounts import Balance, Command, account, account_entity, deposit

@@ -8,7 +8,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, Behaviors, MemoryStore, SettingsError, StateRecovered, UsageError
+from casty_trio import ActorSystem, Behaviors, MemoryStore, UsageError
+from casty_trio.errors import SettingsError
+from casty_trio.events import StateRecovered
 from casty_trio.persistence import retention
 from casty_trio.persistence.records import PROJECTIONS
 from casty_trio.testing import Simulation, simulate

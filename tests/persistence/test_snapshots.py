@@ -9,19 +9,10 @@ from typing import Any, Literal, Optional, TypedDict, Union
 
 import pytest
 
-from casty_trio import (
-    ActorRef,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    MemoryStore,
-    SnapshotEvery,
-    StateCommit,
-    StateRecovered,
-    StoredEvent,
-    message,
-)
+from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore, SnapshotEvery, message
+from casty_trio.events import StateRecovered
 from casty_trio.serialization.codec import Codec
+from casty_trio.stores import StateCommit, StoredEvent
 
 TOKYO = timezone(timedelta(hours=9))
 

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from casty_trio import ActorSystem, SqliteStore, StateClaim, StateCommit
+from casty_trio import ActorSystem, SqliteStore
+from casty_trio.stores import StateClaim, StateCommit
 from tests.persistence.accounts import Balance, account, deposit
 
 CLAIM = StateClaim("account", "ann", 1)

@@ -22,7 +22,6 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from casty_trio import (
     ActorFailedError,
     ActorRef,
-    ActorSettings,
     ActorSystem,
     AskTimeoutError,
     Behavior,
@@ -33,16 +32,16 @@ from casty_trio import (
     OneForOneStrategy,
     PostgresStore,
     Settings,
-    ShutdownSettings,
     SqliteStore,
-    StateStore,
-    StoreUnavailable,
-    StoreUnavailableError,
 )
 from casty_trio.actors.mailbox import MESSAGES_WAITING
+from casty_trio.errors import StoreUnavailableError
+from casty_trio.events import StoreUnavailable
 from casty_trio.persistence import sqlite_store
 from casty_trio.persistence.age import FIRST_STEP
 from casty_trio.persistence.store import DatabaseConnection, StateClaim, StateCommit, StoredState
+from casty_trio.settings import ActorSettings, ShutdownSettings
+from casty_trio.stores import StateStore
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import Panic
 from tests.cancelled_nursery import fail_when_cancelled

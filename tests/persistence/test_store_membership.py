@@ -9,18 +9,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    KeepMajority,
-    MemberChange,
-    MemberRow,
-    MemberTable,
-    MemoryStore,
-    NodeDownedError,
-)
+from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, KeepMajority, MemoryStore, NodeDownedError
+from casty_trio.stores import MemberChange, MemberRow, MemberTable
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster
 from tests.persistence.accounts import account_entity, deposit

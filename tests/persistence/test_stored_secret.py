@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, HandshakeError, MemoryStore, SettingsError
-from casty_trio.errors import ConnectError
+from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, MemoryStore
+from casty_trio.errors import ConnectError, HandshakeError, SettingsError
 from casty_trio.model.member_table import MemberTable
 from casty_trio.persistence.directory import rotate_secret
 from casty_trio.testing import Simulation, simulate

@@ -15,20 +15,13 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from casty_trio import (
-    MemoryStore,
-    PostgresStore,
-    SettingsError,
-    SqliteStore,
-    StateClaim,
-    StateCommit,
-    StoredState,
-    StoreLayoutError,
-)
+from casty_trio import MemoryStore, PostgresStore, SqliteStore
+from casty_trio.errors import SettingsError, StoreLayoutError
 from casty_trio.persistence import sqlite_store, store as store_module
 from casty_trio.persistence.postgres_store import DELETE
 from casty_trio.persistence.sqlite_store import Database
 from casty_trio.persistence.store import SqlStore, StoredEvent, StoredMessage
+from casty_trio.stores import StateClaim, StateCommit, StoredState
 from casty_trio.testing import check_state_store
 from tests.persistence.postgres import new_database
 

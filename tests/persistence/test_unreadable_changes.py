@@ -7,17 +7,9 @@ from typing import Any
 
 import pytest
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    ActorRef,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    MemoryStore,
-    SettingsError,
-    StateRecoveryFailed,
-)
+from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
+from casty_trio.errors import SettingsError
+from casty_trio.events import StateRecoveryFailed
 
 
 @dataclass(frozen=True)

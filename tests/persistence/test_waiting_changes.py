@@ -19,11 +19,9 @@ from casty_trio import (
     Directive,
     MemoryStore,
     OneForOneStrategy,
-    StateClaim,
-    StateCommit,
-    StoredState,
 )
 from casty_trio.persistence.durable_actor import MOST_CHANGES
+from casty_trio.stores import StateClaim, StateCommit, StoredState
 from tests.persistence.accounts import Balance, Command, Fail, FaultyStore, account, deposit
 
 

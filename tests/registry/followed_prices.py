@@ -8,13 +8,9 @@ from typing import Any
 
 import trio
 
-from casty_trio import (
-    ClientSettings,
-    ClusterClient,
-    ClusteredActorSystem,
-    Lagged,
-    Topic,
-)
+from casty_trio import ClusterClient, ClusteredActorSystem, Topic
+from casty_trio.events import Lagged
+from casty_trio.settings import ClientSettings
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 

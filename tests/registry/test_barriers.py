@@ -10,19 +10,10 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    BarrierCountError,
-    Behaviors,
-    ClusteredActorSystem,
-    InvalidNameError,
-    NodeDownedError,
-    SettingsError,
-    SystemClosedError,
-    UsageError,
-    WaitTimeoutError,
-)
+from casty_trio import Behaviors, ClusteredActorSystem, NodeDownedError, UsageError
 from casty_trio.cluster.service import ClusterService
 from casty_trio.cluster_runtime import POLL_INTERVAL
+from casty_trio.errors import BarrierCountError, InvalidNameError, SettingsError, SystemClosedError, WaitTimeoutError
 from casty_trio.testing import Conditions, Simulation, TestProbe
 from casty_trio.transport.frames import FrameKind
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster, run

@@ -18,24 +18,26 @@ from casty_trio import (
     AskTimeoutError,
     Behavior,
     Behaviors,
-    BroadcastAskError,
-    BroadcastAskTimeoutError,
     BroadcastRef,
     ClusteredActorSystem,
-    DeadLetter,
-    DecodeError,
-    EncodeError,
     Mailbox,
     MailboxFullError,
-    NameInUseError,
     OutcomeUnknownError,
-    SelfAskError,
-    SettingsError,
     UnknownActorError,
-    UnknownMessageTypeError,
     UsageError,
 )
 from casty_trio.env import Env
+from casty_trio.errors import (
+    BroadcastAskError,
+    BroadcastAskTimeoutError,
+    DecodeError,
+    EncodeError,
+    NameInUseError,
+    SelfAskError,
+    SettingsError,
+    UnknownMessageTypeError,
+)
+from casty_trio.events import DeadLetter
 from casty_trio.serialization import refs
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import Cluster, cluster, run

@@ -9,25 +9,20 @@ import pytest
 import trio
 
 from casty_trio import (
-    AccessSettings,
     ActorContext,
     Behaviors,
-    ClientSettings,
     ClusterClient,
     ClusteredActorSystem,
-    DeadLetter,
     Delivery,
-    EncodeError,
-    Lagged,
     MemoryStore,
     OneForOneStrategy,
-    OverloadedError,
-    ReconnectTimeoutError,
-    SettingsError,
     Topic,
     UnknownActorError,
 )
 from casty_trio.env import Env
+from casty_trio.errors import EncodeError, OverloadedError, ReconnectTimeoutError, SettingsError
+from casty_trio.events import DeadLetter, Lagged
+from casty_trio.settings import AccessSettings, ClientSettings
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster
 from tests.registry.followed_prices import PRICES, Price, publish, register, take, with_client
 

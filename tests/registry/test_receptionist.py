@@ -15,16 +15,15 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    DeadLetter,
     Deregister,
     Listing,
-    ProtocolError,
     Register,
     ServiceKey,
     Subscribe,
-    UnknownMessageTypeError,
     UsageError,
 )
+from casty_trio.errors import ProtocolError, UnknownMessageTypeError
+from casty_trio.events import DeadLetter
 from casty_trio.registry import receptionist, registry as buckets
 from casty_trio.registry.registry import FullBucket, RegistryEntry
 from casty_trio.testing import Conditions, Simulation

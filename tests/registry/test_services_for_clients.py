@@ -16,21 +16,18 @@ from casty_trio import (
     ActorRef,
     Behavior,
     Behaviors,
-    ClientEvent,
     ClusterClient,
     ClusteredActorSystem,
-    LinkSettings,
     Listing,
-    RequestRefusedError,
     ServiceKey,
-    SettingsError,
-    SystemClosedError,
     TopologySnapshot,
     UnknownActorError,
 )
 from casty_trio.client.refs import ClientRef
-from casty_trio.errors import ProtocolError
+from casty_trio.errors import ProtocolError, RequestRefusedError, SettingsError, SystemClosedError
+from casty_trio.events import ClientEvent
 from casty_trio.model.services import ServiceEntry
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation
 from casty_trio.transport import messages as listings
 from casty_trio.transport.messages import ServiceRow, ServicesFrame, frames_of

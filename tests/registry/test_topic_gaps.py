@@ -11,15 +11,10 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ClusterClient,
-    ClusteredActorSystem,
-    Lagged,
-    LinkSettings,
-    NotConnectedError,
-    SystemClosedError,
-    Topic,
-)
+from casty_trio import ClusterClient, ClusteredActorSystem, Topic
+from casty_trio.errors import NotConnectedError, SystemClosedError
+from casty_trio.events import Lagged
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.registry.followed_prices import PRICES, Price, publish, take, with_client

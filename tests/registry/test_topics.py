@@ -17,21 +17,18 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    DeadLetter,
     Delivery,
-    EncodeError,
-    LinkSettings,
     Mailbox,
     MemoryStore,
     OneForOneStrategy,
-    ProtocolError,
-    SettingsError,
-    SystemClosedError,
     Topic,
     UsageError,
 )
+from casty_trio.errors import EncodeError, ProtocolError, SettingsError, SystemClosedError
+from casty_trio.events import DeadLetter
 from casty_trio.registry.registry import path_key
 from casty_trio.remote import peers
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from casty_trio.transport import messages
 from casty_trio.transport.frames import FrameKind

@@ -15,20 +15,15 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusterClient,
-    ClusterClientEvent,
-    ClusterClientUnreachable,
-    ClusterClientUp,
     ClusteredActorSystem,
     Mailbox,
     MailboxFullError,
-    ProtocolError,
-    RequestRefusedError,
-    SettingsError,
-    SystemClosedError,
     Topic,
     UnknownActorError,
     UsageError,
 )
+from casty_trio.errors import ProtocolError, RequestRefusedError, SettingsError, SystemClosedError
+from casty_trio.events import ClusterClientEvent, ClusterClientUnreachable, ClusterClientUp
 from casty_trio.testing import Simulation, simulate
 from casty_trio.transport import messages as publications
 from casty_trio.transport.frames import FrameKind

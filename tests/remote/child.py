@@ -7,7 +7,8 @@ from typing import Any
 
 import trio
 
-from casty_trio import Behavior, Behaviors, ClusteredActorSystem, LinkSettings
+from casty_trio import Behavior, Behaviors, ClusteredActorSystem
+from casty_trio.settings import LinkSettings
 from tests.remote.nodes import Messages, Note
 from tests.sim.shop import NAME, GetAll, Ignore, Leave
 

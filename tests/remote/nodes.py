@@ -9,16 +9,10 @@ from typing import Any, TypeVar
 
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    Event,
-    LinkSettings,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
+from casty_trio.events import Event
 from casty_trio.remote.peers import Peer
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation
 from tests.internals import node_of
 from tests.sim.shop import NAME, PORT, Fail, Fill, GetAll, Ignore, Late, Leave, Msg, Name, Put, make_node

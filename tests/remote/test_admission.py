@@ -12,18 +12,11 @@ import pytest
 import trio
 from anyio.abc import ByteStream
 
-from casty_trio import (
-    AccessSettings,
-    AccessStatistics,
-    ClusteredActorSystem,
-    ConnectError,
-    HandshakeError,
-    LinkSettings,
-    OverloadedError,
-    SettingsError,
-    ShardEnvelope,
-)
+from casty_trio import ClusteredActorSystem, ConnectError, ShardEnvelope
+from casty_trio.errors import HandshakeError, OverloadedError, SettingsError
 from casty_trio.remote.admission import RateLimiter
+from casty_trio.settings import AccessSettings, LinkSettings
+from casty_trio.statistics import AccessStatistics
 from casty_trio.testing import Conditions, Simulation, simulate
 from casty_trio.transport.connection import open_link
 from casty_trio.transport.frames import FrameKind

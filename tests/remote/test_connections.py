@@ -9,17 +9,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorAddress,
-    ActorRef,
-    AskError,
-    AskTimeoutError,
-    ClusteredActorSystem,
-    DeadLetter,
-    LinkLost,
-    NodeGone,
-    OutcomeUnknownError,
-)
+from casty_trio import ActorAddress, ActorRef, AskError, AskTimeoutError, ClusteredActorSystem, OutcomeUnknownError
+from casty_trio.events import DeadLetter, LinkLost, NodeGone
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.internals import node_of, runtime_of
 from tests.remote.nodes import (

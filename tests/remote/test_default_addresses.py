@@ -12,8 +12,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from casty_trio import ClusterClient, ClusteredActorSystem, InsecureListenerError, MemoryStore, PostgresStore, tls
+from casty_trio import ClusterClient, ClusteredActorSystem, MemoryStore, PostgresStore, tls
 from casty_trio.env import RealEnv
+from casty_trio.errors import InsecureListenerError
 from casty_trio.model.address import certificate_uri
 from casty_trio.testing import Simulation, simulate
 from tests.transport.authority import Authority

@@ -7,7 +7,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorRef, LinkClosedError, LinkLost
+from casty_trio import ActorRef
+from casty_trio.errors import LinkClosedError
+from casty_trio.events import LinkLost
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
 from casty_trio.testing.observer import EventRef
 from tests.internals import node_of

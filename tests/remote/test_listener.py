@@ -13,19 +13,10 @@ import trio
 import trio.testing
 from anyio.abc import ByteStream, Listener
 
-from casty_trio import (
-    ActorStoppedError,
-    ClusterClient,
-    ClusteredActorSystem,
-    HandshakeError,
-    InsecureListenerError,
-    InvalidNameError,
-    LinkSettings,
-    SettingsError,
-    ShardEnvelope,
-    SystemClosedError,
-)
+from casty_trio import ActorStoppedError, ClusterClient, ClusteredActorSystem, ShardEnvelope
 from casty_trio.env import RealEnv
+from casty_trio.errors import HandshakeError, InsecureListenerError, InvalidNameError, SettingsError, SystemClosedError
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from casty_trio.transport.connection import open_link
 from casty_trio.transport.frames import FrameKind

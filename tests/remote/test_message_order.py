@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorAddress, ActorRef, ClusteredActorSystem, DeadLetter, LinkLost
+from casty_trio import ActorAddress, ActorRef, ClusteredActorSystem
+from casty_trio.events import DeadLetter, LinkLost
 from casty_trio.testing import Conditions, Simulation, simulate
 from casty_trio.transport import messages as wire
 from casty_trio.transport.frames import FrameKind

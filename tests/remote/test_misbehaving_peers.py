@@ -13,20 +13,12 @@ import pytest
 import trio
 from hypothesis import given, strategies as st
 
-from casty_trio import (
-    AccessSettings,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    HandshakeError,
-    LinkClosedError,
-    LinkSettings,
-    ShardEnvelope,
-    Terminated,
-)
+from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope, Terminated
 from casty_trio.actors.refs import ADAPTER
+from casty_trio.errors import HandshakeError, LinkClosedError
 from casty_trio.remote.connection import ABSENT_FOR, ClientActorRef, PeerConnection
 from casty_trio.serialization import refs
+from casty_trio.settings import AccessSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from casty_trio.transport.connection import open_link
 from casty_trio.transport.frames import FrameKind

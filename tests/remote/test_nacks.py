@@ -9,15 +9,11 @@ from casty_trio import (
     ActorStoppedError,
     AskError,
     AskTimeoutError,
-    EncodeError,
     MailboxFullError,
     OutcomeUnknownError,
-    OverloadedError,
-    ReplyNotSentError,
-    RequestRefusedError,
-    ShardCountError,
     UnknownActorError,
 )
+from casty_trio.errors import EncodeError, OverloadedError, ReplyNotSentError, RequestRefusedError, ShardCountError
 from casty_trio.transport import messages
 
 ERRORS: list[type[Exception]] = [

@@ -7,19 +7,12 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorAddress,
-    ActorRef,
-    AskTimeoutError,
-    Behaviors,
-    DeadLetter,
-    LinkFullError,
-    LinkSettings,
-    MessageTooLargeError,
-    ShardEnvelope,
-)
+from casty_trio import ActorAddress, ActorRef, AskTimeoutError, Behaviors, ShardEnvelope
+from casty_trio.errors import LinkFullError, MessageTooLargeError
+from casty_trio.events import DeadLetter
 from casty_trio.remote import peers
 from casty_trio.remote.connection import CLIENT_KINDS
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from casty_trio.transport import messages
 from casty_trio.transport.frames import CONTROL_KINDS, RUNNING_KINDS, FrameKind

@@ -17,17 +17,9 @@ import pytest
 import trio
 import trio.testing
 
-from casty_trio import (
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    DeadLetter,
-    Event,
-    LinkLost,
-    NodeGoneError,
-    OutcomeUnknownError,
-)
+from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, OutcomeUnknownError
+from casty_trio.errors import NodeGoneError
+from casty_trio.events import DeadLetter, Event, LinkLost
 from tests.fault_proxy import FaultProxy, fault_proxy
 from tests.remote.child import LINK
 from tests.remote.nodes import Messages, Note, watcher

@@ -7,7 +7,8 @@ import logging
 import pytest
 import trio
 
-from casty_trio import ClusterClient, ClusteredActorSystem, LinkSettings
+from casty_trio import ClusterClient, ClusteredActorSystem
+from casty_trio.settings import LinkSettings
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.session import HANDSHAKING, Identity, Session, SessionState
 from tests.sim.shop import NAME, GetAll, carts_of, entity_request, open_shop

@@ -9,21 +9,10 @@ import pytest
 import trio
 import trio.testing
 
-from casty_trio import (
-    ActorAddress,
-    ActorRef,
-    Behaviors,
-    ClusteredActorSystem,
-    DeadLetter,
-    DecodeError,
-    EncodeError,
-    InvalidNameError,
-    LinkSettings,
-    Mailbox,
-    MessageTooLargeError,
-    UnknownActorError,
-    UsageError,
-)
+from casty_trio import ActorAddress, ActorRef, Behaviors, ClusteredActorSystem, Mailbox, UnknownActorError, UsageError
+from casty_trio.errors import DecodeError, EncodeError, InvalidNameError, MessageTooLargeError
+from casty_trio.events import DeadLetter
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.internals import node_of, runtime_of
 from tests.remote.nodes import (

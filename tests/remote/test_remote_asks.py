@@ -18,15 +18,14 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    DeadLetter,
-    LinkSettings,
     Mailbox,
     MailboxFullError,
     OutcomeUnknownError,
-    ReplyDecodeError,
-    RequestRefusedError,
     UnknownActorError,
 )
+from casty_trio.errors import ReplyDecodeError, RequestRefusedError
+from casty_trio.events import DeadLetter
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.internals import node_of
 from tests.remote.nodes import collect_events, create_node, peer_of, quick_link, running_nodes, until, uri

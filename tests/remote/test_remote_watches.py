@@ -14,12 +14,11 @@ from casty_trio import (
     ActorRef,
     Behaviors,
     ClusteredActorSystem,
-    LinkLost,
-    NodeGone,
-    NodeGoneError,
     OneForOneStrategy,
     Terminated,
 )
+from casty_trio.errors import NodeGoneError
+from casty_trio.events import LinkLost, NodeGone
 from casty_trio.testing import Conditions, Simulation, simulate
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import pack

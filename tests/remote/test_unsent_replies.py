@@ -21,15 +21,12 @@ from casty_trio import (
     CastyError,
     ClusterClient,
     ClusteredActorSystem,
-    DeadLetter,
-    EncodeError,
-    LinkSettings,
-    MessageDropped,
     OutcomeUnknownError,
-    ReplyNotSentError,
-    RequestRefusedError,
     ShardEnvelope,
 )
+from casty_trio.errors import EncodeError, ReplyNotSentError, RequestRefusedError
+from casty_trio.events import DeadLetter, MessageDropped
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.internals import node_of
 from tests.remote.nodes import Hand, collect_events, running_nodes, until, uri

@@ -11,8 +11,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from casty_trio import ClusterState, ContactPointAdded, RememberingFull, ShardEnvelope
+from casty_trio import ClusterState, ShardEnvelope
 from casty_trio.errors import DecodeError
+from casty_trio.events import ContactPointAdded, RememberingFull
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.state_codec import StateCodec

@@ -8,19 +8,12 @@ from typing import Any
 
 import trio
 
-from casty_trio import (
-    ActorRef,
-    Behaviors,
-    ClusteredActorSystem,
-    EntitySettings,
-    LinkSettings,
-    Settings,
-    ShardEnvelope,
-    StateStore,
-)
+from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, Settings, ShardEnvelope
 from casty_trio.data.entity_store import SharedEntityStore
 from casty_trio.model.entity import ShardClaim
+from casty_trio.settings import EntitySettings, LinkSettings
 from casty_trio.sharding.service import ShardingService
+from casty_trio.stores import StateStore
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import Cluster, cluster
 from tests.internals import services_of

@@ -20,16 +20,14 @@ from casty_trio import (
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    LinkSettings,
     Mailbox,
     MailboxFullError,
     MemoryStore,
-    ReceptionistSettings,
-    SelfAskError,
     Settings,
     UsageError,
 )
-from casty_trio.settings import Overflow
+from casty_trio.errors import SelfAskError
+from casty_trio.settings import LinkSettings, Overflow, ReceptionistSettings
 from casty_trio.sharding import entity_mailbox, send_windows
 from casty_trio.sharding.send_windows import FIRST_CREDIT
 from casty_trio.testing import Conditions, Simulation, simulate

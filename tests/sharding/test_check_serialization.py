@@ -7,19 +7,8 @@ from typing import Any
 
 import pytest
 
-from casty_trio import (
-    ActorFailedError,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    EncodeError,
-    MemoryStore,
-    MessageTooLargeError,
-    ReplyNotSentError,
-    ShardEnvelope,
-    UnsupportedTypeError,
-)
+from casty_trio import ActorFailedError, ActorRef, Behavior, Behaviors, ClusteredActorSystem, MemoryStore, ShardEnvelope
+from casty_trio.errors import EncodeError, MessageTooLargeError, ReplyNotSentError, UnsupportedTypeError
 from casty_trio.testing import Simulation, simulate
 from tests.internals import node_of, services_of
 from tests.sharding.nodes import Program

@@ -10,17 +10,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    CircularAskError,
-    ClusterClient,
-    ClusteredActorSystem,
-    message,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, message
 from casty_trio.actors.ask import open_asks
+from casty_trio.errors import CircularAskError
 from casty_trio.remote import node as remote_node
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run

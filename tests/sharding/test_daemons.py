@@ -19,16 +19,14 @@ from casty_trio import (
     Behaviors,
     ClusteredActorSystem,
     DaemonsRef,
-    EntitySettings,
     Settings,
-    SettingsError,
-    ShardCountError,
     ShardEnvelope,
     UnknownActorError,
-    UnknownMessageTypeError,
     daemon_id,
 )
+from casty_trio.errors import SettingsError, ShardCountError, UnknownMessageTypeError
 from casty_trio.model.entity import DAEMONS_MOST, shard_of
+from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster, run
 from tests.sim.shop import assert_no_message_lost, make_client

@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import AskTimeoutError, Behaviors, ClusteredActorSystem, LinkSettings, ShardCountError, ShardEnvelope
+from casty_trio import AskTimeoutError, Behaviors, ClusteredActorSystem, ShardEnvelope
+from casty_trio.errors import ShardCountError
+from casty_trio.settings import LinkSettings
 from casty_trio.sharding.region import Region
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import Cluster, cluster

@@ -11,7 +11,6 @@ import pytest
 import trio
 
 from casty_trio import (
-    ActorFailed,
     ActorFailedError,
     ActorRef,
     ActorStopped,
@@ -21,14 +20,13 @@ from casty_trio import (
     Behaviors,
     ClusteredActorSystem,
     Directive,
-    Lagged,
-    NameInUseError,
     OneForOneStrategy,
-    SelfAskError,
     ShardEnvelope,
     UnknownActorError,
     UsageError,
 )
+from casty_trio.errors import NameInUseError, SelfAskError
+from casty_trio.events import ActorFailed, Lagged
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import kept_cancellation
 from tests.internals import services_of

@@ -21,16 +21,14 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    DeadLetter,
-    HandOffFinished,
-    LinkLost,
-    LinkSettings,
-    SelfAskError,
     Settings,
     ShardEnvelope,
     ShardingSettings,
 )
+from casty_trio.errors import SelfAskError
+from casty_trio.events import DeadLetter, HandOffFinished, LinkLost
 from casty_trio.model.entity import shard_of
+from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions
 from tests.cluster.simulated_clusters import PORT, Cluster
 from tests.sharding.test_moves import collect_events

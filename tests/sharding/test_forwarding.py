@@ -19,15 +19,15 @@ from casty_trio import (
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    DeadLetter,
     Settings,
-    ShardCountError,
     ShardEnvelope,
     ShardingSettings,
     Terminated,
     UnknownActorError,
 )
 from casty_trio.client.refs import ClientEntityRef
+from casty_trio.errors import ShardCountError
+from casty_trio.events import DeadLetter
 from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.sharding.region import RETRY_REJECTED
 from casty_trio.testing import Conditions, Simulation, simulate

@@ -18,12 +18,11 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    DeadLetter,
     Directive,
-    HandlerTimeoutError,
     OneForOneStrategy,
-    SettingsError,
 )
+from casty_trio.errors import HandlerTimeoutError, SettingsError
+from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import make_client, make_node
 

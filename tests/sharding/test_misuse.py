@@ -16,14 +16,12 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    DeadLetter,
-    RequestRefusedError,
-    SettingsError,
     ShardEnvelope,
     Topic,
-    UnknownMessageTypeError,
     UsageError,
 )
+from casty_trio.errors import RequestRefusedError, SettingsError, UnknownMessageTypeError
+from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import PORT, Cluster
 from tests.internals import node_of

@@ -14,18 +14,20 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    DeadLetter,
     ExplicitShards,
-    HandOffAdvanced,
-    HandOffFinished,
-    HandOffStarted,
     MailboxFullError,
     RendezvousHash,
     Settings,
     ShardEnvelope,
-    ShardHomeChanged,
     ShardHost,
     ShardingSettings,
+)
+from casty_trio.events import (
+    DeadLetter,
+    HandOffAdvanced,
+    HandOffFinished,
+    HandOffStarted,
+    ShardHomeChanged,
     TakeOverAdvanced,
 )
 from casty_trio.model.entity import shard_of

@@ -19,12 +19,12 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    HandOffFinished,
     Mailbox,
     MemoryStore,
     Settings,
     ShardingSettings,
 )
+from casty_trio.events import HandOffFinished
 from casty_trio.model.entity import shard_of
 from casty_trio.settings import Overflow
 from casty_trio.testing import Conditions, Simulation, simulate

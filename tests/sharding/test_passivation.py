@@ -17,16 +17,15 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    DeadLetter,
-    EntitySettings,
-    Lagged,
     OneForOneStrategy,
     Passivation,
-    SelfAskError,
     Settings,
     ShardEnvelope,
     UsageError,
 )
+from casty_trio.errors import SelfAskError
+from casty_trio.events import DeadLetter, Lagged
+from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation, simulate
 from tests.internals import services_of
 from tests.sharding.recorded_entities import Close, Ctx, Diary, GetActorNumber, Msg, Record

@@ -7,17 +7,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    Behavior,
-    Behaviors,
-    ClusterSettings,
-    MemberStatus,
-    NodeDownedError,
-    Settings,
-    ShardEnvelope,
-)
+from casty_trio import ActorContext, Behavior, Behaviors, MemberStatus, NodeDownedError, Settings, ShardEnvelope
 from casty_trio.cluster.service import ClusterService
+from casty_trio.settings import ClusterSettings
 from tests.cluster.simulated_clusters import Cluster
 from tests.sharding.test_several_nodes import IDS, Carts, run_cluster, wait_shards_balanced
 from tests.sim.shop import GetAll, Msg, Put, entity_request

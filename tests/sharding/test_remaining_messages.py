@@ -13,23 +13,21 @@ import trio
 from casty_trio import (
     ActorContext,
     ActorRef,
-    ActorSettings,
     AskError,
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    DeadLetter,
     ExplicitShards,
-    HandOffFinished,
-    HandOffStarted,
     LeastShards,
     RendezvousHash,
     Settings,
     ShardHost,
     ShardingSettings,
 )
+from casty_trio.events import DeadLetter, HandOffFinished, HandOffStarted
 from casty_trio.model.allocation import is_deterministic
 from casty_trio.model.entity import shard_of
+from casty_trio.settings import ActorSettings
 from casty_trio.sharding.coordinator import ShardCoordinator
 from casty_trio.sharding.messages import AssignmentsAck, RegionReport
 from tests.cluster.simulated_clusters import Cluster

@@ -17,18 +17,16 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    EntitySettings,
     MailboxFullError,
     Passivation,
     Settings,
-    SettingsError,
     ShardEnvelope,
     ShardingSettings,
-    StateClaim,
-    StateCommit,
-    StoredState,
 )
+from casty_trio.errors import SettingsError
 from casty_trio.model.entity import shard_of
+from casty_trio.settings import EntitySettings
+from casty_trio.stores import StateClaim, StateCommit, StoredState
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import cluster, run as run_cluster
 from tests.sharding.recorded_entities import Diary, GetActorNumber, Msg, Record

@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import EntitySettings, ExplicitShards, LinkSettings, RememberingFull
+from casty_trio import ExplicitShards
+from casty_trio.events import RememberingFull
 from casty_trio.model.entity import ShardClaim, shard_of
+from casty_trio.settings import EntitySettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import PORT, run
 from tests.internals import services_of

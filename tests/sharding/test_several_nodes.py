@@ -15,10 +15,10 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    ShardCountError,
     ShardEnvelope,
     UnknownActorError,
 )
+from casty_trio.errors import ShardCountError
 from casty_trio.model.entity import shard_of
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import Cluster, cluster

@@ -11,17 +11,10 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorRef,
-    Behaviors,
-    MailboxFullError,
-    NodeDownedError,
-    Settings,
-    SingletonSettings,
-    UnknownMessageTypeError,
-    UsageError,
-)
+from casty_trio import ActorRef, Behaviors, MailboxFullError, NodeDownedError, Settings, UsageError
 from casty_trio.cluster.service import ClusterService
+from casty_trio.errors import UnknownMessageTypeError
+from casty_trio.settings import SingletonSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster, run
 from tests.internals import member_of

@@ -8,20 +8,10 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorSettings,
-    Behavior,
-    Behaviors,
-    LeaseAcquired,
-    LeaseEvent,
-    LeaseFailed,
-    LeaseLost,
-    OneForOneStrategy,
-    Settings,
-    SettingsError,
-    SingletonSettings,
-)
+from casty_trio import ActorContext, Behavior, Behaviors, OneForOneStrategy, Settings
+from casty_trio.errors import SettingsError
+from casty_trio.events import LeaseAcquired, LeaseEvent, LeaseFailed, LeaseLost
+from casty_trio.settings import ActorSettings, SingletonSettings
 from casty_trio.testing import Simulation
 from tests.cancelled_nursery import fail_when_cancelled
 from tests.cluster.simulated_clusters import cluster, run

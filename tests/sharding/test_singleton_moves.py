@@ -15,15 +15,14 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    DeadLetter,
     Lease,
-    LinkSettings,
     Mailbox,
     OneForOneStrategy,
-    SelfAskError,
     Settings,
-    SingletonSettings,
 )
+from casty_trio.errors import SelfAskError
+from casty_trio.events import DeadLetter
+from casty_trio.settings import LinkSettings, SingletonSettings
 from casty_trio.sharding.singleton import SingletonService
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import cluster, run

@@ -9,22 +9,15 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorStarted,
-    Behavior,
-    Behaviors,
-    DeadLetter,
-    Event,
-    Mailbox,
+from casty_trio import ActorContext, Behavior, Behaviors, Mailbox, ShardEnvelope, UsageError
+from casty_trio.errors import (
     NameInUseError,
     SettingsError,
-    ShardEnvelope,
     SystemClosedError,
     UnknownMessageTypeError,
     UnsupportedTypeError,
-    UsageError,
 )
+from casty_trio.events import ActorStarted, DeadLetter, Event
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import (
     SHARDS,

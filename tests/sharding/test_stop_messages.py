@@ -17,9 +17,9 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    HandOffStarted,
     ShardEnvelope,
 )
+from casty_trio.events import HandOffStarted
 from tests.cluster.simulated_clusters import Cluster
 from tests.sharding.stores import FaultyStore
 from tests.sharding.test_moves import collect_events

@@ -11,20 +11,17 @@ import trio
 
 from casty_trio import (
     ActorContext,
-    ActorFailed,
     ActorRef,
     ActorStopped,
     AskError,
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    DeadLetter,
-    HandOffFinished,
-    HandOffStarted,
     MemberStatus,
     Settings,
     ShardingSettings,
 )
+from casty_trio.events import ActorFailed, DeadLetter, HandOffFinished, HandOffStarted
 from tests.cluster.simulated_clusters import Cluster
 from tests.internals import runtime_of
 from tests.sharding.test_moves import collect_events

@@ -13,7 +13,6 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    DeadLetter,
     OneForOneStrategy,
     Passivation,
     Register,
@@ -23,6 +22,7 @@ from casty_trio import (
     Topic,
     UsageError,
 )
+from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import cluster
 from tests.internals import event_subscribers_of, runtime_of

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from casty_trio import ClusteredActorSystem, NotEnoughNodesError
+from casty_trio import ClusteredActorSystem
+from casty_trio.errors import NotEnoughNodesError
 from casty_trio.model.shared_data import Level, SharedData
 from casty_trio.testing import faults
 from casty_trio.testing.observer import Invariant, Life

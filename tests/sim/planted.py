@@ -22,12 +22,13 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from casty_trio import DetectorSettings, Settings
+from casty_trio import Settings
 from casty_trio.cluster import membership_view
 from casty_trio.cluster.bootstrap import Bootstrap
 from casty_trio.cluster.gossip import Gossip
 from casty_trio.cluster.membership_view import MembershipView, Observation, SeenView
 from casty_trio.model.member import Member
+from casty_trio.settings import DetectorSettings
 from casty_trio.sharding.region_assignments import RegionAssignments
 from casty_trio.testing import Swarm, run_plan
 from casty_trio.testing.failures import InvariantError

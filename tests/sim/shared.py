@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from casty_trio import ClusteredActorSystem, MemoryStore, NodeDownedError, NotEnoughNodesError
+from casty_trio import ClusteredActorSystem, MemoryStore, NodeDownedError
 from casty_trio.data import storage
+from casty_trio.errors import NotEnoughNodesError
 from casty_trio.model.shared_data import Entry, EntryId
 from casty_trio.testing.observer import Invariant, Life
 from casty_trio.testing.simulation import NodeProgram, SimulatedEnv

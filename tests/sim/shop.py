@@ -9,17 +9,9 @@ from typing import Any, TypeVar
 import trio
 from trio.lowlevel import Task, current_root_task
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    LinkSettings,
-    ShardEnvelope,
-    SystemStatistics,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
+from casty_trio.settings import LinkSettings
+from casty_trio.statistics import SystemStatistics
 from casty_trio.testing import Simulation, simulate
 
 T = TypeVar("T")

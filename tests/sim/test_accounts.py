@@ -9,7 +9,6 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from casty_trio import StateCommit
 from casty_trio.actors.mailbox import StoredItem
 from casty_trio.actors.refs import holding_threads
 from casty_trio.persistence import durable_actor
@@ -17,6 +16,7 @@ from casty_trio.persistence.durable_actor import ActorInbox, Change, ChangeQueue
 from casty_trio.persistence.sqlite_store import MemoryStore
 from casty_trio.persistence.store import StoredMessage
 from casty_trio.persistence.store_calls import StoreCalls
+from casty_trio.stores import StateCommit
 from casty_trio.testing import InvariantError, Swarm, run_plan
 from tests.sim.accounts import accounts
 

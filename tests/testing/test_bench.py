@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorSystem, Behaviors, DeadLetter, Event, LinkLost, NodeGone
+from casty_trio import ActorSystem, Behaviors
+from casty_trio.events import DeadLetter, Event, LinkLost, NodeGone
 from casty_trio.testing import (
     Bench,
     Invariant,

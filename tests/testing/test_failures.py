@@ -21,9 +21,9 @@ from casty_trio import (
     ClusteredActorSystem,
     Directive,
     OneForOneStrategy,
-    SettingsError,
     ShardEnvelope,
 )
+from casty_trio.errors import SettingsError
 from casty_trio.testing import ActorFailures, Simulation, UnexpectedFailureError, simulate
 
 pytest_plugins = ["pytester"]

@@ -12,23 +12,18 @@ import pytest
 
 from casty_trio import (
     ActorContext,
-    ActorFailed,
     ActorRef,
     Behavior,
     Behaviors,
-    DeadLetter,
-    DeathPactError,
     Delivery,
     EntityInfo,
-    Event,
     Mailbox,
-    NameInUseError,
-    SettingsError,
-    StashFullError,
     Terminated,
     Topic,
     UsageError,
 )
+from casty_trio.errors import DeathPactError, NameInUseError, SettingsError, StashFullError
+from casty_trio.events import ActorFailed, DeadLetter, Event
 from casty_trio.testing import BehaviorTestKit, RecordingRef, effects
 from tests.testing.kit_behaviors import Act, Get, caller, counter, idle, tell
 

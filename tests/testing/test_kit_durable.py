@@ -13,12 +13,12 @@ from casty_trio import (
     ActorRef,
     Behavior,
     Behaviors,
-    EncodeError,
     EntityInfo,
     OneForOneStrategy,
     SnapshotEvery,
     UsageError,
 )
+from casty_trio.errors import EncodeError
 from casty_trio.testing import BehaviorTestKit, StateChangedError, effects
 from tests.persistence.accounts import Balance, Deposit, Fail, account
 from tests.testing.kit_behaviors import idle

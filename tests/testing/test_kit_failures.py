@@ -14,11 +14,11 @@ from casty_trio import (
     Behaviors,
     Directive,
     OneForOneStrategy,
-    SpyEvent,
     SupervisionStrategy,
     Terminated,
     UsageError,
 )
+from casty_trio.events import SpyEvent
 from casty_trio.testing import BehaviorTestKit, LivelockError, WouldWaitError, effects
 from tests.testing.kit_behaviors import Act, Get, caller, counter, idle
 

@@ -11,7 +11,8 @@ import pytest
 import trio
 import trio.testing
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, SettingsError, UsageError
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, UsageError
+from casty_trio.errors import SettingsError
 from casty_trio.testing import Simulation, TestProbe, simulate
 
 

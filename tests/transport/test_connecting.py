@@ -8,8 +8,8 @@ import trio
 from anyio.abc import ByteStream, SocketAttribute
 from trio.testing import MockClock
 
-from casty_trio import HandshakeError, HandshakeTimeoutError
 from casty_trio.env import RealEnv
+from casty_trio.errors import HandshakeError, HandshakeTimeoutError
 from casty_trio.transport.connection import Connector, Link, open_link
 from casty_trio.transport.session import Session
 from tests.transport.sessions import ALICE, LIMITS, acceptor, dialer

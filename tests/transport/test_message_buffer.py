@@ -2,7 +2,7 @@
 
 import pytest
 
-from casty_trio import MessageTooLargeError
+from casty_trio.errors import MessageTooLargeError
 from casty_trio.transport.connection import BufferedMessage, MessageBuffer
 from casty_trio.transport.frames import FrameKind
 

@@ -11,7 +11,8 @@ import pytest
 import sniffio
 import trio
 
-from casty_trio import ClusterClient, ClusteredActorSystem, HandshakeError, SettingsError, ShardEnvelope
+from casty_trio import ClusterClient, ClusteredActorSystem, ShardEnvelope
+from casty_trio.errors import HandshakeError, SettingsError
 from casty_trio.testing import Simulation, simulate
 from casty_trio.tls import Config
 from tests.client.test_libraries import NodeInThread

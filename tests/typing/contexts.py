@@ -4,12 +4,10 @@ from typing import assert_type
 
 from casty_trio import (
     ActorContext,
-    ActorFailed,
     ActorRef,
     ActorSystem,
     Behavior,
     Behaviors,
-    DeadLetter,
     Listing,
     ServiceKey,
     Signal,
@@ -17,6 +15,7 @@ from casty_trio import (
     Terminated,
     Topic,
 )
+from casty_trio.events import ActorFailed, DeadLetter
 from tests.typing.messages import Add, Get, Message, counter
 
 ADDER: ServiceKey[Add] = ServiceKey("adder")

@@ -2,7 +2,9 @@
 
 from typing import assert_type
 
-from casty_trio import ActorFailed, ActorRef, ActorSystem, DeadLetter, Event, Lagged, SystemStatistics
+from casty_trio import ActorRef, ActorSystem
+from casty_trio.events import ActorFailed, DeadLetter, Event, Lagged
+from casty_trio.statistics import SystemStatistics
 from tests.typing.messages import Message
 
 

@@ -12,7 +12,8 @@ import sys
 
 import trio
 
-from casty_trio import Behaviors, ClusteredActorSystem, ShardHomeChanged
+from casty_trio import Behaviors, ClusteredActorSystem
+from casty_trio.events import ShardHomeChanged
 from tests.bench.programs.counting import NUM_SHARDS, SHARD_TYPE, SYSTEM, counter
 
 HOST = "127.0.0.1"

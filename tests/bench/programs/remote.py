@@ -14,7 +14,8 @@ from contextlib import redirect_stdout
 import msgspec
 import trio
 
-from casty_trio import ActorRef, ClusteredActorSystem, LinkSettings, tls
+from casty_trio import ActorRef, ClusteredActorSystem, tls
+from casty_trio.settings import LinkSettings
 from casty_trio.transport import messages as wire
 from casty_trio.transport.connection import Link
 from casty_trio.transport.frames import FrameKind
