@@ -3,12 +3,16 @@
 import gc
 import os
 import sys
-from collections.abc import Generator
+from collections.abc import AsyncIterator, Generator
 from inspect import iscoroutinefunction
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import pytest
 from hypothesis import settings
+from trio.testing import MockClock
+
+from casty_trio.testing import virtual_time
+from tests.event_loops import nothing_left_on_asyncio
 
 FIXED = settings(deadline=None, derandomize=True, database=None, print_blob=True)  # the same examples in every run
 settings.register_profile("dev", max_examples=20, deadline=None)
@@ -61,6 +65,31 @@ def fail_if_skipped(report: Report) -> Report:
 
 
 @pytest.fixture(scope="module", params=["trio", "asyncio"])
-def anyio_backend(request: pytest.FixtureRequest) -> str:
-    """The library for a test that is marked `anyio`. Such a test should assert that it runs on this library."""
+def loop_name(request: pytest.FixtureRequest) -> str:
+    """The event loop of a test that is marked `anyio`. A synchronous test requests it to run once for each loop."""
     return str(request.param)
+
+
+@pytest.fixture
+def anyio_backend(request: pytest.FixtureRequest, loop_name: str) -> tuple[str, dict[str, Any]]:
+    """The event loop with the clock that the test requests: `autojump_clock`, `mock_clock`, or else real time."""
+    for name in ("autojump_clock", "mock_clock"):
+        if name in request.fixturenames:
+            return virtual_time(loop_name, request.getfixturevalue(name))
+    if loop_name == "asyncio" and hasattr(request.module, "wait_all_tasks_blocked"):
+        return virtual_time(loop_name, MockClock(rate=1))  # the usual loop cannot tell when it is idle
+    return loop_name, {}
+
+
+@pytest.fixture(autouse=True)
+def check_asyncio(request: pytest.FixtureRequest) -> None:
+    """Let a test on asyncio fail if it leaves a task or an unseen exception behind."""
+    is_async = iscoroutinefunction(getattr(request.node, "obj", None))
+    if is_async and "anyio_backend" in request.fixturenames and request.getfixturevalue("loop_name") == "asyncio":
+        request.getfixturevalue("nothing_left")
+
+
+@pytest.fixture
+async def nothing_left() -> AsyncIterator[None]:
+    async with nothing_left_on_asyncio():
+        yield

@@ -9,8 +9,8 @@ async def test_unmarked_tests_run_on_trio() -> None:
 
 
 @pytest.mark.anyio
-async def test_anyio_tests_run_on_the_library_they_name(anyio_backend: str) -> None:
-    assert sniffio.current_async_library() == anyio_backend
+async def test_anyio_tests_run_on_the_library_they_name(loop_name: str) -> None:
+    assert sniffio.current_async_library() == loop_name
 
 
 async def test_fixtures_of_unmarked_tests_run_on_trio(running_library: str) -> None:

@@ -6,6 +6,7 @@ faults. See docs/testing.md.
 """
 
 from casty_trio.testing import effects as effects, faults as faults
+from casty_trio.testing.event_loops import virtual_time as virtual_time, wait_all_tasks_blocked as wait_all_tasks_blocked
 from casty_trio.testing.failures import (
     ActorFailures as ActorFailures,
     DeadlockError as DeadlockError,

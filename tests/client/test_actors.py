@@ -211,7 +211,7 @@ def test_entity_can_tell_and_ask_a_local_actor() -> None:
 
 @pytest.mark.slow
 @pytest.mark.anyio
-async def test_local_actors_work_alike_on_trio_and_asyncio(anyio_backend: str) -> None:
+async def test_local_actors_work_alike_on_trio_and_asyncio(loop_name: str) -> None:
     """K6: the node runs in a thread of its own."""
     ports = queue.Queue[int]()
     results = list[Any]()

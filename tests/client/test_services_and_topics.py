@@ -175,8 +175,8 @@ async def test_client_cannot_reach_unexposed_paths_and_refs(node: NodeInThread, 
     assert received == []
 
 
-@pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_client_can_be_entered_and_left_in_different_tasks(node: NodeInThread, anyio_backend: str) -> None:
+@pytest.mark.parametrize("loop_name", ["asyncio"])
+async def test_client_can_be_entered_and_left_in_different_tasks(node: NodeInThread, loop_name: str) -> None:
     """Fixtures of pytest-asyncio do this."""
     client = ClusterClient([("127.0.0.1", node.port)], NAME)
     await asyncio.create_task(client.__aenter__())

@@ -73,8 +73,8 @@ async def test_ec2_discovery_finds_running_instances_by_tag(endpoint: str, monke
     client("ec2", endpoint).terminate_instances(InstanceIds=[instance["InstanceId"] for instance in shop])
 
 
-async def test_ecs_discovery_finds_running_tasks_of_a_service(anyio_backend: str, endpoint: str) -> None:
-    cluster = f"production-{anyio_backend}"
+async def test_ecs_discovery_finds_running_tasks_of_a_service(loop_name: str, endpoint: str) -> None:
+    cluster = f"production-{loop_name}"
     subnet = client("ec2", endpoint).describe_subnets()["Subnets"][0]["SubnetId"]
     api = client("ecs", endpoint)
     api.create_cluster(clusterName=cluster)

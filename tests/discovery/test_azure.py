@@ -36,7 +36,7 @@ def connection_string() -> Generator[str]:
 
 
 @pytest.fixture
-def table(connection_string: str, anyio_backend: str, request: pytest.FixtureRequest) -> dict[str, Any]:
+def table(connection_string: str, loop_name: str, request: pytest.FixtureRequest) -> dict[str, Any]:
     """Arguments for a table that only this test uses."""
     name = "".join(filter(str.isalnum, request.node.name))[:60]
     return {"connection_string": connection_string, "table": name}

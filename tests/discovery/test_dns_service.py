@@ -37,9 +37,9 @@ async def name_server(*records: str) -> AsyncIterator[tuple[str, int]]:
 
 
 @pytest.mark.anyio
-async def test_records_are_sorted_by_priority_and_weight(anyio_backend: str) -> None:
+async def test_records_are_sorted_by_priority_and_weight(loop_name: str) -> None:
     """The lowest priority and the highest weight come first. Host names have no dot at the end."""
-    assert sniffio.current_async_library() == anyio_backend
+    assert sniffio.current_async_library() == loop_name
     records = ["20 1 25520 c.test.", "10 1 25520 b.test.", "10 9 25521 a.test."]
     async with name_server(*records) as server:
         find = discovery.DnsService(NAME, nameserver=server)
@@ -49,7 +49,7 @@ async def test_records_are_sorted_by_priority_and_weight(anyio_backend: str) -> 
 
 
 @pytest.mark.anyio
-async def test_node_with_an_ip_address_finds_the_addresses_behind_the_names(anyio_backend: str) -> None:
+async def test_node_with_an_ip_address_finds_the_addresses_behind_the_names(loop_name: str) -> None:
     """A name that cannot be looked up stays, and the node logs why it cannot be reached."""
     async with name_server("1 1 25520 localhost.", "2 1 25520 missing.test.") as server:
         find = discovery.DnsService(NAME, nameserver=server)
@@ -60,7 +60,7 @@ async def test_node_with_an_ip_address_finds_the_addresses_behind_the_names(anyi
 
 
 @pytest.mark.anyio
-async def test_node_with_a_host_name_finds_the_names(anyio_backend: str) -> None:
+async def test_node_with_a_host_name_finds_the_names(loop_name: str) -> None:
     async with name_server("1 1 25520 localhost.") as server:
         find = discovery.DnsService(NAME, nameserver=server)
         await find.announce("node-1.test", 25_520, leads=False)
@@ -68,7 +68,7 @@ async def test_node_with_a_host_name_finds_the_names(anyio_backend: str) -> None
 
 
 @pytest.mark.anyio
-async def test_missing_name_server_is_a_discovery_error(anyio_backend: str) -> None:
+async def test_missing_name_server_is_a_discovery_error(loop_name: str) -> None:
     find = discovery.DnsService(NAME, nameserver=("127.0.0.1", 9), timeout=0.2)
     with pytest.raises(DiscoveryError, match="SRV records that can be read"):
         await find()

@@ -83,7 +83,7 @@ def api(tmp_path: Path) -> Api:
 
 
 @pytest.mark.anyio
-async def test_null_stands_for_a_missing_field(anyio_backend: str, api: Api) -> None:
+async def test_null_stands_for_a_missing_field(loop_name: str, api: Api) -> None:
     """The schema of the API allows it."""
     conditions = None, {"ready": None, "terminating": None}
     api.answers[SLICES] = slices({"addresses": None}, *({"addresses": ["10.1.0.1"], "conditions": c} for c in conditions))
@@ -94,7 +94,7 @@ async def test_null_stands_for_a_missing_field(anyio_backend: str, api: Api) -> 
 
 
 @pytest.mark.anyio
-async def test_server_with_a_wrong_certificate_gets_no_token(anyio_backend: str, api: Api) -> None:
+async def test_server_with_a_wrong_certificate_gets_no_token(loop_name: str, api: Api) -> None:
     """The certificate has to be signed by the authority of the service account."""
     api.answers[SLICES] = slices({"addresses": ["10.1.0.1"]})
     (api.folder / "ca.crt").write_bytes(trustme.CA().cert_pem.bytes())
@@ -125,7 +125,7 @@ def certify_without_key_identifiers(api: Api) -> None:
 
 @pytest.mark.anyio
 async def test_authority_without_key_identifiers_is_trusted(
-    anyio_backend: str, api: Api, monkeypatch: pytest.MonkeyPatch
+    loop_name: str, api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create = ssl.create_default_context
 
@@ -142,7 +142,7 @@ async def test_authority_without_key_identifiers_is_trusted(
 
 
 @pytest.mark.anyio
-async def test_other_failures_are_discovery_errors(anyio_backend: str, api: Api) -> None:
+async def test_other_failures_are_discovery_errors(loop_name: str, api: Api) -> None:
     """Malformed responses, no API server, a process outside of a pod, and a missing token."""
     async with api.serve():
         for nonsense in (b"{", b'{"items": 5}', b"\xff"):
@@ -163,7 +163,7 @@ async def test_other_failures_are_discovery_errors(anyio_backend: str, api: Api)
 @pytest.mark.anyio
 @pytest.mark.parametrize("status", [429, 502])
 @pytest.mark.parametrize("resource", ["endpointslices", "endpoints"])
-async def test_error_contains_the_answer_of_a_proxy(anyio_backend: str, api: Api, status: int, resource: Any) -> None:
+async def test_error_contains_the_answer_of_a_proxy(loop_name: str, api: Api, status: int, resource: Any) -> None:
     api.answers[SLICES if resource == "endpointslices" else ENDPOINTS] = status
     async with api.serve():
         with pytest.raises(DiscoveryError, match=f"the API answers {status} for the pods of shop: .*an error of the test"):

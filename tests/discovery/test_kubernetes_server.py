@@ -57,9 +57,9 @@ def create_slice(namespace: Namespace, ports: object, endpoints: object) -> None
 
 @pytest.mark.anyio
 async def test_manifest_of_the_manual_lets_nodes_find_each_other_before_they_are_ready(
-    anyio_backend: str, namespace: Namespace
+    loop_name: str, namespace: Namespace
 ) -> None:
-    assert sniffio.current_async_library() == anyio_backend
+    assert sniffio.current_async_library() == loop_name
     namespace.create_from_manual("Service")
     assert await find(namespace) == []
     for number in (2, 1):

@@ -38,8 +38,8 @@ class FakeLookup:
 
 
 @pytest.mark.anyio
-async def test_static_discovery_returns_distinct_addresses(anyio_backend: str) -> None:
-    assert sniffio.current_async_library() == anyio_backend
+async def test_static_discovery_returns_distinct_addresses(loop_name: str) -> None:
+    assert sniffio.current_async_library() == loop_name
     assert await discovery.Static([ONE, TWO, ONE])() == (ONE, TWO)
     assert await discovery.Static([])() == ()
     with pytest.raises(SettingsError, match="addresses must be addresses"):
@@ -47,7 +47,7 @@ async def test_static_discovery_returns_distinct_addresses(anyio_backend: str) -
 
 
 @pytest.mark.anyio
-async def test_environment_variable_is_read_at_each_lookup(anyio_backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_environment_variable_is_read_at_each_lookup(loop_name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A variable that is not set contains no addresses."""
     find = discovery.Environment("CASTY_TEST_CONTACTS")
     monkeypatch.delenv("CASTY_TEST_CONTACTS", raising=False)
@@ -77,7 +77,7 @@ def test_text_with_an_invalid_address_describes_no_discovery() -> None:
 
 
 @pytest.mark.anyio
-async def test_first_of_returns_the_first_nonempty_result(anyio_backend: str) -> None:
+async def test_first_of_returns_the_first_nonempty_result(loop_name: str) -> None:
     """Later look-ups are not called. Errors are ignored unless all look-ups fail."""
     last = FakeLookup([TWO])
     assert await discovery.FirstOf(FakeLookup(OSError("no")), FakeLookup([]), FakeLookup([ONE]), last)() == (ONE,)
@@ -92,7 +92,7 @@ async def test_first_of_returns_the_first_nonempty_result(anyio_backend: str) ->
 
 
 @pytest.mark.anyio
-async def test_exception_without_a_text_becomes_a_discovery_error(anyio_backend: str) -> None:
+async def test_exception_without_a_text_becomes_a_discovery_error(loop_name: str) -> None:
     """The `str()` of the exception raises."""
 
     class UnprintableError(Exception):
@@ -104,7 +104,7 @@ async def test_exception_without_a_text_becomes_a_discovery_error(anyio_backend:
 
 
 @pytest.mark.anyio
-async def test_dns_uses_the_resolver_of_the_system(anyio_backend: str) -> None:
+async def test_dns_uses_the_resolver_of_the_system(loop_name: str) -> None:
     assert ("127.0.0.1", 7) in await discovery.Dns("localhost", 7)()
     assert await discovery.Dns("127.0.0.1")() == (("127.0.0.1", 25_520),)
     with pytest.raises(DiscoveryError, match=r"no\.such\.invalid cannot be looked up"):
@@ -123,7 +123,7 @@ class Records(RealEnv):
 
 
 @pytest.mark.anyio
-async def test_dns_returns_all_addresses_of_a_name(anyio_backend: str) -> None:
+async def test_dns_returns_all_addresses_of_a_name(loop_name: str) -> None:
     find = discovery.Dns("shop.test", 7, env=Records())
     assert await find() == (("10.1.0.1", 7), ("10.1.0.2", 7), ("2001:db8::1", 7))
     with pytest.raises(DiscoveryError, match=r"cart\.test cannot be looked up: cart\.test is not known"):
@@ -131,7 +131,7 @@ async def test_dns_returns_all_addresses_of_a_name(anyio_backend: str) -> None:
 
 
 @pytest.mark.anyio
-async def test_real_environment_reads_variables_and_resolves_names(anyio_backend: str) -> None:
+async def test_real_environment_reads_variables_and_resolves_names(loop_name: str) -> None:
     env = RealEnv()
     assert env.variable("PATH")
     assert await env.resolve("::1") == ("::1",)

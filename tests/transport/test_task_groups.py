@@ -43,8 +43,8 @@ async def test_task_that_is_cancelled_while_it_enters_leaves_no_task() -> None:
     assert scope.cancelled_caught
 
 
-@pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_other_task_can_leave_the_block_on_asyncio(anyio_backend: str) -> None:
+@pytest.mark.parametrize("loop_name", ["asyncio"])
+async def test_other_task_can_leave_the_block_on_asyncio(loop_name: str) -> None:
     """Fixtures of pytest-asyncio do this."""
     manager = BlockTaskGroup()
     ended = anyio.Event()
