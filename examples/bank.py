@@ -6,6 +6,7 @@ The program repeats no messages, and no ask fails, because accounts store their 
 from __future__ import annotations
 
 import logging
+import os
 import random
 import subprocess
 import sys
@@ -13,7 +14,7 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
 
@@ -54,7 +55,7 @@ def account(owner: str) -> Behavior[Command]:
 async def run_node(store: str) -> None:
     async with ClusteredActorSystem("bank", store=store) as system:
         system.spawn(Behaviors.sharded(account, num_shards=12), "account")
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
 
 async def transfer_money(client: ClusterClient, transfers: int) -> None:
@@ -78,14 +79,14 @@ async def main(store: Path) -> None:
 
     nodes = [start() for _ in range(3)]
     try:
-        async with connect() as client, trio.open_nursery() as nursery:
+        async with connect() as client, anyio.create_task_group() as tasks:
             for _ in range(20):
-                nursery.start_soon(transfer_money, client, 100)
+                tasks.start_soon(transfer_money, client, 100)
             for number in range(3):
-                await trio.sleep(1)
+                await anyio.sleep(1)
                 stop(nodes[number])
                 nodes[number] = start()
-                await trio.sleep(4)
+                await anyio.sleep(4)
         print("2000 transfers, and 3 nodes were killed")
         async with connect() as client:
             accounts: ActorRef[ShardEnvelope[Command]] = client.entity_ref("account", num_shards=12)
@@ -100,9 +101,10 @@ async def main(store: Path) -> None:
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     logging.getLogger("casty_trio").setLevel("CRITICAL")  # otherwise it logs warnings about the killed nodes
     if len(sys.argv) > 1:
-        trio.run(run_node, sys.argv[1])
+        anyio.run(run_node, sys.argv[1], backend=loop)
     else:
         with tempfile.TemporaryDirectory() as place:
-            trio.run(main, Path(place, "bank.db"))
+            anyio.run(main, Path(place, "bank.db"), backend=loop)

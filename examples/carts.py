@@ -5,11 +5,12 @@ Their items are in a file, so they are still there after a restart.
 
 from __future__ import annotations
 
+import os
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import (
     ActorContext,
@@ -74,5 +75,6 @@ async def main(folder: Path) -> None:
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     with tempfile.TemporaryDirectory() as place:
-        trio.run(main, Path(place))
+        anyio.run(main, Path(place), backend=loop)

@@ -7,12 +7,13 @@ Node and client run in one process, so that their output is in order. `loyalty_t
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import (
     ActorContext,
@@ -89,5 +90,6 @@ async def main(folder: Path) -> None:
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     with tempfile.TemporaryDirectory() as place:
-        trio.run(main, Path(place))
+        anyio.run(main, Path(place), backend=loop)

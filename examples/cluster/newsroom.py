@@ -6,9 +6,11 @@ Usually each node runs on its own machine. Here they share a process, and commun
 from __future__ import annotations
 
 import logging
+import os
 from dataclasses import dataclass
 
-import trio
+import anyio
+from anyio.abc import TaskStatus
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
 from casty_trio.errors import BroadcastAskError
@@ -67,7 +69,7 @@ async def send_news(system: ClusteredActorSystem) -> None:
         print(f"Without an answer: {', '.join(sorted(member.node_id for member in error.missing))}")
 
 
-async def node(number: int, seeds: Seeds, *, task_status: trio.TaskStatus[Seeds]) -> None:
+async def node(number: int, seeds: Seeds, *, task_status: TaskStatus[Seeds]) -> None:
     name = f"n{number}"
     async with ClusteredActorSystem("newsroom", "127.0.0.1", 0, name, seed_nodes=seeds) as system:
         await system.wait_for(number)
@@ -85,12 +87,13 @@ async def node(number: int, seeds: Seeds, *, task_status: trio.TaskStatus[Seeds]
 
 
 async def main() -> None:
-    async with trio.open_nursery() as nursery:
-        seeds: Seeds = await nursery.start(node, 1, [])
+    async with anyio.create_task_group() as tasks:
+        seeds: Seeds = await tasks.start(node, 1, [])
         for number in (2, 3):
-            await nursery.start(node, number, seeds)  # one after the other, so that the output is always the same
+            await tasks.start(node, number, seeds)  # one after the other, so that the output is always the same
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     logging.getLogger("casty_trio").setLevel(logging.ERROR)  # hides warnings about nodes that leave
-    trio.run(main)
+    anyio.run(main, backend=loop)

@@ -1,14 +1,14 @@
-"""The client: finds the echo actors of a cluster, on Trio or on asyncio. From the root of the checkout:
+"""The client: finds the echo actors of a cluster. From the root of the checkout:
 
-python -m examples.echo_from_outside.client trio|asyncio port
+python -m examples.echo_from_outside.client port
 """
 
 from __future__ import annotations
 
-import asyncio
+import os
 import sys
 
-import trio
+import anyio
 
 from casty_trio import ClusterClient
 from examples.echo_from_outside.messages import ECHO, SHOUTS, SYSTEM, Echo, Shout
@@ -32,8 +32,5 @@ async def main(port: int) -> None:
 
 
 if __name__ == "__main__":
-    library, address = sys.argv[1], int(sys.argv[2])
-    if library == "asyncio":
-        asyncio.run(main(address))
-    else:
-        trio.run(main, address)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, int(sys.argv[1]), backend=loop)

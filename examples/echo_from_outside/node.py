@@ -5,10 +5,11 @@ python -m examples.echo_from_outside.node name port [port of another node]
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem
 from examples.echo_from_outside.messages import ECHO, SHOUTS, SYSTEM, Echo, Shout
@@ -27,7 +28,7 @@ def echo(node: str) -> Behavior[Echo | Shout]:
 
 async def main(name: str, port: int, seeds: list[int]) -> None:
     addresses = [("127.0.0.1", seed) for seed in seeds]
-    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+    with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with ClusteredActorSystem(SYSTEM, "127.0.0.1", port, name, seed_nodes=addresses) as system:
             ref = system.spawn(Behaviors.discoverable(echo(name), key=ECHO), "echo")
             clients = system.client_receptionist()
@@ -39,4 +40,5 @@ async def main(name: str, port: int, seeds: list[int]) -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main, sys.argv[1], int(sys.argv[2]), [int(port) for port in sys.argv[3:]])
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, sys.argv[1], int(sys.argv[2]), [int(port) for port in sys.argv[3:]], backend=loop)

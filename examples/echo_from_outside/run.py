@@ -1,4 +1,4 @@
-"""Starts two nodes and a client in three processes, first on Trio and then on asyncio, and prints their output."""
+"""Starts two nodes and a client in three processes, and prints their output."""
 
 from __future__ import annotations
 
@@ -29,17 +29,14 @@ def read_line(process: subprocess.Popen[str]) -> str:
     return process.stdout.readline().strip()
 
 
-def run(library: str) -> None:
+def main() -> None:
     with ExitStack() as stack:
         first, port = node(stack, "node-1")
         second, _ = node(stack, "node-2", port)
-        client = subprocess.run(
-            python("client", library, port), cwd=ROOT, stdout=subprocess.PIPE, text=True, timeout=30, check=True
-        )
-        print(f"── Client on {library} ──", client.stdout, "── Nodes ──", read_line(first), read_line(second), "", sep="\n")
+        client = subprocess.run(python("client", port), cwd=ROOT, stdout=subprocess.PIPE, text=True, timeout=30, check=True)
+        print("── Client ──", client.stdout, "── Nodes ──", read_line(first), read_line(second), sep="\n")
     assert (first.returncode, second.returncode) == (0, 0)
 
 
 if __name__ == "__main__":
-    for each in ("trio", "asyncio"):
-        run(each)
+    main()

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from functools import partial
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
 
@@ -76,4 +77,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import (
     ActorContext,
@@ -42,7 +43,7 @@ class Auction:
 
 AuctionMessage = Open | Bid | Close
 
-closed = trio.Event()  # this program ends when the auction is over
+closed = anyio.Event()  # this program ends when the auction is over
 
 
 def auction(item: str) -> Behavior[AuctionMessage]:
@@ -85,5 +86,6 @@ async def main(folder: Path) -> None:
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     with tempfile.TemporaryDirectory() as place:
-        trio.run(main, Path(place))
+        anyio.run(main, Path(place), backend=loop)

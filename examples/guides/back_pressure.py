@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-import trio
+import os
+
+import anyio
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, Mailbox
 
@@ -11,7 +13,7 @@ def store(stored: list[int]) -> Behavior[int]:
     """Stores numbers more slowly than they are sent."""
 
     async def receive(ctx: ActorContext[int], number: int) -> Behavior[int]:
-        await trio.sleep(0.01)
+        await anyio.sleep(0.01)
         stored.append(number)
         return Behaviors.stopped() if number == -1 else Behaviors.same()
 
@@ -48,4 +50,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

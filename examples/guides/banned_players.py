@@ -1,14 +1,14 @@
-"""Banned players of a game: an operator's tool on asyncio adds one, and a restart of the whole cluster keeps them."""
+"""Banned players of a game: an operator's tool adds one, and a restart of the whole cluster keeps them."""
 
 from __future__ import annotations
 
-import asyncio
+import os
 import tempfile
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import ClusterClient, ClusteredActorSystem, message
 
@@ -36,7 +36,7 @@ async def play(database: Path, *, first_time: bool) -> None:
             systems.append(await stack.enter_async_context(node))
         await systems[0].wait_for(3)
         if first_time:
-            await trio.to_thread.run_sync(asyncio.run, ban(database))
+            await ban(database)
         async with systems[2].data.set("banned", Ban).changes() as changes:
             async for banned in changes:
                 if banned:
@@ -52,4 +52,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

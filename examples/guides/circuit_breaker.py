@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass, replace
 from functools import partial
 
-import trio.testing
+import anyio
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
 
@@ -46,7 +47,7 @@ GateMsg = Call | GetState
 
 def gateway(breaker: Breaker) -> Behavior[GateMsg]:
     def receive(ctx: ActorContext[GateMsg], msg: GateMsg) -> Behavior[GateMsg]:
-        now = trio.current_time()
+        now = anyio.current_time()
         match msg:
             case Call(reply_to=reply_to) if not breaker.allows(now):
                 reply_to.tell("circuit open")
@@ -63,16 +64,17 @@ def gateway(breaker: Breaker) -> Behavior[GateMsg]:
 
 async def main() -> None:
     async with ActorSystem("gateway") as system:
-        ref = system.spawn(gateway(Breaker()), "gateway")
+        ref = system.spawn(gateway(Breaker(rest=1)), "gateway")
 
         for _ in range(3):
             print(await system.ask(ref, partial(Call, False)))
         print(f"state: {await system.ask(ref, GetState)}")
         print(await system.ask(ref, partial(Call, True)))
-        await trio.sleep(30)
+        await anyio.sleep(1.1)
         print(await system.ask(ref, partial(Call, True)))
         print(f"state: {await system.ask(ref, GetState)}")
 
 
 if __name__ == "__main__":
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))  # virtual time, so that the program does not wait
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

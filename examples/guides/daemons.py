@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, DaemonsRef, Settings
 
@@ -15,7 +16,7 @@ DOCUMENTS = range(40)
 INDEXED: Counter[int] = Counter()
 """The number of indexed documents of each worker. A real program would store them."""
 
-DONE = trio.Event()
+DONE = anyio.Event()
 
 
 @dataclass(frozen=True)
@@ -62,7 +63,7 @@ async def print_hosts(system: ClusteredActorSystem, workers: DaemonsRef[IndexerM
         counts = Counter(found)
         if len(counts) == nodes and max(counts.values()) - min(counts.values()) <= 1:
             break
-        await trio.sleep(0.05)
+        await anyio.sleep(0.05)
     print(", ".join(f"{count} on {node}" for node, count in sorted(counts.items())))
 
 
@@ -89,4 +90,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
 
@@ -34,7 +35,7 @@ class Done:
 
 JobMessage = Start | Run | Done
 
-finished = trio.Event()  # this program ends after the fourth run
+finished = anyio.Event()  # this program ends after the fourth run
 
 
 async def write_report(name: str, run: int) -> None:
@@ -57,13 +58,13 @@ def job(name: str) -> Behavior[JobMessage]:
     return Behaviors.durable_state(initial_state=None, on_command=on_command)
 
 
-async def run_node(folder: Path, until: trio.Event | None = None) -> None:
+async def run_node(folder: Path, until: anyio.Event | None = None) -> None:
     async with ClusteredActorSystem("shop", store=folder / "state.db") as system:
         system.spawn(Behaviors.sharded(job, num_shards=1), "job")
         report: ActorRef[JobMessage] = system.entity_ref("job", "sales report")
         report.tell(Start())
         if until is None:
-            await trio.sleep(2.5 * INTERVAL)
+            await anyio.sleep(2.5 * INTERVAL)
         else:
             await until.wait()
 
@@ -75,5 +76,6 @@ async def main(folder: Path) -> None:
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     with tempfile.TemporaryDirectory() as place:
-        trio.run(main, Path(place))
+        anyio.run(main, Path(place), backend=loop)

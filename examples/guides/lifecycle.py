@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-import trio
+import os
+
+import anyio
 
 from casty_trio import ActorContext, ActorStopped, ActorSystem, Behavior, Behaviors
 from casty_trio.events import ActorStarted, DeadLetter, Event, UnhandledMessage
@@ -44,7 +46,7 @@ async def main() -> None:
         ref = system.spawn(greeter(), "greeter")
         for text in ("hello", "what?"):
             ref.tell(text)
-        await trio.sleep(0.05)
+        await anyio.sleep(0.05)
         await system.stop(ref)
         ref.tell("too late")
 
@@ -56,4 +58,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

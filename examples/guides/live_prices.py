@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 
-import trio
+import anyio
+from anyio.abc import TaskStatus
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, Topic
 from casty_trio.events import Lagged
@@ -28,7 +30,7 @@ def share(symbol: str) -> Behavior[int]:
     return Behaviors.receive(receive)
 
 
-async def print_prices(client: ClusterClient, task_status: trio.TaskStatus[None]) -> None:
+async def print_prices(client: ClusterClient, task_status: TaskStatus[None]) -> None:
     async with client.follow(PRICES, Price) as prices:
         task_status.started()
         async for price in prices:
@@ -49,16 +51,18 @@ async def main() -> None:
             begin(first)
             begin(second)
             await second.wait_for(2)
-            async with ClusterClient([contact], "exchange") as client, trio.open_nursery() as nursery:
-                await nursery.start(print_prices, client)
+            async with ClusterClient([contact], "exchange") as client, anyio.create_task_group() as tasks:
+                await tasks.start(print_prices, client)
                 tea: ActorRef[int] = second.entity_ref("share", "tea")
                 tea.tell(12)
-                await trio.sleep(0.5)
+                await anyio.sleep(0.5)
                 await first.leave()
-                await trio.sleep(0.5)
+                await anyio.sleep(0.5)
                 tea.tell(13)
-                await trio.sleep(0.5)
-                nursery.cancel_scope.cancel()
+                await anyio.sleep(0.5)
+                tasks.cancel_scope.cancel()
 
 
-trio.run(main)
+if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import ClusteredActorSystem, SharedSet
 from casty_trio.events import MemberEvent, MemberRemoved, MemberUp
@@ -61,9 +62,9 @@ def node(name: str, database: Path) -> ClusteredActorSystem:
 
 
 async def chat(database: Path) -> None:
-    async with node("node-1", database) as first, trio.open_nursery() as nursery:
+    async with node("node-1", database) as first, anyio.create_task_group() as tasks:
         online = OnlineUsers(first)
-        nursery.start_soon(online.follow_members)
+        tasks.start_soon(online.follow_members)
         async with node("node-2", database) as second:
             await second.wait_for(2)
             await online.connected("ann")
@@ -73,7 +74,7 @@ async def chat(database: Path) -> None:
             print("online: ann, bob")
         await online.wait_for({"ann"})
         print("node-2 has left; online: ann")
-        nursery.cancel_scope.cancel()
+        tasks.cancel_scope.cancel()
 
 
 async def restart(database: Path) -> None:
@@ -89,4 +90,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

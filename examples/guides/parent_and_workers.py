@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from functools import partial
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, Terminated
 
@@ -69,9 +70,10 @@ async def main() -> None:
             ref.tell(Hire(name))
         for description in ("the dishes", "the floor", "the windows"):
             await system.ask(ref, partial(Task, description))
-        await trio.sleep(0.1)
+        await anyio.sleep(0.1)
         print(system.tree())
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Passivation
 
@@ -73,7 +74,7 @@ async def main() -> None:
         )
         for name in ("ann", "bob", "ann", "cleo"):  # cleo is the third account, so bob is passivated
             accounts.tell(Deposit(name, 30))
-            await trio.sleep(0.05)
+            await anyio.sleep(0.05)
         accounts.tell(Deposit("ann", 40))
         total: int = await system.ask(accounts, lambda r: GetBalance("ann", r))
         print(f"ann has {total}")
@@ -83,4 +84,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

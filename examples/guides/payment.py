@@ -5,12 +5,13 @@ A stored timer makes the order call the payment service, and repeat the call wit
 
 from __future__ import annotations
 
+import os
 import tempfile
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
 
@@ -52,13 +53,13 @@ class PaymentService:
 
     def __init__(self) -> None:
         self.receipts: dict[str, str] = {}
-        self.called = trio.Event()
+        self.called = anyio.Event()
 
     async def charge(self, order_id: str, amount: int) -> str:
         print(f"charge {order_id}: {amount}")
         receipt = self.receipts.setdefault(order_id, f"receipt {len(self.receipts) + 1}")
         self.called.set()
-        await trio.sleep(0.1)
+        await anyio.sleep(0.1)
         return receipt
 
 
@@ -92,7 +93,7 @@ async def main(folder: Path) -> None:
     def node() -> ClusteredActorSystem:
         return ClusteredActorSystem("shop", store=folder / "shop.db")
 
-    with trio.CancelScope() as crash:
+    with anyio.CancelScope() as crash:
         async with node() as system:
             system.spawn(Behaviors.sharded(partial(order, service)), "order")
             system.entity_ref("order", "order-1").tell(Pay(30))
@@ -106,5 +107,6 @@ async def main(folder: Path) -> None:
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     with tempfile.TemporaryDirectory() as place:
-        trio.run(main, Path(place))
+        anyio.run(main, Path(place), backend=loop)

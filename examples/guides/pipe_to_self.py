@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 
-import trio.testing
+import anyio
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
 
@@ -39,8 +40,8 @@ WeatherMsg = Fetch | Fetched | Failed | Ping | GetForecasts
 
 
 async def fetch(city: str) -> Fetched:
-    delay, forecast = {"london": (1, "12.5C cloudy"), "tokyo": (2, "28.0C sunny")}.get(city, (3, ""))
-    await trio.sleep(delay)
+    delay, forecast = {"london": (0.2, "12.5C cloudy"), "tokyo": (0.4, "28.0C sunny")}.get(city, (0.6, ""))
+    await anyio.sleep(delay)
     if not forecast:
         raise LookupError(f"no such city: {city}")
     return Fetched(city, forecast)
@@ -71,9 +72,10 @@ async def main() -> None:
         for city in ("tokyo", "narnia", "london"):
             ref.tell(Fetch(city))
         print(await system.ask(ref, Ping), "- with three fetches on their way")
-        await trio.sleep(5)
+        await anyio.sleep(1)
         print(f"Collected {len(await system.ask(ref, GetForecasts))} forecasts")
 
 
 if __name__ == "__main__":
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))  # virtual time, so that the program does not wait
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Listing, ServiceKey, Subscribe
 
@@ -69,11 +69,11 @@ async def main() -> None:
             users = (await wait_for_users(first, 2)).instances  # sorted by address
             for instance in sorted(users, key=lambda each: each.ref.path):
                 await instance.ref.send(Say("hello"))
-                await trio.sleep(0.2)
+                await anyio.sleep(0.2)
             alice.tell(Leave())
             await wait_for_users(second, 1)
         await wait_for_users(first, 0)  # the second node has left, and Bob with it
-        await trio.sleep(0.1)
+        await anyio.sleep(0.1)
 
 
-trio.run(main)
+anyio.run(main, backend=loop)

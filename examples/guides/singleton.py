@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Settings
 
@@ -72,4 +73,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

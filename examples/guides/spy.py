@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
 from casty_trio.events import SpyEvent
@@ -58,12 +59,13 @@ async def main() -> None:
         ref.tell(Deposit(100))
         ref.tell(Deposit(50))
         balance = await system.ask(ref, GetBalance)
-        await trio.sleep(0.05)  # until the spy has handled its messages
+        await anyio.sleep(0.05)  # until the spy has handled its messages
         print(f"Balance: {balance}")
 
         system.spawn(Behaviors.spy(manager(), spy, spy_children=True), "manager").tell("order-1")
-        await trio.sleep(0.05)
+        await anyio.sleep(0.05)
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
 
@@ -24,7 +25,7 @@ StoreMsg = Connected | Save
 
 
 async def connect(url: str) -> Connected:
-    await trio.sleep(0.05)
+    await anyio.sleep(0.05)
     return Connected(url)
 
 
@@ -62,4 +63,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
+import os
 from dataclasses import dataclass
 from functools import partial
 
-import trio
+import anyio
 
 import casty_trio as casty
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, Directive
@@ -69,10 +70,11 @@ async def main() -> None:
     try:
         async with ActorSystem("escalation") as system:
             system.spawn(supervised(), "worker").tell(Job("strike", system.dead_letters))
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     except PermissionError as error:
         print(f"The block raised: {error!r} ({error.__notes__[0]})")
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

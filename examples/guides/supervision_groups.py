@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
+import os
 from dataclasses import dataclass
 
-import trio
+import anyio
 
 import casty_trio as casty
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, Directive
@@ -76,4 +77,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import atexit
+import os
 from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cache
 from threading import Lock, Thread
 
-import trio
+import anyio
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem
@@ -57,11 +58,12 @@ async def run_node(address: Future[tuple[str, int]]) -> None:
     async with ClusteredActorSystem("shop", "127.0.0.1", 0, "node-1") as system:
         system.spawn(Behaviors.sharded(cart), "cart")
         address.set_result(system.self_node.address)
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     node_address = Future[tuple[str, int]]()
-    Thread(target=trio.run, args=(run_node, node_address), daemon=True).start()
+    Thread(target=lambda: anyio.run(run_node, node_address, backend=loop), daemon=True).start()
     for price in (30, 12):
         print("total:", add_to_cart(node_address.result(), "ann", price))

@@ -6,13 +6,14 @@ table remembers the positions that it has counted.
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import tempfile
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, PersistedEvent, SqliteStore
 
@@ -73,7 +74,7 @@ class Totals:
 
 async def wait_caught_up(system: ActorSystem) -> None:
     while [each.lag for each in await system.projections()] != [0]:  # noqa: ASYNC110 - only for the output
-        await trio.sleep(0.1)
+        await anyio.sleep(0.1)
 
 
 async def sell(folder: Path, sales: list[tuple[str, str, int]]) -> None:
@@ -88,7 +89,8 @@ async def sell(folder: Path, sales: list[tuple[str, str, int]]) -> None:
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     with tempfile.TemporaryDirectory() as place:
-        trio.run(sell, Path(place), [("north", "tea", 2), ("south", "jam", 1), ("south", "tea", 3)])
+        anyio.run(sell, Path(place), [("north", "tea", 2), ("south", "jam", 1), ("south", "tea", 3)], backend=loop)
         print("── After a restart ──")
-        trio.run(sell, Path(place), [("north", "jam", 4)])
+        anyio.run(sell, Path(place), [("north", "jam", 4)], backend=loop)

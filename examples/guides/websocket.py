@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorSystem, Behavior, Behaviors
 
@@ -20,8 +21,8 @@ class WebSocket:
 
 @asynccontextmanager
 async def open_websocket(url: str) -> AsyncIterator[WebSocket]:
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(trio.sleep_forever)  # a library reads from the network here
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(anyio.sleep_forever)  # a library reads from the network here
         print(f"open: {url}")
         try:
             yield WebSocket()
@@ -38,7 +39,7 @@ def chat(url: str) -> Behavior[str | Opened]:
     async def hold(ctx: ActorContext[str | Opened]) -> None:
         async with open_websocket(url) as socket:
             ctx.self.tell(Opened(socket))
-            await trio.sleep_forever()  # cancelled when the actor stops or restarts
+            await anyio.sleep_forever()  # cancelled when the actor stops or restarts
 
     def setup(ctx: ActorContext[str | Opened]) -> Behavior[str | Opened]:
         ctx.start_soon(hold, ctx)
@@ -66,8 +67,9 @@ async def main() -> None:
     async with ActorSystem("websocket") as system:
         ref = system.spawn(chat("wss://chat.example"), "chat")
         ref.tell("hello")
-        await trio.sleep(0.05)
+        await anyio.sleep(0.05)
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)

@@ -1,14 +1,14 @@
-"""The client: a program outside the cluster, on Trio or on asyncio. From the root of the checkout:
+"""The client: a program outside the cluster. From the root of the checkout:
 
-python -m examples.loyalty_two_processes.client trio|asyncio [port]
+python -m examples.loyalty_two_processes.client [port]
 """
 
 from __future__ import annotations
 
-import asyncio
+import os
 import sys
 
-import trio
+import anyio
 
 from casty_trio import ActorRef, ClusterClient
 from examples.loyalty_two_processes.messages import SHARD_TYPE, SYSTEM, AddPoints, GetPoints, LoyaltyMsg
@@ -25,9 +25,5 @@ async def main(port: int) -> None:
 
 
 if __name__ == "__main__":
-    library = sys.argv[1] if len(sys.argv) > 1 else "trio"
-    address = int(sys.argv[2]) if len(sys.argv) > 2 else 25530
-    if library == "asyncio":
-        asyncio.run(main(address))
-    else:
-        trio.run(main, address)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, int(sys.argv[1]) if len(sys.argv) > 1 else 25530, backend=loop)

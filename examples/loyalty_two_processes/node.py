@@ -5,10 +5,11 @@ python -m examples.loyalty_two_processes.node [port [file]]
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, SqliteStore
 from examples.loyalty_two_processes.messages import SHARD_TYPE, SYSTEM, AddPoints, GetPoints, LoyaltyMsg
@@ -28,7 +29,7 @@ def customer(user: str) -> Behavior[LoyaltyMsg]:
 
 async def main(port: int, file: str) -> None:
     store = SqliteStore(file)
-    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+    with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with ClusteredActorSystem(SYSTEM, "127.0.0.1", port, "node-1", store=store) as system:
             system.spawn(Behaviors.sharded(customer), SHARD_TYPE)
             print(system.address.port, flush=True)
@@ -38,5 +39,8 @@ async def main(port: int, file: str) -> None:
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     arguments = sys.argv[1:]
-    trio.run(main, int(arguments[0]) if arguments else 25530, arguments[1] if len(arguments) > 1 else "loyalty.db")
+    anyio.run(
+        main, int(arguments[0]) if arguments else 25530, arguments[1] if len(arguments) > 1 else "loyalty.db", backend=loop
+    )

@@ -1,14 +1,14 @@
-"""The monitor: a client that prints which users join and leave, on Trio or on asyncio. From the root of the checkout:
+"""The monitor: a client that prints which users join and leave. From the root of the checkout:
 
-python -m examples.presence_two_nodes.monitor trio|asyncio port
+python -m examples.presence_two_nodes.monitor port
 """
 
 from __future__ import annotations
 
-import asyncio
+import os
 import sys
 
-import trio
+import anyio
 
 from casty_trio import ClusterClient, ServiceInstance
 from examples.presence_two_nodes.messages import CHAT, SYSTEM, ChatMsg, Leave, Say
@@ -40,8 +40,5 @@ async def main(port: int) -> None:
 
 
 if __name__ == "__main__":
-    library, address = sys.argv[1], int(sys.argv[2])
-    if library == "asyncio":
-        asyncio.run(main(address))
-    else:
-        trio.run(main, address)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, int(sys.argv[1]), backend=loop)

@@ -5,10 +5,11 @@ python -m examples.presence_two_nodes.node USER [PORT [PORT OF ANOTHER NODE]]
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem
 from examples.presence_two_nodes.messages import CHAT, SYSTEM, ChatMsg, Leave, Say
@@ -27,7 +28,7 @@ def user(name: str) -> Behavior[ChatMsg]:
 
 
 async def main(name: str, port: int, seeds: list[tuple[str, int]]) -> None:
-    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+    with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with ClusteredActorSystem(SYSTEM, "127.0.0.1", port, f"node-of-{name}", seed_nodes=seeds) as system:
             await system.wait_for(1 + len(seeds))
             system.spawn(Behaviors.discoverable(user(name), key=CHAT), name)
@@ -36,5 +37,6 @@ async def main(name: str, port: int, seeds: list[tuple[str, int]]) -> None:
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     ports = [int(port) for port in sys.argv[2:]]
-    trio.run(main, sys.argv[1], ports[0] if ports else 0, [("127.0.0.1", port) for port in ports[1:]])
+    anyio.run(main, sys.argv[1], ports[0] if ports else 0, [("127.0.0.1", port) for port in ports[1:]], backend=loop)

@@ -1,4 +1,4 @@
-"""Starts two nodes and the monitor in three processes, first on Trio and then on asyncio, and prints their output."""
+"""Starts two nodes and the monitor in three processes, and prints their output."""
 
 from __future__ import annotations
 
@@ -24,12 +24,11 @@ def read_line(process: subprocess.Popen[str]) -> str:
     return process.stdout.readline().strip()
 
 
-def run(library: str) -> None:
-    print(f"── Monitor on {library} ──")
+def main() -> None:
     with ExitStack() as stack:
         first = start(stack, "node", "alice")
         port = read_line(first)
-        monitor = start(stack, "monitor", library, port)
+        monitor = start(stack, "monitor", port)
         print(read_line(monitor))  # alice has joined
         second = start(stack, "node", "bob", "0", port)
         read_line(second)
@@ -45,5 +44,4 @@ def run(library: str) -> None:
 
 
 if __name__ == "__main__":
-    for each in ("trio", "asyncio"):
-        run(each)
+    main()

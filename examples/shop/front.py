@@ -8,13 +8,15 @@ python -m examples.shop.front
 from __future__ import annotations
 
 import logging
+import os
 import sys
 import tempfile
 from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
-import trio
+import anyio
+from anyio.abc import Process
 
 from casty_trio import (
     ActorContext,
@@ -58,10 +60,9 @@ TIMEOUT = 30.0
 class Shop:
     """The front node, and the processes of the other nodes."""
 
-    def __init__(self, system: ClusteredActorSystem, nursery: trio.Nursery, folder: Path) -> None:
+    def __init__(self, system: ClusteredActorSystem, folder: Path) -> None:
         self.system = system
-        self.processes: dict[str, trio.Process] = {}
-        self._nursery = nursery
+        self.processes: dict[str, Process] = {}
         self.folder = folder
         sharded = partial(Behaviors.sharded, num_shards=NUM_SHARDS, role=ROLE, proxy=True)
         self.carts: ActorRef[ShardEnvelope[CartMessage]] = system.spawn(sharded(cart), "cart")
@@ -71,8 +72,7 @@ class Shop:
     async def start(self, name: str) -> None:
         """Start a node."""
         command = [sys.executable, "-m", "examples.shop.node", name, str(self.folder)]
-        run = partial(trio.run_process, command, cwd=ROOT, check=False)
-        self.processes[name] = await self._nursery.start(run)
+        self.processes[name] = await anyio.open_process(command, cwd=ROOT, stdin=None, stdout=None, stderr=None)
 
     async def deposit(self, user: str, amount: int) -> int:
         """Deposit coins, and return the new balance."""
@@ -90,14 +90,14 @@ class Shop:
 
     async def wait_for_hosts(self, names: Collection[str]) -> None:
         """Wait until all of these nodes have accounts, and no others."""
-        with trio.fail_after(TIMEOUT):
+        with anyio.fail_after(TIMEOUT):
             async with self.system.events(ShardHomeChanged) as moves:
                 while {self.node_of(user) for user in USERS} != set(names):
                     await anext(moves)
 
     async def wait_for_restart(self, lost: str) -> None:
         """Wait until all accounts of the lost node run on other nodes."""
-        with trio.fail_after(TIMEOUT):
+        with anyio.fail_after(TIMEOUT):
             async with self.system.subscribe(OPEN_ACCOUNTS) as listings:
                 async for listing in listings:
                     nodes = [member.address for member in self.system.members if member.node_id != lost]
@@ -106,13 +106,13 @@ class Shop:
 
     async def wait_for_passivation(self, user: str) -> None:
         """Wait until the loyalty entity of a user is passivated."""
-        ended = trio.Event()
+        ended = anyio.Event()
 
         def watch(ctx: ActorContext[None]) -> Behavior[None]:
             ctx.watch(self.system.entity_ref("loyalty", user))
             return Behaviors.receive(lambda ctx, message: None, lambda ctx, signal: ended.set())
 
-        with trio.fail_after(TIMEOUT):
+        with anyio.fail_after(TIMEOUT):
             watcher = self.system.spawn(Behaviors.setup(watch))
             await ended.wait()
             await self.system.stop(watcher)
@@ -148,11 +148,11 @@ async def restart_all(shop: Shop) -> None:
                 balances[user] = await shop.deposit(user, 1)
             except AskError as error:
                 failed.append(error)
-            await trio.sleep(0.1)
+            await anyio.sleep(0.1)
 
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as tasks:
         for user in USERS:
-            nursery.start_soon(use, user)
+            tasks.start_soon(use, user)
         for name in NODES:
             shop.processes[name].terminate()
             code = await shop.processes[name].wait()
@@ -160,7 +160,7 @@ async def restart_all(shop: Shop) -> None:
             await shop.start(name)
             await shop.system.wait_for(1 + len(NODES))
         await shop.wait_for_hosts(NODES)
-        nursery.cancel_scope.cancel()
+        tasks.cancel_scope.cancel()
     print(f"Failed asks: {len(failed)}")
     print(f"Accounts that lost a confirmed deposit: {sum([await shop.balance(user) < balances[user] for user in USERS])}")
 
@@ -194,8 +194,8 @@ async def use_client(shop: Shop) -> None:
 
 async def main(folder: Path) -> None:
     system = ClusteredActorSystem(SYSTEM, node_id="front", settings=SETTINGS, store=folder / STATE)
-    async with trio.open_nursery() as nursery, system:
-        shop = Shop(system, nursery, folder)
+    async with system:
+        shop = Shop(system, folder)
         try:
             await open_shop(shop)
             await restart_all(shop)
@@ -203,10 +203,14 @@ async def main(folder: Path) -> None:
             await use_client(shop)
         finally:
             for process in shop.processes.values():
-                process.terminate()
+                if process.returncode is None:
+                    process.terminate()
+            for process in shop.processes.values():
+                await process.wait()
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     logging.getLogger("casty_trio").setLevel("ERROR")  # otherwise it logs warnings about the killed node
     with tempfile.TemporaryDirectory() as place:
-        trio.run(main, Path(place))
+        anyio.run(main, Path(place), backend=loop)

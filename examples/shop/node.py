@@ -6,10 +6,11 @@ python -m examples.shop.node NAME FOLDER
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import Behaviors, ClusteredActorSystem, shutdown_on_signals
 from examples.shop.entities import NUM_SHARDS, ROLE, SETTINGS, STATE, SYSTEM, account, cart, loyalties
@@ -22,9 +23,10 @@ async def main(name: str, folder: Path) -> None:
         accounts = Behaviors.sharded(account, num_shards=NUM_SHARDS, role=ROLE, remember_entities=True)
         system.spawn(accounts, "account")
         system.spawn(loyalties(), "loyalty")
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     logging.getLogger("casty_trio").setLevel("ERROR")  # otherwise it logs warnings about the killed node
-    trio.run(main, sys.argv[1], Path(sys.argv[2]))
+    anyio.run(main, sys.argv[1], Path(sys.argv[2]), backend=loop)

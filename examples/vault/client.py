@@ -1,15 +1,15 @@
 """The client: a program outside the cluster, with a certificate. From the root of the checkout:
 
-python -m examples.vault.client trio|asyncio FOLDER NAME PORT THING
+python -m examples.vault.client FOLDER NAME PORT THING
 """
 
 from __future__ import annotations
 
-import asyncio
+import os
 import sys
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import ActorRef, ClusterClient, tls
 from casty_trio.errors import HandshakeError
@@ -29,8 +29,6 @@ async def main(folder: Path, name: str, port: int, thing: str) -> None:
 
 
 if __name__ == "__main__":
-    library, folder, name, port, thing = sys.argv[1:]
-    if library == "asyncio":
-        asyncio.run(main(Path(folder), name, int(port), thing))
-    else:
-        trio.run(main, Path(folder), name, int(port), thing)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    folder, name, port, thing = sys.argv[1:]
+    anyio.run(main, Path(folder), name, int(port), thing, backend=loop)

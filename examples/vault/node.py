@@ -6,11 +6,12 @@ python -m examples.vault.node FOLDER [port]
 from __future__ import annotations
 
 import logging
+import os
 import signal
 import sys
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, tls
 from examples.vault.messages import SHARD_TYPE, SYSTEM, BoxMessage, Lock, Look
@@ -34,7 +35,7 @@ def box(owner: str) -> Behavior[BoxMessage]:
 
 async def main(folder: Path, port: int) -> None:
     config = tls.Config.from_paths(folder / "node-1.pem", folder / "ca.pem", folder / "node-1.key")
-    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+    with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with ClusteredActorSystem(SYSTEM, port=port, tls=config, store=folder / "vault.db") as system:
             system.spawn(Behaviors.sharded(box), SHARD_TYPE)
             print(system.address.port, flush=True)
@@ -44,5 +45,6 @@ async def main(folder: Path, port: int) -> None:
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     logging.basicConfig(stream=sys.stdout, format="log: %(message)s")
-    trio.run(main, Path(sys.argv[1]), int(sys.argv[2]) if len(sys.argv) > 2 else 25540)
+    anyio.run(main, Path(sys.argv[1]), int(sys.argv[2]) if len(sys.argv) > 2 else 25540, backend=loop)

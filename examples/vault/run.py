@@ -56,17 +56,17 @@ def node(folder: Path) -> Iterator[tuple[subprocess.Popen[str], str]]:
 
 
 def run(ours: Path, theirs: Path) -> None:
-    def run_client(library: str, folder: Path, name: str, thing: str) -> None:
-        output = python("examples.vault.client", library, folder, name, port, thing)
+    def run_client(folder: Path, name: str, thing: str) -> None:
+        output = python("examples.vault.client", folder, name, port, thing)
         print(output.replace(port, "25520"), end="")  # the port is another one in each run
 
     with node(ours) as (process, port):
-        run_client("trio", ours, "alice", "a ring")
+        run_client(ours, "alice", "a ring")
     print("── The node is killed, and starts again ──")
     with node(ours) as (process, port):
-        run_client("trio", ours, "alice", "a letter")
-        run_client("asyncio", ours, "bob", "a key")
-        run_client("trio", theirs, "mallory", "a bug")
+        run_client(ours, "alice", "a letter")
+        run_client(ours, "bob", "a key")
+        run_client(theirs, "mallory", "a bug")
         process.terminate()
         print("── Node ──", process.communicate()[0], sep="\n", end="")
     assert process.returncode == 0, f"the node ended with {process.returncode}"

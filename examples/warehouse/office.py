@@ -6,10 +6,11 @@ python -m examples.warehouse.office FOLDER PORT
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import (
     ActorContext,
@@ -26,7 +27,7 @@ from casty_trio.settings import LinkSettings
 from examples.warehouse.messages import SYSTEM, Close, Count, Deliver, StockMessage
 
 
-def watch(ref: ActorRef[StockMessage], ended: trio.Event) -> Behavior[str]:
+def watch(ref: ActorRef[StockMessage], ended: anyio.Event) -> Behavior[str]:
     """Print how a local or remote actor ends."""
 
     def begin(ctx: ActorContext[str]) -> Behavior[str]:
@@ -47,7 +48,7 @@ async def main(folder: Path, port: int) -> None:
     async with ClusteredActorSystem(SYSTEM, "127.0.0.1", 0, "office", tls=config, link=link) as system:
         stock: ActorRef[StockMessage] = system.resolve(f"casty://{SYSTEM}@127.0.0.1:{port}/stock")
         guard: ActorRef[StockMessage] = system.resolve(f"casty://{SYSTEM}@127.0.0.1:{port}/guard")
-        closed, lost = trio.Event(), trio.Event()
+        closed, lost = anyio.Event(), anyio.Event()
         system.spawn(watch(stock, closed))
         system.spawn(watch(guard, lost))
         stock.tell(Deliver("a crate of oranges"))
@@ -65,5 +66,6 @@ async def main(folder: Path, port: int) -> None:
 
 
 if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     logging.getLogger("casty_trio").setLevel("ERROR")  # otherwise it logs warnings about failed connections
-    trio.run(main, Path(sys.argv[1]), int(sys.argv[2]))
+    anyio.run(main, Path(sys.argv[1]), int(sys.argv[2]), backend=loop)

@@ -5,10 +5,11 @@ python -m examples.warehouse.warehouse FOLDER [port]
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, tls
 from examples.warehouse.messages import SYSTEM, Close, Count, Deliver, StockMessage
@@ -34,8 +35,9 @@ async def main(folder: Path, port: int) -> None:
         system.spawn(stock(), "stock")
         system.spawn(stock(), "guard")
         print(system.address.port, flush=True)
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
 
 if __name__ == "__main__":
-    trio.run(main, Path(sys.argv[1]), int(sys.argv[2]) if len(sys.argv) > 2 else 25550)
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, Path(sys.argv[1]), int(sys.argv[2]) if len(sys.argv) > 2 else 25550, backend=loop)

@@ -5,9 +5,10 @@ python -m examples.web_api.node [store]
 
 from __future__ import annotations
 
+import os
 import sys
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, Passivation, shutdown_on_signals
 from examples.web_api.messages import NUM_SHARDS, SHARD_TYPE, SYSTEM, AccountMessage, Deposit
@@ -27,8 +28,9 @@ async def main(store: str) -> None:
     async with ClusteredActorSystem(SYSTEM, store=store) as system, shutdown_on_signals(system):
         system.spawn(Behaviors.sharded(account, num_shards=NUM_SHARDS, passivation=Passivation()), SHARD_TYPE)
         print("the node runs", flush=True)
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
 
 if __name__ == "__main__":
-    trio.run(main, sys.argv[1] if len(sys.argv) > 1 else "bank.db")
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, sys.argv[1] if len(sys.argv) > 1 else "bank.db", backend=loop)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
+import anyio
 import httpx
 
 from examples.web_api.app import app
@@ -37,7 +37,7 @@ def main(file: Path) -> None:
             assert node.stdout is not None  # it is a pipe
             node.stdout.readline()
             os.environ["BANK_STORE"] = str(file)
-            asyncio.run(send_requests())
+            anyio.run(send_requests, backend=os.environ.get("CASTY_LOOP", "trio"))
         finally:
             node.terminate()
     assert node.returncode == 0, f"the node ended with {node.returncode}"
