@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 
 import anyio
@@ -76,4 +77,6 @@ async def main() -> None:
         await anyio.sleep(0.1)
 
 
-anyio.run(main, backend=loop)
+if __name__ == "__main__":
+    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
+    anyio.run(main, backend=loop)
