@@ -266,6 +266,11 @@ default_env: ContextVar[Callable[[], Env]] = ContextVar("default_env", default=R
 """Creates the environment of systems and clients without ``env=``. In a simulation, it raises an error."""
 
 
+def start_thread(function: Callable[[], object], name: str) -> None:
+    """Call a function in a new thread. The process does not wait for it at its end."""
+    threading.Thread(target=function, name=name, daemon=True).start()
+
+
 def limit_unsent(stream: ByteStream, most: int = MAX_UNSENT) -> None:
     """Limit the unsent bytes in the kernel, because heartbeats cannot overtake them there. 0 removes the limit.
 

@@ -15,8 +15,8 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
+import anyio
 import msgspec
-import trio
 
 from casty_trio.cli.imports import import_object, with_traceback
 from casty_trio.data import storage
@@ -348,7 +348,7 @@ def use_store(options: argparse.Namespace, use: Callable[[StateStore], Awaitable
             await store.close()
 
     with _explained_errors(store):
-        return trio.run(main)
+        return anyio.run(main, backend="trio")
 
 
 @contextmanager

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Collection
 from typing import Any, Final
 
-import trio
+import anyio
 
 from casty_trio.cli.state import BATCH, STORE, parse_entity, use_store
 from casty_trio.cli.state_messages import visit_actors, visit_messages
@@ -73,15 +73,15 @@ async def _find_entities(store: StateStore, kind: str) -> list[tuple[str, str]]:
 async def _wait_forgotten(store: StateStore, keys: Collection[tuple[str, str]]) -> int:
     """Wait until the owners have confirmed the deletions, or confirm no further one. Returns how many are unconfirmed."""
     unconfirmed: set[int] = set()
-    with trio.move_on_after(CONFIRM_TIMEOUT) as timeout:
+    with anyio.move_on_after(CONFIRM_TIMEOUT) as timeout:
         while True:
             found = {each.position for each in await store.deletions(BATCH) if (each.kind, each.entity_id) in keys}
             if not found:
                 return 0
             if unconfirmed - found:
-                timeout.deadline = trio.current_time() + CONFIRM_TIMEOUT
+                timeout.deadline = anyio.current_time() + CONFIRM_TIMEOUT
             unconfirmed = found
-            await trio.sleep(POLL_INTERVAL)
+            await anyio.sleep(POLL_INTERVAL)
     return len(unconfirmed)
 
 

@@ -189,7 +189,7 @@ class ClusterClient(Asker):
             connector = Connector(
                 tls, secret, system_name, "client", env=env, limits=limits, address_map=address_map, stored=stored
             )
-            directory = None if store is None else StoreDirectory(store, system_name, env, connector.use_stored_secrets)
+            directory = None if store is None else StoreDirectory(store, system_name, connector.use_stored_secrets)
             runtime = ClientRuntime(system_name, (host, port), codec, settings, env, connector, directory)
             contacts = given if directory is None else partial(_find_in_store, directory, given)
             return ClientParts(runtime, ContactFinder(runtime, contacts), connect_timeout)

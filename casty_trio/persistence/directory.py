@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from os import PathLike
 from typing import Final
 
 import anyio
-import trio
-from trio.lowlevel import in_trio_task
 
-from casty_trio.env import Env
 from casty_trio.errors import CastyError, DiscoveryError, SettingsError
 from casty_trio.model.failures import describe_error
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
@@ -27,7 +23,7 @@ POLL_INTERVAL: Final = 0.25
 
 
 class StoreDirectory:
-    """Reads the addresses of the nodes and their secrets from a store, on Trio or asyncio.
+    """Reads the addresses of the nodes and their secrets from a store.
 
     Each read opens a connection and closes it again, because a database allows far fewer connections than there may be
     clients.
@@ -35,16 +31,14 @@ class StoreDirectory:
     Parameters:
         store: see `parse_store`.
         system: the name of the cluster.
-        env: runs the reads in a thread.
         on_secrets: called with the secrets after each read.
     """
 
     def __init__(
-        self, store: StateStore | str | PathLike[str], system: str, env: Env, on_secrets: Callable[[Sequence[str]], None]
+        self, store: StateStore | str | PathLike[str], system: str, on_secrets: Callable[[Sequence[str]], None]
     ) -> None:
         self._store = parse_store(store)
         self._system = system
-        self._env = env
         self._on_secrets = on_secrets
         self._secrets: tuple[str, ...] = ()
         self._turn = anyio.Lock()
@@ -80,12 +74,9 @@ class StoreDirectory:
         return self._secrets != refused
 
     async def _read(self) -> MemberTable:
-        duplicate = self._store.duplicate()  # a node of this process may use the original
-        read = partial(_read_table, duplicate or self._store, self._system)
+        store = self._store.duplicate() or self._store  # a node of this process may use the original
         try:
-            # Stores use Trio, and delay a cancellation until their database has answered. A thread can be abandoned.
-            needs_thread = not in_trio_task() or (duplicate is not None and not self._env.has_virtual_time)
-            table = await (self._env.run_sync(partial(trio.run, read)) if needs_thread else read())
+            table = await _read_table(store, self._system)
         except Exception as error:  # each database has its own exceptions
             reason = str(error) if isinstance(error, CastyError) else describe_error(error)
             raise DiscoveryError(f"{self._store!r} cannot be read: {reason}") from error
@@ -99,7 +90,7 @@ async def _read_table(store: StateStore, system: str) -> MemberTable:
         await store.open_read_only()
         return await store.members(system)
     finally:
-        with trio.CancelScope(deadline=trio.current_time() + CLOSE_TIMEOUT, shield=True):
+        with anyio.move_on_after(CLOSE_TIMEOUT, shield=True):
             await store.close()
 
 
@@ -132,9 +123,9 @@ async def rotate_secret(store: StateStore, system: str, new: str) -> list[Member
     behind = (await store.members(system)).rows
     # A node reads the table between two increments of its counter.
     targets = {row.uid: row.counter + 2 for row in behind}
-    deadline = trio.current_time() + ROTATION_TIMEOUT
-    while behind and trio.current_time() < deadline:
-        await trio.sleep(POLL_INTERVAL)
+    deadline = anyio.current_time() + ROTATION_TIMEOUT
+    while behind and anyio.current_time() < deadline:
+        await anyio.sleep(POLL_INTERVAL)
         behind = tuple(row for row in (await store.members(system)).rows if row.counter < targets.get(row.uid, 0))
 
     def remove_old(secrets: tuple[str, ...]) -> tuple[str, ...]:

@@ -16,7 +16,8 @@ from os import PathLike, fspath
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, LiteralString, TypeVar
 
-import trio
+from anyio import current_time
+from anyio.lowlevel import checkpoint, current_token
 
 from casty_trio.connection_strings import may_contain_password, safe_repr
 from casty_trio.env import RealEnv
@@ -338,7 +339,7 @@ class SqliteStore(SqliteTables):
         return await self._connection.run(work)
 
 
-reach_memory_store: ContextVar[Callable[[], Awaitable[None]]] = ContextVar("reach", default=trio.lowlevel.checkpoint)
+reach_memory_store: ContextVar[Callable[[], Awaitable[None]]] = ContextVar("reach", default=checkpoint)
 """Called before each access to a `MemoryStore`. On a simulated host that has crashed or lost the store, it raises."""
 
 
@@ -367,7 +368,7 @@ class MemoryStore(SqliteTables):
         return self._identity
 
     async def close(self) -> None:
-        await trio.lowlevel.checkpoint()
+        await checkpoint()
 
     async def _run(self, work: Callable[[Database], T]) -> T:
         await reach_memory_store.get()()
@@ -390,18 +391,17 @@ def _check_path(path: str | PathLike[str]) -> None:
 
 
 def _continuous_time() -> Callable[[], float]:
-    """Return a clock that continues from one `trio.run` to the next, while `trio.current_time` starts anew in each.
+    """Return a clock that continues from one event loop to the next, while the clock of each loop has its own start.
 
     It does not refer to the store, because the database is closed when nothing refers to the store any more.
     """
-    offset = trio.lowlevel.RunVar[float]("offset")
+    offsets = weakref.WeakKeyDictionary[object, float]()
     latest = 0.0
 
     def now() -> float:
         nonlocal latest
-        time = trio.current_time()
-        offset.set(offset.get(latest - time))
-        latest = time + offset.get()
+        time = current_time()
+        latest = time + offsets.setdefault(current_token().native_token, latest - time)
         return latest
 
     return now

@@ -26,12 +26,13 @@ from queue import SimpleQueue
 from socket import socket, socketpair  # noqa: TID251 - for the thread of a database, which simulations refuse
 from typing import Any, ClassVar, Final, Generic, LiteralString, Protocol, TypeAlias, TypeVar
 
+import anyio
 import msgspec
-import trio
+from anyio.lowlevel import checkpoint, current_token
 from msgspec.structs import replace
 from outcome import Outcome, capture
 
-from casty_trio.env import RealEnv, default_env
+from casty_trio.env import RealEnv, default_env, start_thread
 from casty_trio.errors import UsageError
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberStore, MemberTable
 from casty_trio.persistence.age import AGE_COUNTER
@@ -309,8 +310,10 @@ class StateStore(MemberStore):
     If the database is a server, send it each transaction in one message. A node may be paused between two messages. Then its
     locks would keep out the next owner of its entities. `check_state_store` cannot test this.
 
+    The methods run on the event loop of the system. Use anyio to support both Trio and asyncio.
+
     The records are msgspec structs: copy them with `msgspec.structs.replace`. In a simulation, a store takes the time from
-    `trio.current_time`.
+    `anyio.current_time`.
     """
 
     @abstractmethod
@@ -338,14 +341,14 @@ class StateStore(MemberStore):
 
         A node without ``host=`` uses the address from which it reaches these hosts. It calls this before `open`.
         """
-        await trio.lowlevel.checkpoint()
+        await checkpoint()
         return ()
 
     def duplicate(self) -> StateStore | None:
         """Return a new, closed store for the same database; by default None, which means that there is none.
 
-        While a handler blocks the event loop, another thread calls this method. It then uses the new store in an event loop
-        of its own, to record the message. Without it, such a message blocks three nodes instead of one.
+        While a handler blocks the event loop, another thread calls this method. It then uses the new store in a new event
+        loop of the same kind, to record the message. Without it, such a message blocks three nodes instead of one.
 
         Clients read the members through a duplicate, too. Without one, they open and close the store itself.
         """
@@ -867,7 +870,10 @@ C = TypeVar("C", bound=Closable)
 
 
 class DatabaseConnection(Generic[C]):
-    """Calls the library of a database in a thread, one call at a time.
+    """Calls the library of a database in a thread, one call at a time. Several event loops may use it one after the other.
+
+    A cancelled caller waits until its call has ended, unless the connection only reads. `Task.cancel` of asyncio ends the
+    wait at once. The call runs to its end in each case, and the next call begins after it.
 
     Parameters:
         name: name of the database, for errors.
@@ -879,18 +885,20 @@ class DatabaseConnection(Generic[C]):
         self._name = name
         self._connect = connect
         self._timeout = timeout
-        self._turn: trio.Lock = trio.Lock()
+        self._locks: dict[object, anyio.Lock] = {}  # only that of the last event loop
         self._thread: DatabaseThread | None = None
         self._connection: C | None = None
+        self._may_write = False
         self._problem = "is not open"  # the reason why there is no connection
 
     async def open(self, prepare: Callable[[C], T], *, read_only: bool = False) -> T:
         """Connect again, and call a function with the new connection. If it fails, the connection is closed."""
         if default_env.get() is not RealEnv:
             raise UsageError("a virtual clock does not wait for the threads of a database: simulate with a MemoryStore")
-        async with self._turn:
+        async with self._turn():
             await self._disconnect()
             thread = self._thread = DatabaseThread()
+            self._may_write = not read_only
             try:
                 self._connection = await self._call(
                     lambda: thread.resources.enter_context(closing(self._connect(read_only)))
@@ -902,32 +910,35 @@ class DatabaseConnection(Generic[C]):
 
     async def close(self) -> None:
         """Disconnect after the present call. A cancelled caller waits, too: otherwise, the connection would stay open."""
-        with trio.CancelScope(shield=True):
-            async with self._turn:
-                await self._disconnect()
+        with anyio.CancelScope(shield=True):
+            try:
+                async with self._turn():
+                    await self._disconnect()
+            except anyio.get_cancelled_exc_class():  # `Task.cancel` ignores the shield, but arrives only once
+                await self.close()
+                raise
 
     async def run(self, work: Callable[[C], T]) -> T:
-        """Call a function with the connection. A caller that is cancelled during the call waits until the function returns.
+        """Call a function with the connection.
 
         Raises:
             ConnectionError: there is no connection.
             TimeoutError: the function has not returned in time. The connection is closed when the function returns.
         """
-        await trio.lowlevel.checkpoint_if_cancelled()
-        try:
-            self._turn.acquire_nowait()  # `acquire` would delay each commit by a round of the scheduler
-        except trio.WouldBlock:
-            await self._turn.acquire()
-        try:
+        async with self._turn():
             if self._connection is None:
                 raise ConnectionError(f"{self._name} {self._problem}")
             return await self._call(partial(work, self._connection))
-        finally:
-            self._turn.release()
+
+    def _turn(self) -> anyio.Lock:
+        loop = current_token().native_token
+        if loop not in self._locks:  # a lock works only on the kind of event loop that has created it
+            self._locks = {loop: anyio.Lock(fast_acquire=True)}  # a round of the scheduler would delay each commit
+        return self._locks[loop]
 
     async def _call(self, function: Callable[[], T]) -> T:
         assert self._thread is not None  # the callers have checked it
-        with trio.CancelScope(deadline=trio.current_time() + self._timeout, shield=True):
+        with anyio.move_on_after(self._timeout, shield=self._may_write):
             return await self._thread.call(function)
         self._stop_thread(f"has not answered for {self._timeout:g} s")
         raise TimeoutError(f"{self._name} {self._problem}")
@@ -935,7 +946,8 @@ class DatabaseConnection(Generic[C]):
     async def _disconnect(self) -> None:
         if self._thread is not None:
             try:
-                await self._call(self._thread.resources.close)
+                if self._may_write or not self._thread.unanswered:  # nobody has to wait for a cancelled read
+                    await self._call(self._thread.resources.close)
             finally:
                 self._stop_thread("is not open")
 
@@ -952,35 +964,37 @@ ThreadCall: TypeAlias = tuple[Callable[[], Any], list[Outcome[Any]]]
 class DatabaseThread:
     """A thread that calls functions, one after the other.
 
-    It wakes the caller through a pair of sockets. With `trio.to_thread`, the result would pass through another task, and an
-    ask of a durable actor would take at least a tenth longer.
+    It wakes the caller through a pair of sockets. With `anyio.to_thread`, an ask of a durable actor would take at least a
+    tenth longer.
 
     Attributes:
         resources: the thread closes them at its end, also if nobody waits for it any more.
         stop: lets the thread end after its present call. The garbage collector calls it, too.
+        unanswered: the number of calls whose end the event loop has not seen yet.
     """
 
     def __init__(self) -> None:
         self.resources: ExitStack = ExitStack()
+        self.unanswered: int = 0
         self._calls: SimpleQueue[ThreadCall | None] = SimpleQueue()
         self._signals, sender = socketpair()
         self.stop: Callable[[], object] = weakref.finalize(self, _stop_serving, self._calls, self._signals)
-        trio.lowlevel.start_thread_soon(partial(_serve, self._calls, sender, self.resources), lambda result: None)
+        start_thread(partial(_serve, self._calls, sender, self.resources), "casty_trio (database)")
 
     async def call(self, function: Callable[[], T]) -> T:
         """Call a function in the thread. If the caller is cancelled, the function runs nevertheless."""
         results: list[Outcome[T]] = []
         self._calls.put((function, results))
-        while True:  # there may still be a signal for a caller that was cancelled
-            await trio.lowlevel.wait_readable(self._signals)
-            self._signals.recv(1)
-            if results:
-                return results.pop().unwrap()
+        self.unanswered += 1
+        while self.unanswered:  # the calls of cancelled callers come first
+            await anyio.wait_readable(self._signals)
+            self.unanswered -= len(self._signals.recv(self.unanswered))
+        return results.pop().unwrap()
 
 
 def _serve(calls: SimpleQueue[ThreadCall | None], sender: socket, resources: ExitStack) -> None:
     """The work of a `DatabaseThread`."""
-    with sender, resources:
+    with suppress(Exception), sender, resources:  # no caller waits for a failure to close them
         for function, results in iter(calls.get, None):
             results.append(capture(function))
             del function  # it may refer to the store, which would then never be collected
