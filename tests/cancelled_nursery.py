@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import trio
+import anyio
 
 
 async def fail_when_cancelled(error: BaseException | None = None) -> None:
@@ -10,10 +10,10 @@ async def fail_when_cancelled(error: BaseException | None = None) -> None:
 
     async def fail() -> None:
         try:
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
         finally:
             raise error or OSError("lost")
 
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as nursery:
         nursery.start_soon(fail)
-        await trio.sleep_forever()
+        await anyio.sleep_forever()

@@ -1,17 +1,12 @@
 """Messages, behaviours and helper functions that the tests of local actors share."""
 
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
-import trio
-import trio.testing
-from trio.lowlevel import Task, current_root_task
+import anyio
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, AskError, Behavior, Behaviors
 from casty_trio.statistics import SystemStatistics
-
-R = TypeVar("R")
 
 Ctx = ActorContext[Any]
 Ref = ActorRef[Any]
@@ -37,14 +32,14 @@ class Panic(BaseException):
     """The failure of a library."""
 
 
-async def kept_cancellation() -> trio.Cancelled:
+async def kept_cancellation() -> BaseException:
     """The cancellation of a scope that has ended. A helper that keeps the error of its first caller raises it for others."""
-    kept: list[trio.Cancelled] = []
-    with trio.CancelScope() as scope:
+    kept: list[BaseException] = []
+    with anyio.CancelScope() as scope:
         scope.cancel()
         try:
-            await trio.lowlevel.checkpoint()
-        except trio.Cancelled as cancelled:
+            await anyio.lowlevel.checkpoint()
+        except anyio.get_cancelled_exc_class() as cancelled:
             kept.append(cancelled)
             raise
     return kept[0]
@@ -57,25 +52,6 @@ async def ask_into(results: list[Any], system: ActorSystem, ref: Ref, timeout: f
         results.append(reply)
     except AskError as error:
         results.append(error)
-
-
-def run(program: Callable[[], Awaitable[R]]) -> R:
-    """Run a program on a virtual clock that jumps whenever all tasks wait."""
-    return trio.run(program, clock=trio.testing.MockClock(autojump_threshold=0))
-
-
-def running_tasks() -> set[Task]:
-    """All tasks of this run, except those of Trio itself."""
-    root = current_root_task()
-    assert root is not None
-    found, todo = set[Task](), [root]
-    while todo:
-        task = todo.pop()
-        if "TrioToken" not in task.name:
-            found.add(task)
-        for nursery in task.child_nurseries:
-            todo.extend(nursery.child_tasks)
-    return found
 
 
 def recorder(received: list[Any]) -> Behavior[Any]:
@@ -107,7 +83,7 @@ def async_counter(total: int = 0) -> Behavior[Any]:
     """`counter` with a coroutine handler that has a checkpoint in every message."""
 
     async def receive(ctx: Ctx, message: Any) -> Behavior[Any]:
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
         match message:
             case Get(reply_to):
                 reply_to.tell(total)
@@ -124,8 +100,8 @@ class Gated:
     """An actor that starts to handle a message, and then waits until the test sets `gate`."""
 
     def __init__(self) -> None:
-        self.started = trio.Event()
-        self.gate = trio.Event()
+        self.started = anyio.Event()
+        self.gate = anyio.Event()
         self.handled = list[Any]()
 
     @property
@@ -145,7 +121,7 @@ def hung() -> Behavior[Any]:
     """An actor that never finishes its first message."""
 
     async def receive(ctx: Ctx, message: Any) -> None:
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
     return Behaviors.receive(receive)
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, cast
 
-import trio
-from trio.testing import wait_all_tasks_blocked
+import anyio
+from anyio.abc import TaskGroup
 
 from casty_trio import (
     ActorStopped,
@@ -30,9 +30,10 @@ from casty_trio import (
 from casty_trio.errors import StashFullError, SystemClosedError
 from casty_trio.events import ActorStarted, DeadLetter
 from casty_trio.settings import ActorSettings
-from casty_trio.testing import Simulation
-from tests.actors.helpers import Ctx, Ref, assert_no_message_lost, running_tasks
+from casty_trio.testing import Simulation, wait_all_tasks_blocked
+from tests.actors.helpers import Ctx, Ref, assert_no_message_lost
 from tests.actors.supervised_actors import Boom
+from tests.event_loops import running_tasks
 from tests.internals import runtime_of
 
 MAX_DEPTH = 3
@@ -224,7 +225,7 @@ class TreeFactory:
         async def hook(letter: str, ctx: Ctx, *_: Exception) -> None:
             self.tracker.hooks[ctx.self] += letter
             if self.rng.random() < 0.2:
-                await trio.sleep(0.25)
+                await anyio.sleep(0.25)
             if self.rng.random() < 0.05:
                 raise Boom(letter)
 
@@ -254,7 +255,7 @@ class TreeFactory:
             if isinstance(job, Job):
                 try:
                     await self.execute_async(ctx, job.operation)
-                except trio.Cancelled:
+                except anyio.get_cancelled_exc_class():
                     if cast("Any", ctx.self).cell.slot is None:  # an ask fails; any other message becomes a dead letter
                         self.tracker.found[job.number] -= 1
                     raise
@@ -266,17 +267,17 @@ class TreeFactory:
         """Execute an operation that needs a coroutine."""
         match operation:
             case "wait":
-                await trio.sleep(0.3)
+                await anyio.sleep(0.3)
             case "hang":
-                await trio.sleep_forever()
+                await anyio.sleep_forever()
             case "ask":
                 if (ref := self.tracker.random_ref()) != ctx.self:
                     await self.tracker.ask(ref)
             case "fail late":
-                await trio.sleep(0.1)
+                await anyio.sleep(0.1)
                 raise Boom("late")
             case _:
-                await trio.lowlevel.checkpoint()
+                await anyio.lowlevel.checkpoint()
 
     def execute(self, ctx: Ctx, job: Job, depth: int, waits: bool) -> Any:
         """Execute an operation that a plain function can do."""
@@ -343,7 +344,7 @@ class TreeFactory:
         """Start a background task or a pipe."""
 
         async def task(fails: bool) -> str:
-            await trio.sleep(0.2)
+            await anyio.sleep(0.2)
             if fails:
                 raise Boom("task")
             return "piped"
@@ -365,9 +366,9 @@ async def scenario(end: str, sim: Simulation) -> int:
     tracker = Tracker(system, rng)
     factory = TreeFactory(tracker)
     outcome = "normally"
-    with trio.CancelScope() as scope:
+    with anyio.CancelScope() as scope:
         try:
-            async with system, trio.open_nursery() as nursery:
+            async with system, anyio.create_task_group() as nursery:
                 for _ in range(3):
                     tracker.refs.append(system.spawn(factory.random_behavior(0)))
                 await disturb(tracker, nursery)
@@ -375,7 +376,7 @@ async def scenario(end: str, sim: Simulation) -> int:
                     scope.cancel()
                 if end == "raise":
                     raise KeyError
-                await trio.sleep(30)
+                await anyio.sleep(30)
                 await wait_all_tasks_blocked()
                 assert_no_message_lost(system.statistics())
                 tracker.check_watches()
@@ -395,14 +396,14 @@ def flatten_group(group: BaseExceptionGroup[BaseException]) -> list[BaseExceptio
     return found
 
 
-async def disturb(tracker: Tracker, nursery: trio.Nursery) -> None:
+async def disturb(tracker: Tracker, nursery: TaskGroup) -> None:
     """Send messages and asks to random actors, and stop some of them."""
     rng, system = tracker.rng, tracker.system
     for _ in range(rng.randint(10, 60)):
         ref = tracker.random_ref()
         match rng.randrange(12):
             case 0 | 1:
-                await trio.sleep(rng.choice([0.0, 0.1, 1.0]))
+                await anyio.sleep(rng.choice([0.0, 0.1, 1.0]))
             case 2:
                 await wait_all_tasks_blocked()
                 assert_no_message_lost(system.statistics())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 
+import anyio
 import trio
 
 from casty_trio import ActorSystem, Behaviors, shutdown_on_signals
@@ -18,7 +19,7 @@ def print_line(text: str) -> None:
 async def main(seconds: float) -> None:
     async def leave() -> None:
         print_line("leaving")
-        await trio.sleep(seconds)
+        await anyio.sleep(seconds)
         print_line("left")
 
     async with ActorSystem() as system:
@@ -26,7 +27,7 @@ async def main(seconds: float) -> None:
         system.spawn(Behaviors.with_lifecycle(counter(), post_stop=lambda ctx: print_line("stopped")))
         async with shutdown_on_signals(system) as scope:
             print_line("ready")
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
         print_line(str(scope.received and scope.received.name))
     print_line("done")
 

@@ -4,13 +4,14 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-import trio
-from trio.testing import wait_all_tasks_blocked
+import anyio
 
 from casty_trio import ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy, SupervisionStrategy
 from casty_trio.events import Event
 from casty_trio.settings import ActorSettings
-from tests.actors.helpers import Ctx, Ref, assert_no_message_lost, recorder, running_tasks
+from casty_trio.testing import wait_all_tasks_blocked
+from tests.actors.helpers import Ctx, Ref, assert_no_message_lost, recorder
+from tests.event_loops import running_tasks
 
 Log = list[Any]
 
@@ -60,7 +61,7 @@ def scripted_actor(log: Log, on_start: Callable[[Ctx], object] | None = None, *,
         return None
 
     async def execute_async(ctx: Ctx, message: Any) -> Any:
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
         return execute(ctx, message)
 
     def setup(ctx: Ctx) -> Behavior[Any]:

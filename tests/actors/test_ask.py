@@ -7,9 +7,10 @@ import weakref
 from functools import partial
 from typing import Any
 
+import anyio
 import pytest
 import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorFailedError,
@@ -26,6 +27,7 @@ from casty_trio import (
 )
 from casty_trio.actors.ask import deadline_of
 from casty_trio.errors import RequestRefusedError, SelfAskError, SystemClosedError
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import (
     Ctx,
     Fail,
@@ -37,11 +39,13 @@ from tests.actors.helpers import (
     async_counter,
     counter,
     hung,
-    running_tasks,
     silent,
 )
 from tests.actors.supervised_actors import checked_system
+from tests.event_loops import running_tasks
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 
 async def test_ask_returns_the_reply_of_plain_and_coroutine_handlers() -> None:
@@ -79,7 +83,7 @@ async def test_another_actor_can_reply_after_the_handler_has_returned(autojump_c
     """L5: if the asked actor fails later, the ask is not affected."""
 
     async def work(ctx: Ctx, message: Get) -> None:
-        await trio.sleep(2)
+        await anyio.sleep(2)
         message.reply_to.tell("done")
 
     def parent(ctx: Ctx, message: Any) -> None:
@@ -90,12 +94,12 @@ async def test_another_actor_can_reply_after_the_handler_has_returned(autojump_c
     async with ActorSystem() as system:
         ref = system.spawn(Behaviors.receive(parent))
         results: list[Any] = []
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(ask_into, results, system, ref)
             await wait_all_tasks_blocked()
             ref.tell("fail")
         assert results == ["done"]
-        assert trio.current_time() == 2
+        assert anyio.current_time() == 2
 
 
 async def test_stop_does_not_end_an_ask_whose_handler_has_returned(autojump_clock: MockClock) -> None:
@@ -107,13 +111,13 @@ async def test_stop_does_not_end_an_ask_whose_handler_has_returned(autojump_cloc
     async with ActorSystem() as system:
         ref = system.spawn(Behaviors.receive(no_reply))
         results: list[Any] = []
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(ask_into, results, system, ref, 3.0)
             await wait_all_tasks_blocked()
             await system.stop(ref)
             assert results == []
         assert isinstance(results[0], AskTimeoutError)
-        assert trio.current_time() == 3
+        assert anyio.current_time() == 3
 
 
 async def test_ask_of_a_stopped_actor_fails_at_once() -> None:
@@ -132,12 +136,12 @@ async def test_stop_fails_queued_asks_and_the_ask_being_handled(autojump_clock: 
     results: list[Any] = []
     async with ActorSystem() as system:
         ref = system.spawn(hung())
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for _ in range(3):
                 nursery.start_soon(ask_into, results, system, ref, math.inf)
             await wait_all_tasks_blocked()
             await system.stop(ref, grace=2)
-        assert trio.current_time() == 2
+        assert anyio.current_time() == 2
         assert [type(each) for each in results] == [ActorStoppedError] * 3
         assert sum("while it handled" in str(each) for each in results) == 1
         assert (system.statistics().handled, system.statistics().dead) == (1, 2)
@@ -151,7 +155,7 @@ async def test_actor_that_stops_itself_fails_only_queued_asks() -> None:
         message.reply_to.tell("bye")
         return Behaviors.stopped()
 
-    async with ActorSystem() as system, trio.open_nursery() as nursery:
+    async with ActorSystem() as system, anyio.create_task_group() as nursery:
         ref = system.spawn(Behaviors.receive(reply_and_stop))
         nursery.start_soon(ask_into, results, system, ref)
         nursery.start_soon(ask_into, results, system, ref)
@@ -170,10 +174,10 @@ async def test_failed_handler_fails_its_ask_with_the_cause(make: Any) -> None:
             await system.ask(ref, lambda reply_to: Fail(boom, reply_to), timeout=math.inf)
         assert caught.value.__cause__ is boom
 
-    async with ActorSystem() as system, trio.open_nursery() as nursery:
+    async with ActorSystem() as system, anyio.create_task_group() as nursery:
         ref = system.spawn(make())
         nursery.start_soon(ask_and_fail, system, ref)
-        await trio.testing.wait_all_tasks_blocked(0)
+        await wait_all_tasks_blocked()
         nursery.start_soon(ask_into, results, system, ref)
     assert isinstance(results[0], ActorStoppedError)
 
@@ -207,7 +211,7 @@ async def test_ask_whose_message_is_stashed_goes_on_if_the_handler_returns_unhan
         ctx.stash.add(message)
         return Behaviors.unhandled()
 
-    async with ActorSystem() as system, trio.open_nursery() as nursery:
+    async with ActorSystem() as system, anyio.create_task_group() as nursery:
         ref = system.spawn(Behaviors.receive(reply_later))
         replies: list[Any] = []
         nursery.start_soon(ask_into, replies, system, ref)
@@ -227,7 +231,7 @@ async def test_failure_on_a_later_message_does_not_fail_an_earlier_ask() -> None
         else:
             raise ValueError(message)
 
-    async with ActorSystem() as system, trio.open_nursery() as nursery:
+    async with ActorSystem() as system, anyio.create_task_group() as nursery:
         ref = system.spawn(Behaviors.receive(receive))
         results: list[Any] = []
         nursery.start_soon(ask_into, results, system, ref)
@@ -267,7 +271,7 @@ async def test_ask_of_a_full_mailbox_fails_at_once(overflow: Any) -> None:
 async def test_ask_dropped_as_the_oldest_message_fails_at_once() -> None:
     """L5."""
     gated, results = Gated(), list[Any]()
-    async with ActorSystem() as system, trio.open_nursery() as nursery:
+    async with ActorSystem() as system, anyio.create_task_group() as nursery:
         ref = system.spawn(gated.behavior, mailbox=Mailbox(1, overflow="drop_oldest"))
         ref.tell("first")
         await gated.started.wait()
@@ -376,7 +380,7 @@ async def test_cancelled_ask_does_not_keep_a_stopped_actor_in_memory() -> None:
     """The time-out of the ask is still an hour away."""
     async with ActorSystem() as system:
         ref = system.spawn(silent())
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(partial(system.ask, ref, Get, timeout=3600))
             await wait_all_tasks_blocked()
             nursery.cancel_scope.cancel()
@@ -401,15 +405,15 @@ async def test_completed_ask_cannot_be_found_by_its_path(autojump_clock: MockClo
 async def test_asks_of_outside_tasks_fail_when_the_system_closes(autojump_clock: MockClock) -> None:
     """L5, L3: also if their handler has returned without a reply."""
     results: list[Any] = []
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as nursery:
         async with ActorSystem() as system:
             ref = system.spawn(silent())
             for timeout in (math.inf, 1_000.0):
                 nursery.start_soon(ask_into, results, system, ref, timeout)
             await wait_all_tasks_blocked()
-        closed_at = trio.current_time()
+        closed_at = anyio.current_time()
     assert [type(each) for each in results] == [ActorStoppedError] * 2
-    assert trio.current_time() == closed_at
+    assert anyio.current_time() == closed_at
     with pytest.raises(SystemClosedError):
         await system.ask(ref, Get)
 
@@ -494,7 +498,7 @@ class DeadlineRecorder:
     """An actor that records `ctx.deadline` before and after it waits for `gate`."""
 
     def __init__(self) -> None:
-        self.started, self.gate = trio.Event(), trio.Event()
+        self.started, self.gate = anyio.Event(), anyio.Event()
         self.deadlines = list[float]()
         self.behavior: Behavior[Any] = Behaviors.receive(self._receive)
 
@@ -514,14 +518,14 @@ async def test_deadline_of_an_ask_includes_cancel_scopes_of_the_caller(
     async with checked_system() as system:
         recorder = DeadlineRecorder()
         ref = system.spawn(recorder.behavior)
-        start = trio.current_time()
+        start = anyio.current_time()
         with (
-            trio.CancelScope(deadline=start + 60),
-            trio.CancelScope(deadline=start + scope_timeout),
+            anyio.CancelScope(deadline=start + 60),
+            anyio.CancelScope(deadline=start + scope_timeout),
             contextlib.suppress(AskTimeoutError),
         ):
             await system.ask(ref, Get, timeout=timeout)
-        assert trio.current_time() == start + expected
+        assert anyio.current_time() == start + expected
         assert recorder.deadlines == [start + expected]
         recorder.gate.set()
         await wait_all_tasks_blocked()
@@ -533,13 +537,13 @@ async def test_handler_sees_that_its_caller_was_cancelled(autojump_clock: MockCl
     async with checked_system() as system:
         recorder = DeadlineRecorder()
         ref = system.spawn(recorder.behavior)
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(system.ask, ref, Get)
             await recorder.started.wait()
-            await trio.sleep(1)
+            await anyio.sleep(1)
             nursery.cancel_scope.cancel()
-        ended = trio.current_time()
-        await trio.sleep(1)
+        ended = anyio.current_time()
+        await anyio.sleep(1)
         recorder.gate.set()
         await wait_all_tasks_blocked()
         assert recorder.deadlines == [ended + 4, ended]
@@ -548,10 +552,10 @@ async def test_handler_sees_that_its_caller_was_cancelled(autojump_clock: MockCl
 async def test_deadline_of_a_task_equals_the_effective_deadline_of_trio(autojump_clock: MockClock) -> None:
     """`deadline_of` reads private attributes of Trio, because Trio only reports the deadline of the current task."""
     task = trio.lowlevel.current_task()
-    now = trio.current_time()
-    outer, inner = trio.CancelScope(deadline=now + 3), trio.CancelScope(deadline=now + 7)
-    with outer, trio.CancelScope(shield=True), inner:
-        await trio.lowlevel.checkpoint()
-        assert deadline_of(task) == trio.current_effective_deadline() == trio.current_time() + 7
-    assert deadline_of(task) == trio.current_effective_deadline()
+    now = anyio.current_time()
+    outer, inner = anyio.CancelScope(deadline=now + 3), anyio.CancelScope(deadline=now + 7)
+    with outer, anyio.CancelScope(shield=True), inner:
+        await anyio.lowlevel.checkpoint()
+        assert deadline_of(task) == anyio.current_effective_deadline() == anyio.current_time() + 7
+    assert deadline_of(task) == anyio.current_effective_deadline()
     assert deadline_of(object()) == math.inf  # type: ignore[arg-type] # stands for a version of Trio with other attributes

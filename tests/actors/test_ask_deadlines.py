@@ -3,36 +3,40 @@
 import math
 from typing import Any
 
+import anyio
 import pytest
-import trio
 from hypothesis import given, strategies as st
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorSystem, AskTimeoutError, Behaviors, UsageError
 from casty_trio.events import DeadLetter
-from tests.actors.helpers import Ctx, Gated, Get, Ref, ask_into, assert_no_message_lost, counter, recorder, run, silent
+from casty_trio.testing import wait_all_tasks_blocked
+from tests.actors.helpers import Ctx, Gated, Get, Ref, ask_into, assert_no_message_lost, counter, recorder, silent
+from tests.event_loops import run
+
+pytestmark = pytest.mark.anyio
 
 
 @given(st.lists(st.integers(0, 800).map(lambda eighths: eighths / 8), min_size=1, max_size=30))
-def test_each_ask_ends_exactly_at_its_own_timeout(timeouts: list[float]) -> None:
+def test_each_ask_ends_exactly_at_its_own_timeout(loop_name: str, timeouts: list[float]) -> None:
     """L5: in virtual time, and in any order."""
 
     async def program() -> None:
         async def ask_and_time_out(timeout: float) -> None:
-            start = trio.current_time()
+            start = anyio.current_time()
             with pytest.raises(AskTimeoutError) as caught:
                 await system.ask(ref, Get, timeout=timeout)
             assert isinstance(caught.value, TimeoutError)
-            assert trio.current_time() == start + timeout
+            assert anyio.current_time() == start + timeout
 
         async with ActorSystem() as system:
             ref = system.spawn(silent())
-            async with trio.open_nursery() as nursery:
+            async with anyio.create_task_group() as nursery:
                 for timeout in timeouts:
                     nursery.start_soon(ask_and_time_out, timeout)
             assert system.statistics().asks == 0
 
-    run(program)
+    run(program, loop_name)
 
 
 async def test_thousands_of_asks_can_time_out_at_the_same_moment(autojump_clock: MockClock) -> None:
@@ -40,10 +44,10 @@ async def test_thousands_of_asks_can_time_out_at_the_same_moment(autojump_clock:
     results: list[Any] = []
     async with ActorSystem() as system:
         ref = system.spawn(silent())
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for _ in range(5_000):
                 nursery.start_soon(ask_into, results, system, ref, 7.0)
-        assert trio.current_time() == 7
+        assert anyio.current_time() == 7
         assert {type(each) for each in results} == {AskTimeoutError}
         assert len(results) == 5_000
         assert system.statistics().asks == 0
@@ -67,13 +71,13 @@ async def test_queued_message_of_a_cancelled_ask_is_skipped(autojump_clock: Mock
     async with ActorSystem() as system:
         system.event_stream.subscribe(system.spawn(recorder(letters)), DeadLetter)
         ref = system.spawn(gated.behavior)
-        with trio.move_on_after(1) as scope:
-            async with trio.open_nursery() as nursery:
+        with anyio.move_on_after(1) as scope:
+            async with anyio.create_task_group() as nursery:
                 nursery.start_soon(ask_into, [], system, ref, 5.0, "first")
                 await gated.started.wait()
                 nursery.start_soon(ask_into, [], system, ref, 5.0, "queued")
         assert scope.cancelled_caught
-        assert trio.current_time() == 1
+        assert anyio.current_time() == 1
         assert system.statistics().asks == 0
         gated.gate.set()
         await wait_all_tasks_blocked()
@@ -115,13 +119,13 @@ async def test_late_and_second_replies_are_dead_letters(autojump_clock: MockCloc
 async def test_ask_with_infinite_timeout_waits_for_its_reply(autojump_clock: MockClock) -> None:
     """L5: it counts as open meanwhile, and does not delay the time-outs of other asks."""
     gated, results = Gated(), list[Any]()
-    async with ActorSystem() as system, trio.open_nursery() as nursery:
+    async with ActorSystem() as system, anyio.create_task_group() as nursery:
         ref = system.spawn(gated.behavior)
         nursery.start_soon(ask_into, results, system, ref, math.inf, "reply")
         nursery.start_soon(ask_into, results, system, system.spawn(silent()), 50.0)
         await wait_all_tasks_blocked()
         assert system.statistics().asks == 2
-        await trio.sleep(80_000)
+        await anyio.sleep(80_000)
         assert [type(each) for each in results] == [AskTimeoutError]
         gated.gate.set()
         await wait_all_tasks_blocked()
@@ -134,16 +138,16 @@ async def test_shielded_asks_time_out_in_a_cancelled_system(autojump_clock: Mock
 
     async def receive(ctx: Ctx, target: Ref) -> None:
         try:
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
         finally:
-            with trio.CancelScope(shield=True):
+            with anyio.CancelScope(shield=True):
                 await ask_into(results, system, target, 0.5)
 
-    with trio.move_on_after(1):
+    with anyio.move_on_after(1):
         async with ActorSystem() as system:
             system.spawn(Behaviors.receive(receive)).tell(system.dead_letters)
             other = system.spawn(Behaviors.receive(receive))
             other.tell(system.spawn(silent()))
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert len(results) == 2
-    assert trio.current_time() <= 1.5
+    assert anyio.current_time() <= 1.5

@@ -2,15 +2,18 @@
 
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorRef, ActorStoppedError, AskTimeoutError, Behaviors, UsageError
 from casty_trio.actors.ask import AskSlot
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Get, counter, silent
 from tests.actors.supervised_actors import checked_system
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 
 async def test_watching_ask_fails_when_the_asked_actor_stops(autojump_clock: MockClock) -> None:
@@ -22,11 +25,11 @@ async def test_watching_ask_fails_when_the_asked_actor_stops(autojump_clock: Moc
             with pytest.raises(ActorStoppedError):
                 await system.ask(target, Get, timeout=100, watch=True)
 
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(ask)
             await wait_all_tasks_blocked()
             await system.stop(target)
-        assert trio.current_time() == 0
+        assert anyio.current_time() == 0
 
 
 async def test_answered_watching_ask_leaves_no_watcher() -> None:
@@ -43,9 +46,9 @@ async def test_ask_or_none_returns_none_only_after_a_timeout(autojump_clock: Moc
         ref = system.spawn(silent())
         with pytest.raises(AskTimeoutError):
             await system.ask(ref, Get, timeout=3, watch=True)
-        assert trio.current_time() == 3
+        assert anyio.current_time() == 3
         assert await system.ask_or_none(ref, Get, timeout=2) is None
-        assert trio.current_time() == 5
+        assert anyio.current_time() == 5
         await system.stop(ref)
         with pytest.raises(ActorStoppedError):
             await system.ask_or_none(ref, Get)
@@ -68,7 +71,7 @@ async def test_actor_can_use_ask_or_none(autojump_clock: MockClock) -> None:
 async def test_reply_ref_cannot_be_asked_with_watch() -> None:
     """L5: it has no actor to watch. The error is raised before the message is sent."""
     async with checked_system() as system:
-        slot = AskSlot(runtime_of(system), system.dead_letters, 1.0, trio.current_time())
+        slot = AskSlot(runtime_of(system), system.dead_letters, 1.0, anyio.current_time())
         with pytest.raises(UsageError):
             await system.ask(slot, Get, watch=True)
         now = system.statistics()

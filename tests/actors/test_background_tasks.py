@@ -2,9 +2,10 @@
 
 from typing import Any
 
+import anyio
 import pytest
 import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorFailedError,
@@ -18,15 +19,19 @@ from casty_trio import (
 )
 from casty_trio.errors import SystemClosedError
 from casty_trio.events import ActorFailed, ActorRestarted, DeadLetter
-from tests.actors.helpers import Ctx, Get, assert_no_message_lost, counter, recorder, running_tasks
+from casty_trio.testing import wait_all_tasks_blocked
+from tests.actors.helpers import Ctx, Get, assert_no_message_lost, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised
+from tests.event_loops import running_tasks
+
+pytestmark = pytest.mark.anyio
 
 
-async def wait_and_log(log: Log, gate: trio.Event | None = None) -> str:
+async def wait_and_log(log: Log, gate: anyio.Event | None = None) -> str:
     """Wait for the gate, or until cancelled, and log how the wait ended."""
     try:
-        await (trio.Event() if gate is None else gate).wait()
-    except trio.Cancelled:
+        await (anyio.Event() if gate is None else gate).wait()
+    except anyio.get_cancelled_exc_class():
         log.append("cancelled")
         raise
     log.append("done")
@@ -34,7 +39,7 @@ async def wait_and_log(log: Log, gate: trio.Event | None = None) -> str:
 
 
 async def raise_error(error: Exception) -> None:
-    await trio.lowlevel.checkpoint()
+    await anyio.lowlevel.checkpoint()
     raise error
 
 
@@ -42,7 +47,7 @@ async def raise_error(error: Exception) -> None:
 async def test_actor_handles_messages_while_its_task_runs(with_child: bool) -> None:
     """L13: with and without children, because the first child or task opens the nursery of the actor."""
     log: Log = []
-    gate = trio.Event()
+    gate = anyio.Event()
     async with checked_system() as system:
         ref = system.spawn(scripted_actor(log, (lambda ctx: ctx.spawn(counter()) and None) if with_child else None))
         ref.tell(lambda ctx: ctx.start_soon(wait_and_log, log, gate))
@@ -92,7 +97,7 @@ async def test_stop_and_restart_cancel_tasks_before_the_hooks_run(how: str, pipe
 async def test_stop_and_restart_cancel_tasks_at_once(restart: bool, autojump_clock: MockClock) -> None:
     """L13."""
     log: Log = []
-    with trio.fail_after(1):  # outside of the system, because a running task would keep the system open
+    with anyio.fail_after(1):  # outside of the system, because a running task would keep the system open
         async with checked_system() as system:
             ref = system.spawn(supervised(log))
             ref.tell(lambda ctx: ctx.start_soon(wait_and_log, log))
@@ -136,13 +141,13 @@ async def test_failure_of_a_task_ends_a_handler_that_waits_for_ever(where: str, 
 
     async def start_and_wait(ctx: Ctx, message: Any = None) -> Any:
         ctx.start_soon(raise_error, failure)
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
     async with checked_system() as system:
         failures, letters = collect_events(system, ActorFailed), collect_events(system, DeadLetter)
         ref = system.spawn(Behaviors.setup(start_and_wait) if where == "setup" else Behaviors.receive(start_and_wait))
         ref.tell("message")
-        await trio.sleep(10)
+        await anyio.sleep(10)
         assert failures == [ActorFailed(ref, failure)]
         assert [letter.message for letter in letters] == ["message"]
         assert system.lookup(ref.path) is None
@@ -154,7 +159,7 @@ async def test_handler_continues_if_the_strategy_resumes_after_the_failure_of_a_
 
     async def start_and_wait(ctx: Ctx) -> None:
         ctx.start_soon(raise_error, Boom())
-        await trio.sleep(60)
+        await anyio.sleep(60)
         log.append("done")
 
     async with checked_system() as system:
@@ -162,7 +167,7 @@ async def test_handler_continues_if_the_strategy_resumes_after_the_failure_of_a_
         ref = system.spawn(supervised(log, OneForOneStrategy(decider=lambda failure: Directive.resume)))
         ref.tell(start_and_wait)
         ref.tell("next")
-        await trio.sleep(61)
+        await anyio.sleep(61)
         assert log == ["done", "next"]
         assert len(failures) == 1
 
@@ -176,7 +181,7 @@ async def test_second_failure_of_a_task_does_not_end_the_restart_after_the_first
         ctx.start_soon(raise_error, Boom("second"))
 
     async def close(ctx: Ctx, failure: Exception) -> None:
-        await trio.sleep(4)
+        await anyio.sleep(4)
         log.append("closed")
 
     async with checked_system() as system:
@@ -184,7 +189,7 @@ async def test_second_failure_of_a_task_does_not_end_the_restart_after_the_first
         strategy = OneForOneStrategy(backoff=Backoff(10.0, 10.0, jitter=0.0))
         ref = system.spawn(Behaviors.with_lifecycle(supervised(log, strategy), pre_restart=close))
         ref.tell(start_two)
-        await trio.sleep(30)
+        await anyio.sleep(30)
         assert log == ["closed"]
         assert (len(failures), len(restarts)) == (2, 1)
 
@@ -194,14 +199,14 @@ async def test_task_that_fails_during_its_cancellation_causes_no_restart(autojum
 
     async def fails_when_cancelled() -> None:
         try:
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
         finally:
             raise Boom("late")
 
     async def fails_in_a_nursery() -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(fails_when_cancelled)
-            nursery.start_soon(trio.sleep_forever)
+            nursery.start_soon(anyio.sleep_forever)
 
     for run in (fails_when_cancelled, fails_in_a_nursery):
         async with checked_system() as system:
@@ -215,7 +220,7 @@ async def test_task_that_fails_during_its_cancellation_causes_no_restart(autojum
 
             ref = system.spawn(supervised([], None, on_start))
             ref.tell(Boom("first"))
-            await trio.sleep(1)
+            await anyio.sleep(1)
             assert (len(restarts), len(failures), len(starts)) == (1, 2, 2)
             ref.tell(lambda ctx, run=run: ctx.start_soon(run))
             await wait_all_tasks_blocked()
@@ -228,21 +233,21 @@ async def test_task_that_fails_in_a_cancelled_system_keeps_the_cancellation(auto
     """L3, L12: the failure does not leave the system."""
 
     async def fails_when_cancelled() -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(wait_and_fail)
-            nursery.start_soon(trio.sleep_forever)
+            nursery.start_soon(anyio.sleep_forever)
 
     async def wait_and_fail() -> None:
         try:
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
         finally:
             raise Boom
 
     before = running_tasks()
-    with trio.move_on_after(1) as scope:
+    with anyio.move_on_after(1) as scope:
         async with ActorSystem() as system:
             system.spawn(scripted_actor([])).tell(lambda ctx: ctx.start_soon(fails_when_cancelled))
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert scope.cancelled_caught
     assert running_tasks() == before
 
@@ -254,13 +259,13 @@ async def test_stopping_actor_cannot_start_tasks_or_pipes() -> None:
     async def wait_and_start_tasks(ctx: Ctx) -> None:
         await gate.wait()
         with pytest.raises(SystemClosedError):
-            ctx.start_soon(trio.sleep_forever)
+            ctx.start_soon(anyio.sleep_forever)
         with pytest.raises(SystemClosedError):
             ctx.pipe_to_self(return_or_raise(1))
         errors.append("both")
 
-    gate = trio.Event()
-    async with checked_system() as system, trio.open_nursery() as nursery:
+    gate = anyio.Event()
+    async with checked_system() as system, anyio.create_task_group() as nursery:
         ref = system.spawn(scripted_actor([]))
         ref.tell(wait_and_start_tasks)
         await wait_all_tasks_blocked()
@@ -274,7 +279,7 @@ async def test_stopping_actor_cannot_start_tasks_or_pipes() -> None:
 
 
 async def return_or_raise(value: Any) -> Any:
-    await trio.lowlevel.checkpoint()
+    await anyio.lowlevel.checkpoint()
     if isinstance(value, Exception):
         raise value
     return value

@@ -6,12 +6,16 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import anyio
 import pytest
 import trio
 import trio.testing
 
 from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, silent
+
+pytestmark = pytest.mark.anyio
 
 JOBS = 60
 SECONDS = 0.01
@@ -23,7 +27,7 @@ class Jobs:
     def __init__(self, total: int = JOBS) -> None:
         self.done = 0
         self.total = total
-        self.finished = trio.Event()
+        self.finished = anyio.Event()
 
     def work(self) -> None:
         time.sleep(SECONDS)
@@ -32,7 +36,7 @@ class Jobs:
             self.finished.set()
 
     async def work_at(self, deadline: float) -> None:
-        await trio.sleep_until(deadline)
+        await anyio.sleep_until(deadline)
         self.work()
 
 
@@ -44,18 +48,18 @@ async def plain_handlers(system: ClusteredActorSystem, jobs: Jobs) -> None:
 
 async def resumed_handlers(system: ClusteredActorSystem, jobs: Jobs) -> None:
     behavior: Behavior[float] = Behaviors.receive(lambda ctx, deadline: jobs.work_at(deadline))
-    deadline = trio.current_time() + 0.1
+    deadline = anyio.current_time() + 0.1
     for _ in range(jobs.total):
         system.spawn(behavior).tell(deadline)
 
 
 async def handlers_after_a_timeout(system: ClusteredActorSystem, jobs: Jobs) -> None:
     async def receive(ctx: Ctx, deadline: float) -> None:
-        with trio.move_on_at(deadline):
-            await trio.sleep_forever()
+        with anyio.move_on_at(deadline):
+            await anyio.sleep_forever()
         jobs.work()
 
-    deadline = trio.current_time() + 0.1
+    deadline = anyio.current_time() + 0.1
     for _ in range(jobs.total):
         system.spawn(Behaviors.receive(receive)).tell(deadline)
 
@@ -77,7 +81,7 @@ async def background_tasks(system: ClusteredActorSystem, jobs: Jobs) -> None:
             ctx.start_soon(jobs.work_at, deadline)
             ctx.pipe_to_self(jobs.work_at(deadline))
 
-    system.spawn(Behaviors.receive(receive)).tell(trio.current_time() + 0.1)
+    system.spawn(Behaviors.receive(receive)).tell(anyio.current_time() + 0.1)
 
 
 async def one_long_batch(system: ClusteredActorSystem, jobs: Jobs) -> None:
@@ -92,8 +96,8 @@ async def asks_of_idle_actors(system: ClusteredActorSystem, jobs: Jobs) -> None:
         reply_to.tell(None)
 
     refs = [system.spawn(Behaviors.receive(receive)) for _ in range(jobs.total)]
-    await trio.sleep(0.05)
-    async with trio.open_nursery() as nursery:
+    await anyio.sleep(0.05)
+    async with anyio.create_task_group() as nursery:
         for ref in refs:
             nursery.start_soon(system.ask, ref, lambda reply_to: reply_to)
 
@@ -116,12 +120,12 @@ async def test_other_tasks_run_between_the_jobs_of_actors(
 ) -> None:
     """C5: jobs are counted instead of seconds, because the machine may be slow."""
     jobs, most_in_a_row = Jobs(), 0
-    async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one") as system, trio.open_nursery() as nursery:
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one") as system, anyio.create_task_group() as nursery:
         nursery.start_soon(begin, system, jobs)
-        with trio.fail_after(30):
+        with anyio.fail_after(30):
             while not jobs.finished.is_set():
                 before = jobs.done
-                await trio.sleep(0.001)
+                await anyio.sleep(0.001)
                 most_in_a_row = max(most_in_a_row, jobs.done - before)
     assert most_in_a_row <= JOBS // 3
 
@@ -132,17 +136,17 @@ async def test_handler_that_is_cancelled_while_it_waits_for_its_turn_keeps_what_
     sender, receiver = trio.open_memory_channel[int](0)
 
     async def receive(ctx: Ctx, deadline: float) -> None:
-        with trio.move_on_at(deadline):
+        with anyio.move_on_at(deadline):
             received.append(await receiver.receive())
         jobs.work()
 
     async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one") as system:
-        scopes_end = trio.current_time() + 0.4  # before the last job begins
+        scopes_end = anyio.current_time() + 0.4  # before the last job begins
         for _ in range(JOBS):
             system.spawn(Behaviors.receive(receive)).tell(scopes_end)
-        await trio.testing.wait_all_tasks_blocked()
+        await wait_all_tasks_blocked()
         for number in range(JOBS):
             sender.send_nowait(number)
-        with trio.fail_after(30):
+        with anyio.fail_after(30):
             await jobs.finished.wait()
     assert sorted(received) == list(range(JOBS))

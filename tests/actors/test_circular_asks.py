@@ -3,14 +3,16 @@
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import wait_all_tasks_blocked
 
 from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behaviors
 from casty_trio.actors import ask
 from casty_trio.errors import CircularAskError, SelfAskError
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Get
+
+pytestmark = pytest.mark.anyio
 
 Ref = ActorRef[Any]
 Ctx = ActorContext[Any]
@@ -106,7 +108,7 @@ async def test_ask_in_a_nursery_of_the_handler_can_close_a_circle() -> None:
             except CircularAskError as error:
                 message.reply_to.tell(type(error))
 
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(ask)
 
     async with ActorSystem() as system:
@@ -165,7 +167,7 @@ async def test_ask_whose_reply_ref_was_kept_closes_no_circle() -> None:
         else:
             kept.append(message)
 
-    async with ActorSystem() as system, trio.open_nursery() as nursery:
+    async with ActorSystem() as system, anyio.create_task_group() as nursery:
         first, second = system.spawn(Behaviors.receive(ask_and_reply)), system.spawn(Behaviors.receive(keep_or_ask))
         replies: list[Any] = []
 
@@ -191,7 +193,7 @@ async def test_stashed_ask_is_part_of_a_circle() -> None:
         else:
             ctx.stash.add(message)
 
-    async with ActorSystem() as system, trio.open_nursery() as nursery:
+    async with ActorSystem() as system, anyio.create_task_group() as nursery:
         first, second = system.spawn(Behaviors.receive(ask_and_reply)), system.spawn(Behaviors.receive(stash))
 
         async def ask() -> None:
@@ -214,8 +216,8 @@ async def test_ask_from_outside_the_actors_searches_no_circle(monkeypatch: pytes
         await gate.wait()
         message.reply_to.tell("reply")
 
-    gate = trio.Event()
-    async with ActorSystem() as system, trio.open_nursery() as nursery:
+    gate = anyio.Event()
+    async with ActorSystem() as system, anyio.create_task_group() as nursery:
         busy = system.spawn(Behaviors.receive(wait))
         busy.tell(Get(system.dead_letters))
         await wait_all_tasks_blocked()

@@ -8,10 +8,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import anyio
 import pytest
-import trio
-import trio.lowlevel
-from trio.testing import wait_all_tasks_blocked
 
 from casty_trio import (
     ActorContext,
@@ -24,8 +22,10 @@ from casty_trio import (
     MemoryStore,
     OneForOneStrategy,
 )
-from casty_trio.testing import Simulation
+from casty_trio.testing import Simulation, wait_all_tasks_blocked
 from tests.cluster.simulated_clusters import cluster, run
+
+pytestmark = pytest.mark.anyio
 
 request: ContextVar[str] = ContextVar("request", default="-")
 
@@ -57,7 +57,7 @@ async def test_actor_runs_in_the_context_of_the_code_that_spawns_it(turns: int) 
     """It does not matter how soon after the start of the system the actor is spawned."""
     async with ActorSystem() as system:
         for _ in range(turns):
-            await trio.lowlevel.checkpoint()
+            await anyio.lowlevel.checkpoint()
         refs = [call_with(value, lambda: system.spawn(Behaviors.receive(reader))) for value in ("a", "b")]
         assert [await system.ask(ref, Read) for ref in refs] == ["a", "b"]
 
@@ -80,7 +80,7 @@ async def test_child_runs_in_the_context_of_the_handler_that_spawns_it() -> None
 async def test_background_tasks_and_timers_run_in_the_context_of_their_handler() -> None:
     """Two background tasks, because the actor opens its nursery only for the first one."""
     values: list[tuple[str, str]] = []
-    complete = trio.Event()
+    complete = anyio.Event()
 
     async def record(name: str) -> None:
         values.append((name, request.get()))

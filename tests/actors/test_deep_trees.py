@@ -4,16 +4,18 @@ import logging
 from functools import partial
 from typing import Any
 
+import anyio
 import pytest
 import trio
-from trio.testing import wait_all_tasks_blocked
 
 from casty_trio import ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy
 from casty_trio.model.failures import flatten
-from tests.actors.helpers import Ctx, Ref, kept_cancellation, running_tasks
+from casty_trio.testing import wait_all_tasks_blocked
+from tests.actors.helpers import Ctx, Ref, kept_cancellation
 from tests.actors.supervised_actors import Boom, checked_system
+from tests.event_loops import running_tasks
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
 LEVELS = 1_100
 
@@ -22,7 +24,7 @@ class Chain:
     """A chain of actors: each actor is the only child of the one before."""
 
     def __init__(self, *, deciding: bool = False) -> None:
-        self.complete = trio.Event()
+        self.complete = anyio.Event()
         self.stopped = list[int]()
         self.leaf: Ref
         self._escalate = OneForOneStrategy(decider=lambda failure: Directive.escalate)
@@ -70,19 +72,19 @@ async def test_every_actor_of_a_deep_tree_stops(how: str) -> None:
     """L3, L10: after an error, a cancellation, or several stops with shorter and shorter grace periods."""
     before = running_tasks()
     chain = Chain()
-    with trio.CancelScope() as scope:
+    with anyio.CancelScope() as scope:
         try:
             async with ActorSystem() as system:
                 top = system.spawn(chain.behavior(), "top")
                 await chain.complete.wait()
                 if how == "cancel":
                     scope.cancel()
-                    await trio.sleep_forever()
+                    await anyio.sleep_forever()
                 if how == "shorter grace":
-                    async with trio.open_nursery() as nursery:
+                    async with anyio.create_task_group() as nursery:
                         for grace in (5.0, 4.0, 3.0):
                             nursery.start_soon(partial(system.stop, top, grace=grace))
-                            await trio.lowlevel.checkpoint()
+                            await anyio.lowlevel.checkpoint()
                 if how == "raise":
                     raise Boom
         except Boom:
@@ -103,7 +105,7 @@ async def test_failure_escalates_from_the_leaf_to_the_system(deciding: bool, cap
             system.spawn(chain.behavior(), "top")
             await chain.complete.wait()
             chain.leaf.tell(failure)
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert caught.value is failure
     assert len(failure.__notes__) == (LEVELS + 1 if deciding else 1)
     assert sorted(chain.stopped) == list(range(LEVELS + 1))

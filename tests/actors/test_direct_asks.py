@@ -7,9 +7,10 @@ from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any
 
+import anyio
 import pytest
 import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorFailedError,
@@ -27,8 +28,11 @@ from casty_trio.actors.hosted_cell import HostedCell
 from casty_trio.errors import CircularAskError, SelfAskError
 from casty_trio.events import DeadLetter, LoopBlocked, SpyEvent
 from casty_trio.settings import ActorSettings
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, async_counter, counter, recorder
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 Ref = ActorRef[Any]
 
@@ -49,12 +53,12 @@ async def count_task_switches(ask: Callable[[], Awaitable[object]]) -> int:
     async def count() -> None:
         nonlocal runs
         while True:
-            await trio.lowlevel.checkpoint()
+            await anyio.lowlevel.checkpoint()
             runs += 1
 
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as nursery:
         nursery.start_soon(count)
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
         before = runs
         await ask()
         passed = runs - before
@@ -172,7 +176,7 @@ async def test_stashed_ask_gets_its_reply_later() -> None:
         async def ask() -> None:
             replies.append(await system.ask(ref, lambda reply_to: reply_to))
 
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(ask)
             await wait_all_tasks_blocked()
             assert (replies, system.statistics().queued) == ([], 1)
@@ -209,7 +213,7 @@ class Check:
 
     def __init__(self) -> None:
         self.unconfirmed: bool = False
-        self._confirmed = trio.Event()
+        self._confirmed = anyio.Event()
 
     def is_unconfirmed(self) -> bool:
         return self.unconfirmed
@@ -236,7 +240,7 @@ async def test_suspended_entity_replies_when_membership_is_confirmed(mailbox: Ma
         async def ask() -> None:
             replies.append(await system.ask(cell.ref, Get))
 
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(ask)
             await wait_all_tasks_blocked()
             assert (replies, cell.handled) == ([], 0)
@@ -254,7 +258,7 @@ async def test_ask_without_a_reply_counts_as_open_work() -> None:
         assert isinstance(cell, HostedCell)
         cell.host = Check()
         await wait_all_tasks_blocked()
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(system.ask, cell.ref, lambda reply_to: reply_to)
             await wait_all_tasks_blocked()
             assert cell.has_open_work()
@@ -284,9 +288,9 @@ async def test_ask_in_a_cancelled_scope_sends_nothing(make: Callable[[], Behavio
     """L15: unless it is shielded."""
     async with ActorSystem() as system:
         ref = await spawn_idle(system, make())
-        with trio.CancelScope() as scope:
+        with anyio.CancelScope() as scope:
             scope.cancel()
-            with trio.CancelScope(shield=True):
+            with anyio.CancelScope(shield=True):
                 assert await system.ask(ref, Get) == 0
             await system.ask(ref, Get)
         assert scope.cancelled_caught
@@ -297,8 +301,8 @@ async def test_other_tasks_run_during_an_endless_loop_of_asks(autojump_clock: Mo
     """Also while the virtual clock does not advance."""
     async with ActorSystem() as system:
         ref = await spawn_idle(system, counter())
-        with trio.CancelScope() as scope:
-            async with trio.open_nursery() as nursery:
+        with anyio.CancelScope() as scope:
+            async with anyio.create_task_group() as nursery:
                 nursery.start_soon(_cancel_after_ten_checkpoints, scope)
                 while True:
                     await system.ask(ref, Get)
@@ -320,17 +324,17 @@ async def test_other_tasks_run_after_handlers_took_a_millisecond(autojump_clock:
         assert await count_task_switches(ask_often) > 2
 
 
-async def _cancel_after_ten_checkpoints(scope: trio.CancelScope) -> None:
+async def _cancel_after_ten_checkpoints(scope: anyio.CancelScope) -> None:
     for _ in range(10):
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
     scope.cancel()
 
 
 async def test_handler_sees_the_deadline_of_the_asker(autojump_clock: MockClock) -> None:
     async with ActorSystem() as system:
         ref = await spawn_idle(system, Behaviors.receive(lambda ctx, reply_to: reply_to.tell(ctx.deadline)))
-        now = trio.current_time()
-        with trio.move_on_after(2.0):
+        now = anyio.current_time()
+        with anyio.move_on_after(2.0):
             assert await system.ask(ref, lambda reply_to: reply_to) == now + 2.0
         assert await system.ask(ref, lambda reply_to: reply_to) == now + 5.0
 
@@ -401,7 +405,7 @@ async def test_asked_handler_may_cancel_the_scope_of_the_system(sends_to_itself:
                 ctx.self.tell(None)
             reply_to.tell(None)
 
-    with trio.CancelScope() as scope:
+    with anyio.CancelScope() as scope:
         async with ActorSystem() as system:
             ref = await spawn_idle(system, Behaviors.receive(stop))
             await system.ask(ref, lambda reply_to: reply_to)

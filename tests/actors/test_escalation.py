@@ -3,14 +3,17 @@
 from dataclasses import dataclass
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorStopped, ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy, SupervisionStrategy
 from casty_trio.events import ActorFailed, ActorRestarted
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx
 from tests.actors.supervised_actors import Boom, checked_system, collect_events, scripted_actor
+
+pytestmark = pytest.mark.anyio
 
 
 def always(directive: Directive) -> SupervisionStrategy:
@@ -27,7 +30,7 @@ class BusyParent:
     """A parent whose child fails while the parent handles a message. Then the handler returns or raises `result`."""
 
     def __init__(self, strategy: SupervisionStrategy, result: Any) -> None:
-        self.started, self.gate = trio.Event(), trio.Event()
+        self.started, self.gate = anyio.Event(), anyio.Event()
         self._result = result
         self.behavior = Behaviors.supervise(Behaviors.setup(self._setup), strategy)
 
@@ -84,7 +87,7 @@ async def test_stopping_parent_with_an_escalating_strategy_escalates(result: Any
             system.spawn(busy_parent.behavior, "parent")
             await wait_all_tasks_blocked()
             await busy_parent.fail_child(system, boom)
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert caught.value is boom
     assert boom.__notes__ == ["escalated by /parent/child", "escalated by /parent"]
     assert [event.ref.path for event in failures if event.failure is boom] == ["/parent/child", "/parent"]
@@ -97,7 +100,7 @@ async def test_parent_stopped_from_outside_reports_the_failure_of_its_child(auto
         busy_parent = BusyParent(always(Directive.escalate), None)
         parent = system.spawn(busy_parent.behavior, "parent")
         await wait_all_tasks_blocked()
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             system.lookup("/parent").tell("a message")  # type: ignore[union-attr] # it is running
             await busy_parent.started.wait()
             nursery.start_soon(system.stop, parent)
@@ -153,5 +156,5 @@ async def test_system_raises_an_escalated_frozen_exception() -> None:
     with pytest.raises(OutOfStockError) as caught:  # noqa: PT012 - the system raises it when it closes
         async with ActorSystem() as system:
             system.spawn(escalating()).tell(failure)
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert caught.value is failure

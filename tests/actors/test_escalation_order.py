@@ -2,15 +2,18 @@
 
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import wait_all_tasks_blocked
 
 from casty_trio import ActorSystem, Behavior, Behaviors, Directive, Mailbox, OneForOneStrategy, SupervisionStrategy
 from casty_trio.events import ActorFailed, ActorRestarted
 from casty_trio.settings import ActorSettings
-from tests.actors.helpers import Ctx, Fail, counter, recorder, running_tasks
+from casty_trio.testing import wait_all_tasks_blocked
+from tests.actors.helpers import Ctx, Fail, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, always, checked_system, collect_events, scripted_actor, supervised
+from tests.event_loops import running_tasks
+
+pytestmark = pytest.mark.anyio
 
 # --- Escalation -------------------------------------------------------------------------------------------------------
 
@@ -70,7 +73,7 @@ async def test_system_raises_a_failure_that_no_ancestor_handles(depth: int) -> N
     with pytest.raises(Boom) as caught:  # noqa: PT012 - the system raises it when it closes
         async with ActorSystem() as system:
             system.spawn(nest(depth, leaf, None, []), "top").tell(failure)
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert caught.value is failure
     assert any("/top" + "/child" * depth in note for note in failure.__notes__)
     assert running_tasks() == before
@@ -85,7 +88,7 @@ async def test_each_ancestor_that_escalates_again_is_named_in_a_note() -> None:
         async with ActorSystem() as system:
             events = collect_events(system, ActorFailed)
             system.spawn(nest(2, leaf, escalating, []), "top").tell(failure)
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert [event.ref.path for event in events] == ["/top/child/child", "/top"]
     assert failure.__notes__ == ["escalated by /top/child/child", "escalated by /top"]
 
@@ -97,7 +100,7 @@ async def test_exception_of_the_program_wins_over_an_escalated_failure() -> None
         async with ActorSystem() as system:
             system.spawn(Behaviors.supervise(scripted_actor([]), always(Directive.escalate)), "top").tell(Boom("theirs"))
             try:
-                await trio.sleep_forever()
+                await anyio.sleep_forever()
             finally:
                 raise failure
     assert caught.value is failure
@@ -107,21 +110,21 @@ async def test_exception_of_the_program_wins_over_an_escalated_failure() -> None
 async def test_failure_that_is_not_escalated_does_not_reach_the_program() -> None:
     """L11, L12: a cancellation in the program remains a cancellation."""
     async with checked_system() as system:
-        with trio.CancelScope() as scope:
+        with anyio.CancelScope() as scope:
             scope.cancel()
             system.spawn(counter()).tell(Fail(Boom()))
-            await trio.lowlevel.checkpoint()
+            await anyio.lowlevel.checkpoint()
         assert scope.cancelled_caught
 
 
 async def test_background_tasks_that_fail_together_cause_one_restart() -> None:
     """L13, L8: the other failures belong to the old incarnation, and are only published as events."""
 
-    async def fail_at(event: trio.Event) -> None:
+    async def fail_at(event: anyio.Event) -> None:
         await event.wait()
         raise Boom
 
-    gate = trio.Event()
+    gate = anyio.Event()
     async with checked_system() as system:
         restarts = collect_events(system, ActorRestarted)
         failures = collect_events(system, ActorFailed)
@@ -150,7 +153,7 @@ async def test_escalated_failure_overtakes_queued_messages() -> None:
         ref = system.spawn(supervised(log, None, setup), "top", mailbox=Mailbox(3, overflow="drop_new"))
         await wait_all_tasks_blocked()
         system.lookup("/top/leaf").tell(Boom())  # type: ignore[union-attr] # it is running
-        gate, started = trio.Event(), trio.Event()
+        gate, started = anyio.Event(), anyio.Event()
 
         async def hold() -> None:
             started.set()

@@ -2,27 +2,31 @@
 
 from typing import Any
 
+import anyio
 import pytest
-import trio
 from hypothesis import given, strategies as st
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorStopped, ActorSystem, Backoff, Behavior, Behaviors, Directive, Mailbox, OneForOneStrategy
 from casty_trio.errors import SettingsError, SystemClosedError
 from casty_trio.events import ActorFailed, ActorStarted, DeadLetter, Event, Lagged
-from tests.actors.helpers import Ctx, Gated, assert_no_message_lost, counter, recorder, run
+from casty_trio.testing import wait_all_tasks_blocked
+from tests.actors.helpers import Ctx, Gated, assert_no_message_lost, counter, recorder
+from tests.event_loops import run
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 
 async def publish_while_it_restarts(system: ActorSystem, behavior: Behavior[Any]) -> None:
     """Let an actor fail and restart with a back-off of 10 s, and publish 40 dead letters in the meantime."""
     ref = system.spawn(Behaviors.supervise(behavior, OneForOneStrategy(backoff=Backoff(10.0, 10.0))))
-    await trio.sleep(1)
+    await anyio.sleep(1)
     ref.tell("fail")
     for number in range(40):
-        await trio.sleep(1)
+        await anyio.sleep(1)
         system.dead_letters.tell(number)
-    await trio.sleep(1)
+    await anyio.sleep(1)
 
 
 async def test_adapter_gets_events_until_its_actor_has_restarted(autojump_clock: MockClock) -> None:
@@ -285,13 +289,13 @@ async def test_event_iterator_ends_when_the_system_closes() -> None:
     """It still returns buffered events. A closed system refuses new iterators and subscriptions."""
     received: list[Any] = []
 
-    async def iterate(system: ActorSystem, ready: trio.Event) -> None:
+    async def iterate(system: ActorSystem, ready: anyio.Event) -> None:
         async with system.events(ActorStopped) as events:
             ready.set()
             received.extend([event async for event in events])
 
-    async with trio.open_nursery() as nursery, ActorSystem() as system:
-        ready = trio.Event()
+    async with anyio.create_task_group() as nursery, ActorSystem() as system:
+        ready = anyio.Event()
         nursery.start_soon(iterate, system, ready)
         await ready.wait()
         refs = {system.spawn(counter()) for _ in range(5)}
@@ -322,11 +326,11 @@ async def test_event_iterator_is_removed_when_its_block_ends() -> None:
 
 async def test_cancelled_wait_for_an_event_loses_no_event() -> None:
     async with ActorSystem() as system, system.events(DeadLetter) as events:
-        with trio.CancelScope() as scope:
+        with anyio.CancelScope() as scope:
             scope.cancel()
             await anext(events)
         system.dead_letters.tell(1)
-        with trio.CancelScope() as scope:
+        with anyio.CancelScope() as scope:
             scope.cancel()
             await anext(events)
         event = await anext(events)
@@ -335,7 +339,7 @@ async def test_cancelled_wait_for_an_event_loses_no_event() -> None:
 
 
 @given(st.integers(1, 4), st.lists(st.integers(0, 6), max_size=12))
-def test_events_and_lagged_markers_add_up_to_all_published_events(capacity: int, bursts: list[int]) -> None:
+def test_events_and_lagged_markers_add_up_to_all_published_events(loop_name: str, capacity: int, bursts: list[int]) -> None:
     """In order, and for any speed of the reader."""
 
     async def program() -> None:
@@ -360,11 +364,11 @@ def test_events_and_lagged_markers_add_up_to_all_published_events(capacity: int,
                 if len(numbers) < published:
                     add(await anext(events))
             while len(numbers) < published:
-                with trio.fail_after(1):
+                with anyio.fail_after(1):
                     add(await anext(events))
         assert numbers == list(range(published))
 
-    run(program)
+    run(program, loop_name)
 
 
 async def test_lagged_marker_follows_the_last_buffered_event() -> None:
@@ -405,8 +409,8 @@ async def test_lagged_marker_wakes_a_waiting_reader() -> None:
         received.append(await anext(events))
 
     async with ActorSystem() as system, system.events(DeadLetter, capacity=1) as events:
-        with trio.move_on_after(1):
-            async with trio.open_nursery() as nursery:
+        with anyio.move_on_after(1):
+            async with anyio.create_task_group() as nursery:
                 for _ in range(2):
                     nursery.start_soon(read, events)
                 await wait_all_tasks_blocked()
@@ -422,7 +426,7 @@ async def test_two_readers_of_one_iterator_share_the_events() -> None:
         received.append(await anext(events))
 
     async with ActorSystem() as system, system.events(DeadLetter) as events:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for _ in range(2):
                 nursery.start_soon(read, events)
             await wait_all_tasks_blocked()

@@ -9,10 +9,11 @@ from collections.abc import Awaitable, Callable
 from itertools import pairwise
 from typing import Any
 
+import anyio
 import msgspec
 import pytest
 import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 import casty_trio
 from casty_trio import (
@@ -54,9 +55,13 @@ from casty_trio.events import (
     UnhandledMessage,
 )
 from casty_trio.settings import ActorSettings
-from tests.actors.helpers import Ctx, Fail, counter, hung, run
+from casty_trio.testing import wait_all_tasks_blocked
+from tests.actors.helpers import Ctx, Fail, counter, hung
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised
+from tests.event_loops import run
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 # --- Events -----------------------------------------------------------------------------------------------------------
 
@@ -246,7 +251,7 @@ async def grace_of_stop(settings: ActorSettings) -> object:
         ref.tell("go")
         await wait_all_tasks_blocked()
         await system.stop(ref)
-    return trio.current_time()
+    return anyio.current_time()
 
 
 async def grace_of_shutdown(settings: ActorSettings) -> object:
@@ -254,18 +259,18 @@ async def grace_of_shutdown(settings: ActorSettings) -> object:
     async with ActorSystem(settings=settings) as system:
         system.spawn(hung()).tell("go")
         await wait_all_tasks_blocked()
-    return trio.current_time()
+    return anyio.current_time()
 
 
 async def hook_timeout(settings: ActorSettings) -> object:
     """How long a `post_stop` hook may take."""
 
     async def post_stop(ctx: Ctx) -> None:
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
     async with ActorSystem(settings=settings) as system:
         system.spawn(Behaviors.with_lifecycle(counter(), post_stop=post_stop))
-    return trio.current_time()
+    return anyio.current_time()
 
 
 async def high_water(settings: ActorSettings) -> object:
@@ -339,8 +344,8 @@ async def slow_after(settings: ActorSettings) -> object:
     logger.addHandler(handler)
     try:
         async with ActorSystem(settings=settings) as system:
-            system.spawn(Behaviors.receive(lambda ctx, wait: wait(0.1))).tell(trio.sleep)
-            await trio.sleep(0.1)
+            system.spawn(Behaviors.receive(lambda ctx, wait: wait(0.1))).tell(anyio.sleep)
+            await anyio.sleep(0.1)
     finally:
         logger.removeHandler(handler)
     return len(records)
@@ -376,6 +381,7 @@ def test_every_public_setting_has_a_test() -> None:
 
 @pytest.mark.parametrize(("name", "measure", "value", "result", "other_value", "other_result"), DIFFERENCES)
 def test_every_setting_is_read(
+    loop_name: str,
     name: str,
     measure: Callable[[ActorSettings], Awaitable[object]],
     value: Any,
@@ -384,8 +390,8 @@ def test_every_setting_is_read(
     other_result: object,
 ) -> None:
     """L14: two values cause two different behaviours."""
-    assert run(lambda: measure(ActorSettings(**{name: value}))) == result
-    assert run(lambda: measure(ActorSettings(**{name: other_value}))) == other_result
+    assert run(lambda: measure(ActorSettings(**{name: value})), loop_name) == result
+    assert run(lambda: measure(ActorSettings(**{name: other_value})), loop_name) == other_result
 
 
 # --- Parameters of strategies, back-off and mailboxes -----------------------------------------------------------------
@@ -395,34 +401,34 @@ async def start_times(strategy: SupervisionStrategy, failures: int, interval: fl
     """The times at which an actor starts that fails this often, at this interval."""
     times: list[float] = []
     async with checked_system() as system:
-        ref = system.spawn(supervised([], strategy, lambda ctx: times.append(trio.current_time())))
+        ref = system.spawn(supervised([], strategy, lambda ctx: times.append(anyio.current_time())))
         for _ in range(failures):
-            await trio.sleep(interval)
+            await anyio.sleep(interval)
             ref.tell(Boom())
-        await trio.sleep(100)
+        await anyio.sleep(100)
     return times
 
 
 @pytest.mark.parametrize("kind", [OneForOneStrategy, AllForOneStrategy, RestForOneStrategy])
-def test_every_parameter_of_a_strategy_is_read(kind: type[SupervisionStrategy]) -> None:
+def test_every_parameter_of_a_strategy_is_read(loop_name: str, kind: type[SupervisionStrategy]) -> None:
     """L14."""
     stop = casty_trio.Directive.stop
     has_effect = {
-        "max_restarts": run(lambda: start_times(kind(max_restarts=1), 5, 1)) == [0, 1],
-        "within": run(lambda: start_times(kind(max_restarts=1, within=1), 5, 1)) == [0, 1, 2, 3, 4, 5],
-        "backoff": run(lambda: start_times(kind(backoff=Backoff(2, 2, jitter=0)), 1, 1)) == [0, 3],
-        "decider": run(lambda: start_times(kind(decider=lambda failure: stop), 5, 1)) == [0],
+        "max_restarts": run(lambda: start_times(kind(max_restarts=1), 5, 1), loop_name) == [0, 1],
+        "within": run(lambda: start_times(kind(max_restarts=1, within=1), 5, 1), loop_name) == [0, 1, 2, 3, 4, 5],
+        "backoff": run(lambda: start_times(kind(backoff=Backoff(2, 2, jitter=0)), 1, 1), loop_name) == [0, 3],
+        "decider": run(lambda: start_times(kind(decider=lambda failure: stop), 5, 1), loop_name) == [0],
     }
     assert all(has_effect.values()), has_effect
     assert has_effect.keys() == {field.name for field in dataclasses.fields(kind)}
 
 
-def test_every_parameter_of_a_backoff_is_read() -> None:
+def test_every_parameter_of_a_backoff_is_read(loop_name: str) -> None:
     """L14."""
 
     def delays(**changed: float) -> list[float]:
         backoff = Backoff(**{"initial": 1.0, "maximum": 16.0, "factor": 2.0, "jitter": 0.0, **changed})
-        times = run(lambda: start_times(OneForOneStrategy(max_restarts=6, backoff=backoff), 4, 1))
+        times = run(lambda: start_times(OneForOneStrategy(max_restarts=6, backoff=backoff), 4, 1), loop_name)
         return [round(after - before - 1, 6) for before, after in zip([0.0, *times[1:]], times[1:], strict=False)]
 
     default = delays()
@@ -466,7 +472,7 @@ async def test_unhandled_message_is_published_and_keeps_the_behaviour(autojump_c
     """L14, L2: from plain and coroutine handlers."""
 
     async def unhandled_after_a_second(ctx: Ctx, message: Any) -> Behavior[Any]:
-        await trio.sleep(1)
+        await anyio.sleep(1)
         return Behaviors.unhandled()
 
     async with checked_system() as system:
@@ -476,7 +482,7 @@ async def test_unhandled_message_is_published_and_keeps_the_behaviour(autojump_c
         for message in (1, 2):
             ref.tell(message)
         plain.tell(Behaviors.unhandled())
-        await trio.sleep(5)
+        await anyio.sleep(5)
         assert [event.message for event in events if event.ref == ref] == [1, 2]
         assert len(events) == 3
 

@@ -3,9 +3,9 @@
 from contextlib import suppress
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorFailedError,
@@ -30,9 +30,12 @@ from casty_trio.events import (
     MailboxHighWater,
     UnhandledMessage,
 )
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Gated, Get, Ref, counter, hung, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised, with_hooks
 from tests.internals import event_subscribers_of, runtime_of
+
+pytestmark = pytest.mark.anyio
 
 
 @pytest.mark.parametrize("where", ["setup", "pre_start"])
@@ -182,7 +185,7 @@ async def test_queued_messages_of_a_stopped_actor_are_dead_letters() -> None:
         await gated.started.wait()
         for number in range(3):
             ref.tell(number)
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
 
             async def ask() -> None:
                 with pytest.raises(ActorStoppedError):
@@ -295,7 +298,7 @@ async def test_escalated_failure_restarts_the_parent() -> None:
 
 async def test_stop_cancels_the_pipes_of_an_actor() -> None:
     """L13: known fault: a pipe outlived its actor, and its result became a dead letter."""
-    gate = trio.Event()
+    gate = anyio.Event()
 
     async def slow() -> str:
         await gate.wait()
@@ -319,9 +322,9 @@ async def test_actors_can_use_the_same_timer_key(autojump_clock: MockClock) -> N
         for log in logs:
             refs.append(system.spawn(scripted_actor(log)))
             refs[-1].tell(lambda ctx: ctx.timers.periodic("heartbeat", 1, "tick"))
-        await trio.sleep(2.5)
+        await anyio.sleep(2.5)
         await system.stop(refs[0])
-        await trio.sleep(1)
+        await anyio.sleep(1)
         assert logs == [["tick"] * 2, ["tick"] * 3]
         assert system.statistics().dead_letters == 0
 
@@ -352,7 +355,7 @@ async def test_message_sent_near_the_recursion_limit_wakes_its_recipient(waits: 
             raise
 
     async def receive(ctx: Ctx, message: Any) -> None:
-        await trio.lowlevel.checkpoint()  # so that the asker waits
+        await anyio.lowlevel.checkpoint()  # so that the asker waits
         recurse(message.reply_to if waits == "asker" else recipient)
 
     async with checked_system() as system:

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 import trio
 import trio.testing
@@ -26,8 +27,9 @@ from casty_trio import (
     ShardEnvelope,
     SqliteStore,
 )
+from casty_trio.testing import wait_all_tasks_blocked
 
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")
+pytestmark = [pytest.mark.anyio, pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")]
 
 
 def run_all(calls: list[Callable[[], object]], results: Any) -> None:
@@ -54,7 +56,7 @@ async def errors_in_fork(*calls: Callable[[], object]) -> list[str]:
     results: Any = context.SimpleQueue()
     process = context.Process(target=run_all, args=(calls, results))
     start(process)
-    await trio.to_thread.run_sync(process.join)
+    await anyio.to_thread.run_sync(process.join)
     return [results.get() for _ in calls]
 
 
@@ -97,13 +99,13 @@ async def test_refs_raise_in_a_forked_process() -> None:
         ref = system.spawn(Behaviors.receive(receive))
         bounded = system.spawn(Behaviors.receive(receive), mailbox=Mailbox(3))
         reply_ref: list[ActorRef[Any]] = []
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
 
             async def ask() -> None:
                 await system.ask(ref, lambda r: reply_ref.append(r), timeout=1000.0)
 
             nursery.start_soon(ask)
-            await trio.testing.wait_all_tasks_blocked()
+            await wait_all_tasks_blocked()
             targets = [ref, bounded, *reply_ref, system.dead_letters, system.receptionist]
             errors = await errors_in_fork(
                 *(partial(target.tell, 1) for target in targets),
@@ -232,5 +234,5 @@ async def test_store_is_closed_at_once_while_a_forked_process_has_copies_of_its_
     start(process)
     await store.close()
     is_closed.set()
-    await trio.to_thread.run_sync(process.join)
+    await anyio.to_thread.run_sync(process.join)
     assert process.exitcode == 0

@@ -2,9 +2,9 @@
 
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorFailedError,
@@ -16,8 +16,11 @@ from casty_trio import (
     SupervisionStrategy,
 )
 from casty_trio.events import ActorRestarted, DeadLetter
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, parent, supervised
+
+pytestmark = pytest.mark.anyio
 
 
 class Sleeper:
@@ -28,13 +31,13 @@ class Sleeper:
         self.behavior: Behavior[Any] = Behaviors.supervise(Behaviors.setup(self._setup), strategy)
 
     def _setup(self, ctx: Ctx) -> Behavior[Any]:
-        self.log.append(("starts", trio.current_time()))
+        self.log.append(("starts", anyio.current_time()))
         return Behaviors.receive(self._receive)
 
     async def _receive(self, ctx: Ctx, message: Any) -> None:
         seconds: Any = message.tag if isinstance(message, Get) else message
-        await trio.sleep(seconds)
-        self.log.append(("slept", trio.current_time()))
+        await anyio.sleep(seconds)
+        self.log.append(("slept", anyio.current_time()))
 
 
 @pytest.mark.parametrize("kind", [AllForOneStrategy, RestForOneStrategy])
@@ -52,7 +55,7 @@ async def test_busy_member_finishes_its_message_or_is_cancelled_after_the_grace(
         await wait_all_tasks_blocked()
         top.tell(("a", Boom()))
         top.tell(("b", 1))
-        await trio.sleep(100)
+        await anyio.sleep(100)
         assert sleeper.log == [("starts", 0), *expected, ("slept", expected[-1][1] + 1)]
         assert len(restarts) == 2
         assert [letter.message for letter in letters] == ([duration] if duration > 5 else [])
@@ -67,14 +70,14 @@ async def test_ask_cancelled_by_a_group_restart_fails_with_the_failure_of_the_si
         ref: Any = system.lookup("/top/b")
 
         async def fail() -> None:
-            await trio.sleep(1)
+            await anyio.sleep(1)
             top.tell(("a", boom))
 
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(fail)
             with pytest.raises(ActorFailedError, match="its group restarts") as caught:
                 await system.ask(ref, lambda reply_to: Get(reply_to, 1_000), timeout=60)
-        assert trio.current_time() == 6
+        assert anyio.current_time() == 6
         assert caught.value.__cause__ is boom
 
 
@@ -84,8 +87,8 @@ async def test_group_restart_cancels_a_slow_setup(autojump_clock: MockClock) -> 
     start_times = list[float]()
 
     async def setup(ctx: Ctx) -> Behavior[Any]:
-        start_times.append(trio.current_time())
-        await trio.sleep(1_000 if len(start_times) == 1 else 1)
+        start_times.append(anyio.current_time())
+        await anyio.sleep(1_000 if len(start_times) == 1 else 1)
         return recorder([])
 
     async with checked_system() as system:
@@ -93,7 +96,7 @@ async def test_group_restart_cancels_a_slow_setup(autojump_clock: MockClock) -> 
         top = system.spawn(parent({"a": supervised([], strategy), "b": slow}))
         await wait_all_tasks_blocked()
         top.tell(("a", Boom()))
-        await trio.sleep(100)
+        await anyio.sleep(100)
         assert start_times == [0, 5]
 
 
@@ -102,7 +105,7 @@ async def test_ask_in_a_setup_waits_until_another_member_has_restarted(autojump_
     strategy, log = RestForOneStrategy(backoff=Backoff(1, 1)), Log()
 
     async def connect(ctx: Ctx) -> Behavior[Any]:
-        await trio.sleep(1)
+        await anyio.sleep(1)
         log.append("connected")
         return counter()
 
@@ -115,9 +118,9 @@ async def test_ask_in_a_setup_waits_until_another_member_has_restarted(autojump_
             return recorder([])
 
         system.spawn(Behaviors.supervise(Behaviors.setup(log_in), strategy))
-        await trio.sleep(10)
+        await anyio.sleep(10)
         connection.tell(Fail(Boom()))
-        await trio.sleep(10)
+        await anyio.sleep(10)
         assert log == ["connected", "logged in"] * 2
 
 
@@ -130,15 +133,15 @@ async def test_stop_overtakes_a_pending_group_restart(autojump_clock: MockClock)
         top.tell(("b", 1_000))
         await wait_all_tasks_blocked()
         top.tell(("a", Boom()))
-        await trio.sleep(1)
+        await anyio.sleep(1)
         await system.stop(top)
-        assert trio.current_time() == 6
+        assert anyio.current_time() == 6
         assert sleeper.log == [("starts", 0)]
 
 
 async def test_members_that_fail_together_count_as_one_restart() -> None:
     """L8: for example, because they share a connection that breaks."""
-    strategy, broken = AllForOneStrategy(max_restarts=1), trio.Event()
+    strategy, broken = AllForOneStrategy(max_restarts=1), anyio.Event()
 
     async def read(ctx: Ctx, message: object) -> None:
         await broken.wait()
@@ -162,7 +165,7 @@ async def test_member_that_waits_for_the_failed_one_causes_no_further_restart(ki
     strategy = kind(max_restarts=1)
 
     async def fail(ctx: Ctx, message: object) -> None:
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
         raise Boom
 
     async with checked_system() as system:

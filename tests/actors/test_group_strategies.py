@@ -4,9 +4,9 @@ import gc
 from dataclasses import dataclass, field
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorStopped,
@@ -20,8 +20,11 @@ from casty_trio import (
     SupervisionStrategy,
 )
 from casty_trio.events import ActorRestarted
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Ref, counter
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, parent, scripted_actor, supervised
+
+pytestmark = pytest.mark.anyio
 
 
 @pytest.mark.parametrize(
@@ -213,14 +216,14 @@ async def test_all_members_wait_for_the_backoff_of_their_group(autojump_clock: M
     strategy = AllForOneStrategy(backoff=Backoff(2.0, 8.0, jitter=0.0))
 
     def member(name: str) -> Behavior[Any]:
-        return supervised([], strategy, lambda ctx: times[name].append(trio.current_time()))
+        return supervised([], strategy, lambda ctx: times[name].append(anyio.current_time()))
 
     async with checked_system() as system:
         ref = system.spawn(parent({"a": member("a"), "b": member("b")}))
         ref.tell(("a", Boom()))
         ref.tell(("b", Boom()))
-        await trio.sleep(1)
-        await trio.sleep(20)
+        await anyio.sleep(1)
+        await anyio.sleep(20)
         # the message on which b fails waits during the first back-off
         assert times in (
             {"a": [0.0, 2.0, 6.0], "b": [0.0, 2.0, 6.0]},
@@ -233,7 +236,7 @@ async def test_member_that_waits_for_its_children_stops_with_its_group(autojump_
     strategy = AllForOneStrategy(max_restarts=1)
 
     async def slow_hook(ctx: Ctx) -> None:
-        await trio.sleep(0.5)
+        await anyio.sleep(0.5)
 
     def with_slow_child(ctx: Ctx) -> None:
         ctx.spawn(Behaviors.with_lifecycle(counter(), post_stop=slow_hook))
@@ -243,7 +246,7 @@ async def test_member_that_waits_for_its_children_stops_with_its_group(autojump_
         ref.tell(("a", Boom()))
         await wait_all_tasks_blocked()
         ref.tell(("a", Boom()))  # above the limit, while b waits for its child
-        await trio.sleep(2)
+        await anyio.sleep(2)
         assert system.lookup("/top/a") is system.lookup("/top/b") is None
 
 

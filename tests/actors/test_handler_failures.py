@@ -3,16 +3,20 @@
 import logging
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorFailedError, ActorStopped, ActorSystem, Behavior, Behaviors
 from casty_trio.events import ActorFailed
 from casty_trio.model.failures import leaf_errors
-from tests.actors.helpers import Ctx, Fail, Get, Panic, async_counter, counter, kept_cancellation, recorder, running_tasks
+from casty_trio.testing import wait_all_tasks_blocked
+from tests.actors.helpers import Ctx, Fail, Get, Panic, async_counter, counter, kept_cancellation, recorder
 from tests.cancelled_nursery import fail_when_cancelled
+from tests.event_loops import running_tasks
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 
 @pytest.mark.parametrize("make", [counter, async_counter])
@@ -64,14 +68,14 @@ def counter_with_scopes(total: int = 0) -> Behavior[Any]:
         if isinstance(message, Get):
             message.reply_to.tell(total)
             return Behaviors.same()
-        with trio.move_on_after(1) as timeout_scope, trio.CancelScope() as cancel_scope:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(trio.sleep, 0.1)
+        with anyio.move_on_after(1) as timeout_scope, anyio.CancelScope() as cancel_scope:
+            async with anyio.create_task_group() as nursery:
+                nursery.start_soon(anyio.sleep, 0.1)
                 if message == "cancel":
                     cancel_scope.cancel()
                 if message == "failing task":
                     nursery.start_soon(raise_error, ValueError("in a task"))
-                await trio.sleep(5 if message == "timeout" else 0.2)
+                await anyio.sleep(5 if message == "timeout" else 0.2)
         assert timeout_scope.cancelled_caught == (message == "timeout")
         assert cancel_scope.cancelled_caught == (message == "cancel")
         return counter_with_scopes(total + 1)
@@ -80,7 +84,7 @@ def counter_with_scopes(total: int = 0) -> Behavior[Any]:
 
 
 async def raise_error(error: BaseException) -> None:
-    await trio.lowlevel.checkpoint()
+    await anyio.lowlevel.checkpoint()
     raise error
 
 
@@ -109,8 +113,8 @@ async def test_actor_alternates_between_plain_and_async_handlers(autojump_clock:
 
     def waiting(remaining: int) -> Behavior[Any]:
         async def receive(ctx: Ctx, message: Any) -> Behavior[Any]:
-            with trio.move_on_after(0.5):
-                await trio.sleep_forever()
+            with anyio.move_on_after(0.5):
+                await anyio.sleep_forever()
             if not remaining:
                 message.reply_to.tell("done")
             return plain(remaining - 1)
@@ -133,14 +137,14 @@ async def test_task_that_fails_during_stop_fails_only_its_actor(autojump_clock: 
 
     async def fails_when_cancelled() -> None:
         try:
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
         finally:
             raise KeyError("while cancelled")
 
     async def receive(ctx: Ctx, message: Any) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(fails_when_cancelled)
-            nursery.start_soon(trio.sleep_forever)
+            nursery.start_soon(anyio.sleep_forever)
 
     before = running_tasks()
     async with ActorSystem() as system:
@@ -162,14 +166,14 @@ async def test_task_that_fails_during_outer_cancellation_fails_only_its_actor(au
 
     async def fails_when_cancelled() -> None:
         try:
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
         finally:
             raise KeyError("while cancelled")
 
     async def receive(ctx: Ctx, message: Any) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(fails_when_cancelled)
-            nursery.start_soon(trio.sleep_forever)
+            nursery.start_soon(anyio.sleep_forever)
 
     system = ActorSystem()
     publish = runtime_of(system).publish
@@ -180,10 +184,10 @@ async def test_task_that_fails_during_outer_cancellation_fails_only_its_actor(au
         publish(event_type, *fields)
 
     runtime_of(system).publish = record_stops  # type: ignore[method-assign] # all actors are cancelled, so none could subscribe
-    with trio.move_on_after(1) as scope:
+    with anyio.move_on_after(1) as scope:
         async with system:
             system.spawn(Behaviors.receive(receive)).tell("go")
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert scope.cancelled_caught
     (failure,) = stopped
     assert isinstance(failure, ExceptionGroup)
@@ -198,7 +202,7 @@ async def test_keyboard_interrupt_in_a_handler_ends_the_system(make: Any, boom: 
         async with ActorSystem() as system:
             parent = system.spawn(Behaviors.setup(lambda ctx: parent_of(ctx, make)))
             parent.tell(Fail(boom))
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert caught.value is boom
     assert running_tasks() == before
 
@@ -216,8 +220,8 @@ async def test_actor_that_catches_cancelled_still_stops(autojump_clock: MockCloc
 
     async def receive(ctx: Ctx, message: Any) -> None:
         try:
-            await trio.sleep_forever()
-        except trio.Cancelled:
+            await anyio.sleep_forever()
+        except anyio.get_cancelled_exc_class():
             handled.append(message)
 
     async with ActorSystem() as system:
@@ -226,7 +230,7 @@ async def test_actor_that_catches_cancelled_still_stops(autojump_clock: MockCloc
         ref.tell(2)
         await wait_all_tasks_blocked()
         await system.stop(ref, grace=2)
-        assert trio.current_time() == 2
+        assert anyio.current_time() == 2
         assert handled == [1]
         assert system.statistics().dead == 1
 
@@ -276,7 +280,7 @@ async def test_panic_while_a_hook_is_cancelled_fails_only_its_actor(where: str, 
         if where == "nursery":
             await fail_when_cancelled(Panic("no value"))
         try:
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
         finally:
             raise Panic("no value")
 
@@ -296,8 +300,8 @@ async def test_panic_while_a_hook_is_cancelled_fails_only_its_actor(where: str, 
 async def test_panic_while_the_system_is_cancelled_does_not_leave_its_block(autojump_clock: MockClock) -> None:
     """L2, L8: a nursery in a handler raises it together with the cancellation."""
     behavior: Behavior[str] = Behaviors.receive(lambda ctx, message: fail_when_cancelled(Panic("no value")))
-    with trio.move_on_after(1) as scope:
+    with anyio.move_on_after(1) as scope:
         async with ActorSystem() as system:
             system.spawn(behavior).tell("go")
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert scope.cancelled_caught

@@ -7,11 +7,14 @@ import signal
 import sys
 from typing import TYPE_CHECKING, Any
 
+import anyio
 import pytest
 import trio
 
 from casty_trio import ActorRef, ActorSystem, Behaviors, Mailbox
 from tests.actors.helpers import Ctx, silent
+
+pytestmark = pytest.mark.anyio
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -80,5 +83,5 @@ async def test_system_ends_although_its_block_spawns_all_the_time() -> None:
             while spawned < 100:
                 system.spawn(Behaviors.receive(leave))
                 spawned += 1
-                await trio.lowlevel.checkpoint()
+                await anyio.lowlevel.checkpoint()
     assert spawned < 20

@@ -8,14 +8,18 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorRef, ActorStopped, ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy
 from casty_trio.errors import SystemClosedError
-from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, counter, hung, recorder, running_tasks, silent
+from casty_trio.testing import wait_all_tasks_blocked
+from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, counter, hung, recorder, silent
+from tests.event_loops import running_tasks
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 
 class BodyError(Exception):
@@ -52,7 +56,7 @@ async def test_no_task_remains_after_the_block(size: str, leaf: Any, ending: str
     error_in_body = ExceptionGroup("two", [BodyError(1), BodyError(2)]) if ending == "group" else BodyError()
     caught: BaseException | None = None
     system = ActorSystem()
-    with trio.CancelScope() as outer:
+    with anyio.CancelScope() as outer:
         try:
             async with system:
                 top = system.spawn(tree(depth, width, leaf), "top")
@@ -66,9 +70,9 @@ async def test_no_task_remains_after_the_block(size: str, leaf: Any, ending: str
                         raise error_in_body
                     case "cancel":
                         outer.cancel()
-                        await trio.lowlevel.checkpoint()
+                        await anyio.lowlevel.checkpoint()
                     case "timeout":
-                        outer.deadline = trio.current_time() + 1
+                        outer.deadline = anyio.current_time() + 1
                     case _:
                         pass
         except Exception as error:  # noqa: BLE001 - compared below
@@ -78,7 +82,7 @@ async def test_no_task_remains_after_the_block(size: str, leaf: Any, ending: str
     assert getattr(caught, "__notes__", []) == []
     assert outer.cancelled_caught == (ending == "cancel" or (ending == "timeout" and leaf is hung))
     limit = {"cancel": 0.0, "timeout": 1.0}.get(ending, 5.0) if leaf is hung and ending != "before actors start" else 0.0
-    assert trio.current_time() == limit
+    assert anyio.current_time() == limit
     statistics = system.statistics()
     assert (statistics.actors, statistics.queued, statistics.asks) == (0, 0, 0)
     assert_no_message_lost(statistics)
@@ -95,19 +99,19 @@ async def test_cancelled_parent_turns_queued_messages_into_dead_letters(autojump
     def parent() -> Behavior[Any]:
         async def receive(ctx: Ctx, message: Any) -> None:
             ctx.spawn(hung(), message).tell("hang")
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
 
         return Behaviors.receive(receive)
 
-    async with trio.open_nursery() as nursery:
-        with trio.move_on_after(1):
+    async with anyio.create_task_group() as nursery:
+        with anyio.move_on_after(1):
             async with ActorSystem() as system:
                 ref = system.spawn(parent(), "parent")
                 for name in ("child", "queued", "queued too"):
                     ref.tell(name)
                 nursery.start_soon(wait, system, ref)
-                await trio.sleep_forever()
-        nursery.cancel_scope.deadline = trio.current_time() + 1
+                await anyio.sleep_forever()
+        nursery.cancel_scope.deadline = anyio.current_time() + 1
     assert stopped == ["/parent"]
     assert (system.statistics().actors, system.statistics().dead) == (0, 2)
     assert_no_message_lost(system.statistics())
@@ -130,10 +134,10 @@ async def test_children_of_an_actor_that_ends_get_the_default_grace(autojump_clo
             ref = system.spawn(parent(finish), "parent")
             ref.tell("spawn")
             await wait_all_tasks_blocked()
-            start = trio.current_time()
+            start = anyio.current_time()
             ref.tell("end")
             await system.wait_stopped(ref)
-            assert trio.current_time() == start + 5
+            assert anyio.current_time() == start + 5
 
 
 async def test_later_stop_shortens_the_grace_of_all_descendants(autojump_clock: MockClock) -> None:
@@ -145,14 +149,14 @@ async def test_later_stop_shortens_the_grace_of_all_descendants(autojump_clock: 
             await wait_all_tasks_blocked()
             top.tell("hang")
             await wait_all_tasks_blocked()
-            with trio.move_on_after(100):
+            with anyio.move_on_after(100):
                 await system.stop(top, grace=float("inf"))
             assert system.lookup("/top") == top
-            start = trio.current_time()
+            start = anyio.current_time()
             if grace is not None:
                 await system.stop(top, grace=grace)
-                assert trio.current_time() == start + grace
-    assert trio.current_time() == start + 5
+                assert anyio.current_time() == start + grace
+    assert anyio.current_time() == start + 5
 
 
 async def test_children_end_before_their_parent(autojump_clock: MockClock) -> None:
@@ -161,7 +165,7 @@ async def test_children_end_before_their_parent(autojump_clock: MockClock) -> No
 
     def slow() -> Behavior[Any]:
         async def receive(ctx: Ctx, message: Any) -> None:
-            await trio.sleep(2)
+            await anyio.sleep(2)
 
         return Behaviors.receive(receive)
 
@@ -183,14 +187,14 @@ async def test_children_end_before_their_parent(autojump_clock: MockClock) -> No
 
 async def test_cancelled_system_spawns_no_actors(autojump_clock: MockClock) -> None:
     """L3: clean-up code of the body gets an error instead of an actor that would never run."""
-    with trio.move_on_after(1):
+    with anyio.move_on_after(1):
         async with ActorSystem() as system:
             ref = system.spawn(counter())
             try:
-                await trio.sleep_forever()
+                await anyio.sleep_forever()
             finally:
-                with trio.CancelScope(shield=True):
-                    await trio.sleep(1)
+                with anyio.CancelScope(shield=True):
+                    await anyio.sleep(1)
                     assert system.statistics().actors == 0
                     with pytest.raises(SystemClosedError):
                         system.spawn(counter())
@@ -206,14 +210,14 @@ async def test_spawn_raises_no_other_error_while_a_cancelled_system_ends() -> No
             system.spawn(counter())
 
     for _ in range(20):  # Trio runs tasks in random order
-        async with trio.open_nursery() as nursery:
-            with trio.CancelScope() as scope:
+        async with anyio.create_task_group() as nursery:
+            with anyio.CancelScope() as scope:
                 async with ActorSystem() as system:
                     system.spawn(counter())
                     await wait_all_tasks_blocked()
                     scope.cancel()
                     nursery.start_soon(spawn, system)
-                    await trio.sleep_forever()
+                    await anyio.sleep_forever()
 
 
 async def test_cancelled_actor_spawns_no_children(autojump_clock: MockClock) -> None:
@@ -222,17 +226,17 @@ async def test_cancelled_actor_spawns_no_children(autojump_clock: MockClock) -> 
 
     async def receive(ctx: Ctx, message: Any) -> None:
         ctx.spawn(silent())
-        with trio.CancelScope(shield=True):
-            await trio.sleep(2)
+        with anyio.CancelScope(shield=True):
+            await anyio.sleep(2)
             try:
                 ctx.spawn(silent()).tell("never handled")
             except SystemClosedError as error:
                 errors.append(error)
 
-    with trio.move_on_after(1):
+    with anyio.move_on_after(1):
         async with ActorSystem() as system:
             system.spawn(Behaviors.receive(receive)).tell("go")
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert len(errors) == 1
     assert system.statistics().actors == 0
 
@@ -256,7 +260,7 @@ async def test_other_failures_become_notes_on_the_exception_of_the_body() -> Non
         async with ActorSystem() as system:
             runtime_of(system).start_service(fail, "broken")
             try:
-                await trio.sleep_forever()
+                await anyio.sleep_forever()
             finally:
                 raise boom
     assert caught.value is boom
@@ -269,7 +273,7 @@ async def test_single_error_of_the_system_is_raised_without_a_group() -> None:
     with pytest.raises(RuntimeError, match="broken"):  # noqa: PT012 - the block raises when it ends
         async with ActorSystem() as system:
             runtime_of(system).start_service(fail, "broken")
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
 
 
 async def test_several_errors_of_the_system_are_raised_in_a_group() -> None:
@@ -278,7 +282,7 @@ async def test_several_errors_of_the_system_are_raised_in_a_group() -> None:
         async with ActorSystem() as system:
             runtime_of(system).start_service(fail, "broken")
             runtime_of(system).start_service(fail, "broken too")
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert len(caught.value.exceptions) == 2
 
 
@@ -289,8 +293,8 @@ async def fail() -> None:
 async def test_cancelled_scope_in_the_body_does_not_affect_the_system(autojump_clock: MockClock) -> None:
     """L12."""
     async with ActorSystem() as system:
-        with trio.move_on_after(1) as scope:
-            await trio.sleep_forever()
+        with anyio.move_on_after(1) as scope:
+            await anyio.sleep_forever()
         assert scope.cancelled_caught
         total: int = await system.ask(system.spawn(counter(1)), Get)
         assert total == 1
@@ -298,14 +302,14 @@ async def test_cancelled_scope_in_the_body_does_not_affect_the_system(autojump_c
 
 async def test_exception_raised_during_cancellation_leaves_in_its_group(autojump_clock: MockClock) -> None:
     """L12: the outer scope catches its cancellation, and the exception continues without it."""
-    with pytest.raises(ExceptionGroup) as caught, trio.CancelScope() as outer:  # noqa: PT012 - the block raises when it ends
+    with pytest.raises(ExceptionGroup) as caught, anyio.CancelScope() as outer:  # noqa: PT012 - the block raises when it ends
         async with ActorSystem() as system:
             system.spawn(counter())
-            async with trio.open_nursery() as nursery:
+            async with anyio.create_task_group() as nursery:
                 nursery.start_soon(raise_when_cancelled)
-                await trio.lowlevel.checkpoint()
+                await anyio.lowlevel.checkpoint()
                 outer.cancel()
-                await trio.sleep_forever()
+                await anyio.sleep_forever()
     assert outer.cancelled_caught
     assert caught.group_contains(BodyError)
     assert caught.value.split(BodyError)[1] is None
@@ -313,7 +317,7 @@ async def test_exception_raised_during_cancellation_leaves_in_its_group(autojump
 
 async def raise_when_cancelled() -> None:
     try:
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
     finally:
         raise BodyError
 
@@ -321,13 +325,13 @@ async def raise_when_cancelled() -> None:
 async def test_cancellation_during_stop_keeps_the_exception_of_the_body(autojump_clock: MockClock) -> None:
     """L3, L12: the cancellation ends the grace of the handlers early."""
     before, boom = running_tasks(), BodyError()
-    with pytest.raises(BodyError) as caught, trio.move_on_after(2):  # noqa: PT012 - the block raises when it ends
+    with pytest.raises(BodyError) as caught, anyio.move_on_after(2):  # noqa: PT012 - the block raises when it ends
         async with ActorSystem() as system:
             system.spawn(hung()).tell("hang")
             await wait_all_tasks_blocked()
             raise boom
     assert caught.value is boom
-    assert trio.current_time() == 2
+    assert anyio.current_time() == 2
     assert running_tasks() == before
 
 
@@ -336,13 +340,13 @@ async def test_block_waits_for_shielded_handlers(autojump_clock: MockClock) -> N
     before = running_tasks()
 
     async def receive(ctx: Ctx, message: Any) -> None:
-        with trio.CancelScope(shield=True):
-            await trio.sleep(20)
+        with anyio.CancelScope(shield=True):
+            await anyio.sleep(20)
 
     async with ActorSystem() as system:
         system.spawn(tree(2, 2, lambda: Behaviors.receive(receive))).tell("go")
         await wait_all_tasks_blocked()
-    assert trio.current_time() == 20
+    assert anyio.current_time() == 20
     assert running_tasks() == before
 
 

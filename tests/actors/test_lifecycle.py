@@ -2,23 +2,26 @@
 
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorStopped, ActorSystem, Backoff, Behavior, Behaviors, Directive, OneForOneStrategy
 from casty_trio.errors import SystemClosedError
 from casty_trio.events import ActorFailed, ActorRestarted, ActorStarted
 from casty_trio.settings import ActorSettings
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised, with_hooks
+
+pytestmark = pytest.mark.anyio
 
 
 def delayed_hook(log: Log, entry: str, delay: float = 0) -> Any:
     """A hook that sleeps, then records that it ran."""
 
     async def hook(ctx: Ctx, *failure: Exception) -> None:
-        await trio.sleep(delay)
+        await anyio.sleep(delay)
         log.append(entry)
 
     return hook
@@ -60,7 +63,7 @@ async def test_restart_waits_for_slow_hooks_of_children(autojump_clock: MockCloc
         await wait_all_tasks_blocked()
         for message in (Boom(), "b"):
             ref.tell(message)
-        await trio.sleep(10)
+        await anyio.sleep(10)
         assert log == ["pre_start", "setup", "pre_restart", "child post_stop", "post_restart", "setup", "b"]
 
 
@@ -78,7 +81,7 @@ async def test_messages_wait_for_async_hooks(autojump_clock: MockClock) -> None:
         ref = system.spawn(behavior)
         for message in ("a", Boom(), "b"):
             ref.tell(message)
-        await trio.sleep(10)
+        await anyio.sleep(10)
         await system.stop(ref)
     assert log == ["pre_start", "a", "pre_restart", "post_restart", "b", "post_stop"]
 
@@ -117,7 +120,7 @@ async def test_post_stop_runs_once_after_the_children_have_stopped(reason: str, 
         ),
         OneForOneStrategy(decider=lambda failure: Directive.resume),
     )
-    with trio.CancelScope() as scope:
+    with anyio.CancelScope() as scope:
         async with checked_system() as system:
             ref = system.spawn(outer)
             await wait_all_tasks_blocked()
@@ -148,10 +151,10 @@ async def test_hook_that_hangs_is_cancelled(autojump_clock: MockClock) -> None:
     behavior = Behaviors.with_lifecycle(behavior, post_stop=delayed_hook(log, "inner", 1_000))
     async with checked_system(settings=ActorSettings(hook_timeout=3)) as system:
         await system.stop(system.spawn(behavior))
-        assert trio.current_time() == 3
-        with trio.CancelScope() as scope:
+        assert anyio.current_time() == 3
+        with anyio.CancelScope() as scope:
             scope.cancel()
-            await trio.lowlevel.checkpoint()
+            await anyio.lowlevel.checkpoint()
     assert log == ["outer"]
 
 
@@ -161,13 +164,13 @@ async def test_outer_hook_runs_although_an_inner_one_hangs(autojump_clock: MockC
 
     async def release(ctx: Ctx) -> None:
         log.append("released")
-        await trio.sleep(1)
+        await anyio.sleep(1)
         log.append("waited")
 
     behavior = Behaviors.with_lifecycle(counter(), post_stop=delayed_hook(log, "inner", 1_000))
     async with checked_system(settings=ActorSettings(hook_timeout=3)) as system:
         await system.stop(system.spawn(Behaviors.with_lifecycle(behavior, post_stop=release)))
-        assert trio.current_time() == 3
+        assert anyio.current_time() == 3
     assert log == ["released"]
 
 
@@ -177,7 +180,7 @@ async def test_pre_restart_that_hangs_is_cancelled(autojump_clock: MockClock, ca
         ref = system.spawn(Behaviors.with_lifecycle(supervised([]), pre_restart=delayed_hook([], "", 1_000)))
         restarts = collect_events(system, ActorRestarted)
         ref.tell(Boom())
-        await trio.sleep(4)
+        await anyio.sleep(4)
         assert len(restarts) == 1
     assert "pre_restart of /$1 took more than 3 s, and was cancelled" in caplog.text
 
@@ -224,14 +227,14 @@ async def test_task_that_fails_when_its_hook_times_out_fails_the_actor(autojump_
 
     async def fails_when_cancelled() -> None:
         try:
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
         finally:
             raise Boom
 
     async def post_stop(ctx: Ctx) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(fails_when_cancelled)
-            nursery.start_soon(trio.sleep_forever)
+            nursery.start_soon(anyio.sleep_forever)
 
     async with checked_system() as system:
         stops = collect_events(system, ActorStopped)
@@ -249,7 +252,7 @@ async def test_post_stop_cannot_start_actors_or_tasks(method: str, reason: str) 
 
     def post_stop(ctx: Ctx) -> None:
         with pytest.raises(SystemClosedError):
-            ctx.spawn(counter()) if method == "spawn" else ctx.start_soon(trio.sleep_forever)
+            ctx.spawn(counter()) if method == "spawn" else ctx.start_soon(anyio.sleep_forever)
         refused.append(method)
 
     async with checked_system() as system:
@@ -274,7 +277,7 @@ async def test_started_and_restarted_are_published_after_setup(autojump_clock: M
     setup_errors = iter([None, Boom("again"), None])
 
     async def setup(ctx: Ctx) -> Behavior[Any]:
-        await trio.sleep(1)
+        await anyio.sleep(1)
         error = next(setup_errors)
         if error is not None:
             raise error
@@ -286,9 +289,9 @@ async def test_started_and_restarted_are_published_after_setup(autojump_clock: M
         ref = system.spawn(Behaviors.supervise(Behaviors.setup(setup), OneForOneStrategy()))
         first, second = Boom("first"), "again"
         ref.tell(Fail(first))
-        await trio.sleep(0.5)
+        await anyio.sleep(0.5)
         assert ActorStarted(ref) not in events
-        await trio.sleep(10)
+        await anyio.sleep(10)
         restarts = [event for event in events if isinstance(event, ActorRestarted)]
         assert ActorStarted(ref) in events
         assert [str(event.failure) for event in restarts] == [second]
@@ -311,10 +314,10 @@ async def test_stop_during_a_restart_runs_each_hook_at_most_once(autojump_clock:
         async with checked_system(settings=ActorSettings(grace=0.5)) as system:
             ref = system.spawn(behavior)
             ref.tell(Boom())
-            await trio.sleep(step * 0.75)
-            start = trio.current_time()
+            await anyio.sleep(step * 0.75)
+            start = anyio.current_time()
             await system.stop(ref)
-            assert trio.current_time() - start <= 2.0
+            assert anyio.current_time() - start <= 2.0
         assert log.count("post_stop") == 1
         assert log.count("pre_restart") <= 1
         assert log.count("post_restart") <= 1
@@ -440,7 +443,7 @@ async def test_parents_stop_after_their_children_during_cancellation(autojump_cl
 
     def level(depth: int) -> Behavior[Any]:
         async def slow(ctx: Ctx) -> None:
-            await trio.sleep(0.9)
+            await anyio.sleep(0.9)
             stopped.append(depth)
 
         def setup(ctx: Ctx) -> Behavior[Any]:
@@ -450,8 +453,8 @@ async def test_parents_stop_after_their_children_during_cancellation(autojump_cl
 
         return Behaviors.with_lifecycle(Behaviors.setup(setup), post_stop=slow)
 
-    with trio.move_on_after(1):
+    with anyio.move_on_after(1):
         async with ActorSystem() as system:
             system.spawn(level(5))
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert stopped == [0, 1, 2, 3, 4, 5]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorContext,
@@ -28,7 +28,10 @@ from casty_trio import (
 from casty_trio.actors.subscriptions import REPORT_INTERVAL
 from casty_trio.errors import SettingsError, SystemClosedError
 from casty_trio.events import DeadLetter, SpyEvent
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 ECHO: ServiceKey[str] = ServiceKey("echo")
 OTHER: ServiceKey[str] = ServiceKey("other")
@@ -57,7 +60,7 @@ def recorder(listings: list[list[str]]) -> Behavior[Listing[str]]:
 async def spawn_and_wait(system: ActorSystem, name: str) -> ActorRef[str]:
     """Spawn a discoverable actor, and wait until subscribers have received a listing with it."""
     ref = system.spawn(Behaviors.discoverable(echo(), key=ECHO), name)
-    await trio.sleep(1)
+    await anyio.sleep(1)
     return ref
 
 
@@ -118,19 +121,19 @@ async def test_subscriber_receives_the_current_listing_and_each_change(autojump_
         subscriber = system.spawn(recorder(received_paths), "monitor")
         system.receptionist.tell(Subscribe(ECHO, subscriber))
         ref = system.spawn(Behaviors.discoverable(echo(), key=ECHO), "a")
-        await trio.sleep(1)
+        await anyio.sleep(1)
         system.receptionist.tell(Register(ECHO, ref))
         system.receptionist.tell(Register(OTHER, ref))
-        await trio.sleep(1)
+        await anyio.sleep(1)
         other = system.spawn(Behaviors.discoverable(echo(), key=ECHO), "b")
-        await trio.sleep(1)
+        await anyio.sleep(1)
         await system.stop(ref)
-        await trio.sleep(1)
+        await anyio.sleep(1)
         assert received_paths == [[], ["/a"], ["/a", "/b"], ["/b"]]
         system.receptionist.tell(Unsubscribe(ECHO, subscriber))
         system.receptionist.tell(Unsubscribe(ECHO, subscriber))
         await system.stop(other)
-        await trio.sleep(1)
+        await anyio.sleep(1)
         assert len(received_paths) == 4
 
 
@@ -216,7 +219,7 @@ async def test_iterator_ends_with_the_system() -> None:
         async with system.subscribe(ECHO) as listings:
             received_paths.extend([paths(listing) async for listing in listings])
 
-    async with trio.open_nursery() as nursery, ActorSystem("demo") as system:
+    async with anyio.create_task_group() as nursery, ActorSystem("demo") as system:
         nursery.start_soon(read_listings)
         await wait_all_tasks_blocked()
     assert received_paths == [[]]
@@ -237,12 +240,12 @@ async def test_slow_iterator_gets_the_latest_listing(autojump_clock: MockClock) 
             assert paths(await anext(others)) == []
             for message in (Register(OTHER, first), Deregister(OTHER, first), Register(OTHER, first)):
                 system.receptionist.tell(message)
-                await trio.sleep(1)
+                await anyio.sleep(1)
             assert paths(await anext(others)) == ["/a"]
             for message in (Deregister(OTHER, first), Register(OTHER, first)):
                 system.receptionist.tell(message)
-                await trio.sleep(1)
-            with trio.move_on_after(0) as scope:
+                await anyio.sleep(1)
+            with anyio.move_on_after(0) as scope:
                 await anext(others)
             assert scope.cancelled_caught, "the listing equals the last one received"
 
@@ -284,7 +287,7 @@ async def test_receptionist_refuses_requests_without_a_ref(request_type: Any) ->
 async def test_subscriber_with_a_full_mailbox_does_not_affect_others(autojump_clock: MockClock) -> None:
     async with ActorSystem("demo") as system:
         received_paths: list[list[str]] = []
-        release = trio.Event()
+        release = anyio.Event()
 
         async def wait(ctx: ActorContext[Listing[str]], listing: Listing[str]) -> None:
             await release.wait()

@@ -5,21 +5,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
+import anyio
 import pytest
 import trio
 from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorSystem, Behaviors, MemoryStore
 from casty_trio.stores import StateClaim, StoredState
-from tests.actors.helpers import run
+from tests.event_loops import run
 
 Ctx = ActorContext[Any]
 
 
 async def sleep_shielded(seconds: float) -> None:
     """Sleep even if cancelled, like a handler that waits for a thread."""
-    with trio.CancelScope(shield=True):
-        await trio.sleep(seconds)
+    with anyio.CancelScope(shield=True):
+        await anyio.sleep(seconds)
 
 
 async def busy(ctx: Ctx, seconds: float) -> None:
@@ -31,9 +32,9 @@ async def busy_in_background(ctx: Ctx, seconds: float) -> None:
 
 
 async def busy_in_nursery(ctx: Ctx, seconds: float) -> None:
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as nursery:
         nursery.cancel_scope.shield = True
-        nursery.start_soon(trio.sleep, seconds)
+        nursery.start_soon(anyio.sleep, seconds)
 
 
 async def busy_parent(ctx: Ctx, seconds: float) -> None:
@@ -56,18 +57,20 @@ def busy_logs(caplog: pytest.LogCaptureFixture) -> list[str]:
         *((busy_in_background, "/actor (sleep_shielded) at "), (busy_child, "/actor/child at ")),
     ],
 )
-def test_log_names_busy_actors_after_a_second(caplog: pytest.LogCaptureFixture, handler: Any, name: str) -> None:
+def test_log_names_busy_actors_after_a_second(
+    loop_name: str, caplog: pytest.LogCaptureFixture, handler: Any, name: str
+) -> None:
     """L3: with the line at which they wait, but without idle actors and parents that wait for their children."""
 
     async def main() -> float:
         async with ActorSystem() as system:
             system.spawn(Behaviors.receive(handler), "actor").tell(8.0)
             system.spawn(Behaviors.receive(busy), "idle")
-            await trio.sleep(0.1)
-            start = trio.current_time()
-        return trio.current_time() - start
+            await anyio.sleep(0.1)
+            start = anyio.current_time()
+        return anyio.current_time() - start
 
-    assert run(main) == pytest.approx(7.9)
+    assert run(main, loop_name) == pytest.approx(7.9)
     first, *later = busy_logs(caplog)
     assert name in first
     assert "test_log_of_busy_actors.py:" in first
@@ -76,7 +79,9 @@ def test_log_names_busy_actors_after_a_second(caplog: pytest.LogCaptureFixture, 
     assert len(later) == 2  # after 2 and 4 seconds
 
 
-def test_log_has_the_real_time_after_a_handler_has_blocked_the_loop(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_has_the_real_time_after_a_handler_has_blocked_the_loop(
+    loop_name: str, caplog: pytest.LogCaptureFixture
+) -> None:
     """L3: one message, and not one for each second that it could not log."""
 
     async def block(ctx: Ctx, seconds: float) -> None:
@@ -87,14 +92,14 @@ def test_log_has_the_real_time_after_a_handler_has_blocked_the_loop(caplog: pyte
     async def main() -> None:
         async with ActorSystem() as system:
             system.spawn(Behaviors.receive(block), "actor").tell(6.0)
-            await trio.sleep(0.1)
+            await anyio.sleep(0.1)
 
-    run(main)
+    run(main, loop_name)
     (log,) = busy_logs(caplog)
     assert "still busy 6 s after" in log
 
 
-def test_log_names_busy_hooks(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_names_busy_hooks(loop_name: str, caplog: pytest.LogCaptureFixture) -> None:
     """L3."""
 
     async def post_stop(ctx: Ctx) -> None:
@@ -104,12 +109,12 @@ def test_log_names_busy_hooks(caplog: pytest.LogCaptureFixture) -> None:
         async with ActorSystem() as system:
             system.spawn(Behaviors.with_lifecycle(Behaviors.receive(busy), post_stop=post_stop), "actor")
 
-    run(main)
+    run(main, loop_name)
     (log,) = busy_logs(caplog)
     assert "/actor at " in log
 
 
-def test_log_tells_that_an_actor_waits_for_its_store(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_tells_that_an_actor_waits_for_its_store(loop_name: str, caplog: pytest.LogCaptureFixture) -> None:
     class UnavailableStore(MemoryStore):
         async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
             raise ConnectionError
@@ -118,17 +123,17 @@ def test_log_tells_that_an_actor_waits_for_its_store(caplog: pytest.LogCaptureFi
         async with ActorSystem(store=UnavailableStore()) as system:
             behavior = Behaviors.durable_state(initial_state=0, on_command=lambda ctx, state, message: 1, entity_id="ann")
             system.spawn(behavior, "actor")
-            await trio.sleep(0.1)
+            await anyio.sleep(0.1)
 
-    run(main)
+    run(main, loop_name)
     assert busy_logs(caplog)[0].endswith(": /actor waits for its store")
 
 
-def test_log_is_empty_if_all_actors_stop_in_time(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_is_empty_if_all_actors_stop_in_time(loop_name: str, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with ActorSystem() as system:
             system.spawn(Behaviors.receive(busy)).tell(0.9)
-            await trio.sleep(0.01)
+            await anyio.sleep(0.01)
 
-    run(main)
+    run(main, loop_name)
     assert not busy_logs(caplog)

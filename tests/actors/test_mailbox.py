@@ -2,14 +2,16 @@
 
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import wait_all_tasks_blocked
 
 from casty_trio import ActorStopped, ActorSystem, Behavior, Behaviors, Mailbox, MailboxFullError
 from casty_trio.errors import SelfAskError
 from casty_trio.events import DeadLetter
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Gated, Get, Ref, assert_no_message_lost, recorder
+
+pytestmark = pytest.mark.anyio
 
 
 async def spawn_with_full_mailbox(system: ActorSystem, overflow: Any = "drop_new", capacity: int = 2) -> tuple[Gated, Ref]:
@@ -59,7 +61,7 @@ async def test_ended_asks_make_room_in_a_full_mailbox(overflow: Any) -> None:
         ref.tell("in hand")
         await gated.started.wait()
         ref.tell("first")
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(system.ask, ref, Get)
             await wait_all_tasks_blocked()
             nursery.cancel_scope.cancel()
@@ -72,7 +74,7 @@ async def test_ended_asks_make_room_in_a_full_mailbox(overflow: Any) -> None:
 
 async def test_full_mailbox_takes_the_events_about_its_own_ended_asks() -> None:
     """L4: more asks than its capacity have ended, because they return from the stash."""
-    started, gate = trio.Event(), trio.Event()
+    started, gate = anyio.Event(), anyio.Event()
     handled: list[Any] = []
 
     async def receive(ctx: Ctx, message: Any) -> None:
@@ -88,7 +90,7 @@ async def test_full_mailbox_takes_the_events_about_its_own_ended_asks() -> None:
     async with ActorSystem() as system:
         ref = system.spawn(Behaviors.receive(receive), mailbox=Mailbox(1, "drop_oldest"))
         system.event_stream.subscribe(ref, DeadLetter)
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for _ in range(3):
                 nursery.start_soon(system.ask, ref, Get)
                 await wait_all_tasks_blocked()
@@ -121,7 +123,7 @@ async def result_of(value: str) -> str:
 async def test_piped_results_need_no_room_in_the_mailbox() -> None:
     """L7: they are not dropped for newer messages either."""
     received: list[Any] = []
-    gate = trio.Event()
+    gate = anyio.Event()
 
     async def receive(ctx: Ctx, message: Any) -> None:
         received.append(message)
@@ -144,7 +146,7 @@ async def test_piped_results_need_no_room_in_the_mailbox() -> None:
 async def test_piped_results_become_dead_letters_when_their_actor_stops() -> None:
     """L4: like all messages that it has not handled."""
     dead_letters: list[DeadLetter] = []
-    gate = trio.Event()
+    gate = anyio.Event()
 
     async def receive(ctx: Ctx, message: Any) -> Any:
         ctx.pipe_to_self(result_of("unhandled"))
@@ -171,7 +173,7 @@ async def test_waiting_senders_are_served_in_order() -> None:
 
     async with ActorSystem() as system:
         gated, ref = await spawn_with_full_mailbox(system)
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for number in range(10):
                 nursery.start_soon(sender, number)
                 await wait_all_tasks_blocked()
@@ -187,7 +189,7 @@ async def test_waiting_senders_are_served_in_order() -> None:
 
 async def test_cancelled_send_delivers_nothing() -> None:
     """L4: the other waiting senders keep their order."""
-    scopes = [trio.CancelScope() for _ in range(5)]
+    scopes = [anyio.CancelScope() for _ in range(5)]
 
     async def sender(number: int) -> None:
         with scopes[number]:
@@ -195,7 +197,7 @@ async def test_cancelled_send_delivers_nothing() -> None:
 
     async with ActorSystem() as system:
         gated, ref = await spawn_with_full_mailbox(system)
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for number in range(5):
                 nursery.start_soon(sender, number)
                 await wait_all_tasks_blocked()
@@ -214,7 +216,7 @@ async def test_send_is_a_checkpoint_before_it_sends(bounded: bool) -> None:
     received: list[Any] = []
     async with ActorSystem() as system:
         ref = system.spawn(recorder(received), mailbox=Mailbox(5) if bounded else None)
-        with trio.CancelScope() as scope:
+        with anyio.CancelScope() as scope:
             scope.cancel()
             await ref.send("never")
         await ref.send("sent")
@@ -229,7 +231,7 @@ async def test_messages_of_waiting_senders_become_dead_letters_at_stop() -> None
     async with ActorSystem() as system:
         system.event_stream.subscribe(system.spawn(recorder(dead_letters)), DeadLetter)
         gated, ref = await spawn_with_full_mailbox(system)
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for number in range(3):
                 nursery.start_soon(ref.send, f"sent {number}")
                 await wait_all_tasks_blocked()
@@ -258,7 +260,7 @@ async def test_capacity_holds_for_senders_that_send_again_at_once() -> None:
 
     async with ActorSystem() as system:
         ref = system.spawn(Behaviors.receive(receive), mailbox=Mailbox(3))
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for sender_id in range(5):
                 nursery.start_soon(sender, sender_id)
         await wait_all_tasks_blocked()
@@ -270,7 +272,7 @@ async def test_capacity_holds_for_senders_that_send_again_at_once() -> None:
 @pytest.mark.parametrize("nested", [False, True])
 async def test_actor_does_not_wait_for_room_in_its_own_mailbox(nested: bool) -> None:
     """L1: it would wait for ever, also in a nursery of its handler."""
-    raised = trio.Event()
+    raised = anyio.Event()
 
     async def send_to_itself(ctx: Ctx) -> None:
         await ctx.self.send("fits")
@@ -280,7 +282,7 @@ async def test_actor_does_not_wait_for_room_in_its_own_mailbox(nested: bool) -> 
 
     async def receive(ctx: Ctx, message: str) -> None:
         if message == "go":
-            async with trio.open_nursery() as nursery:
+            async with anyio.create_task_group() as nursery:
                 if nested:
                     nursery.start_soon(send_to_itself, ctx)
                 else:
@@ -288,7 +290,7 @@ async def test_actor_does_not_wait_for_room_in_its_own_mailbox(nested: bool) -> 
 
     async with ActorSystem() as system:
         system.spawn(Behaviors.receive(receive), mailbox=Mailbox(1)).tell("go")
-        with trio.fail_after(5):
+        with anyio.fail_after(5):
             await raised.wait()
 
 
@@ -336,7 +338,7 @@ class Stashing:
     """Stashes all messages until "open" arrives, then handles each of them after `gate` is set."""
 
     def __init__(self) -> None:
-        self.gate = trio.Event()
+        self.gate = anyio.Event()
         self.handled = list[Any]()
         self.behavior: Behavior[Any] = Behaviors.receive(self._stash)
 
@@ -387,17 +389,22 @@ async def test_senders_wait_while_unstashed_messages_exceed_the_capacity(overflo
     """L4: then they are admitted one by one, in order, and never above the capacity."""
     async with ActorSystem() as system:
         stashing, ref = await spawn_with_unstashed_messages(system, overflow)
-        queued_counts = list[int]()
-        async with trio.open_nursery() as nursery:
+        queued_counts, admitted = list[int](), list[str]()
+
+        async def send(message: str) -> None:
+            await ref.send(message)
+            admitted.append(message)
+
+        async with anyio.create_task_group() as nursery:
             for message in "abcde":
-                nursery.start_soon(ref.send, message)
+                nursery.start_soon(send, message)
                 await wait_all_tasks_blocked()
             assert ref.cell.queued == 4
-            assert len(nursery.child_tasks) == 5
+            assert not admitted
             stashing.gate.set()
-            while nursery.child_tasks:
-                await trio.lowlevel.checkpoint()
-                if len(nursery.child_tasks) < 5:  # a sender has been admitted
+            while len(admitted) < 5:
+                await anyio.lowlevel.checkpoint()
+                if admitted:
                     queued_counts.append(ref.cell.queued)
         await wait_all_tasks_blocked()
         assert stashing.handled == [0, 1, 2, 3, 4, *"abcde"]

@@ -8,10 +8,10 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any
 
+import anyio
 import pytest
-import trio
+from anyio.abc import TaskGroup
 from hypothesis import given, strategies as st
-from trio.testing import wait_all_tasks_blocked
 
 from casty_trio import (
     ActorStopped,
@@ -26,8 +26,12 @@ from casty_trio import (
 from casty_trio.actors.ask import AskSlot
 from casty_trio.errors import SystemClosedError
 from casty_trio.events import ActorStarted, DeadLetter
-from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, counter, recorder, run, running_tasks
+from casty_trio.testing import wait_all_tasks_blocked
+from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, counter, recorder
+from tests.event_loops import run, running_tasks
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 ACTORS = 4
 
@@ -66,12 +70,12 @@ def command_actor(behaves_async: bool) -> Behavior[Any]:
     async def receive(ctx: Ctx, message: Any) -> Any:
         match message[0]:
             case "wait":
-                await trio.sleep(0.5)
+                await anyio.sleep(0.5)
             case "hang":
-                await trio.sleep_forever()
+                await anyio.sleep_forever()
             case "shield":
-                with trio.CancelScope(shield=True):
-                    await trio.sleep(1)
+                with anyio.CancelScope(shield=True):
+                    await anyio.sleep(1)
             case _:
                 pass
         return execute(ctx, message)
@@ -82,7 +86,7 @@ def command_actor(behaves_async: bool) -> Behavior[Any]:
 class Program:
     """Executes steps on several actors, and counts its messages and asks."""
 
-    def __init__(self, system: ActorSystem, kinds: list[tuple[Mailbox | None, bool]], tasks: trio.Nursery) -> None:
+    def __init__(self, system: ActorSystem, kinds: list[tuple[Mailbox | None, bool]], tasks: TaskGroup) -> None:
         self.system = system
         self.kinds = kinds
         self.tasks = tasks
@@ -113,10 +117,10 @@ class Program:
                 if self.system.lookup(ref.path) is None:
                     self.refs[index] = self.spawn(index)
             case "sleep":
-                await trio.sleep(0.4)
+                await anyio.sleep(0.4)
             case _:
                 assert_no_message_lost(self.system.statistics())
-                await trio.lowlevel.checkpoint()
+                await anyio.lowlevel.checkpoint()
 
     def tell(self, ref: Ref, command: str) -> None:
         """Tell a command. A rejected message counts as accepted too, because it becomes a dead letter."""
@@ -126,7 +130,7 @@ class Program:
 
     async def send(self, ref: Ref, command: str, time_limit: float) -> None:
         """Send a command, and count it when `send` returns."""
-        with trio.move_on_after(time_limit):
+        with anyio.move_on_after(time_limit):
             await ref.send((command, None))
             self.accepted += 1
 
@@ -135,7 +139,7 @@ class Program:
         self.started_asks += 1
         self.accepted += 1
         try:
-            with trio.move_on_after(time_limit):
+            with anyio.move_on_after(time_limit):
                 await self.system.ask(ref, lambda reply_to: (command, reply_to), timeout=3)
         except AskError:
             pass
@@ -148,20 +152,20 @@ class Program:
     st.booleans(),
 )
 def test_accepted_messages_are_handled_or_become_dead_letters(
-    kinds: list[tuple[Mailbox | None, bool]], steps: list[tuple[str, int, str]], stop_at_once: bool
+    loop_name: str, kinds: list[tuple[Mailbox | None, bool]], steps: list[tuple[str, int, str]], stop_at_once: bool
 ) -> None:
     """L3, L4, L5: sent == handled + dead + queued at all times; all asks end, and no task remains."""
 
     async def main() -> None:
         before, dead_letters = running_tasks(), list[DeadLetter]()
-        async with trio.open_nursery() as tasks, ActorSystem() as system:
+        async with anyio.create_task_group() as tasks, ActorSystem() as system:
             dead_letter_recorder = system.spawn(recorder(dead_letters), "dead-letters")
             system.event_stream.subscribe(dead_letter_recorder, DeadLetter)
             program = Program(system, kinds, tasks)
             for step in steps:
                 await program.step(*step)
             if not stop_at_once:
-                await trio.sleep(10)
+                await anyio.sleep(10)
                 await wait_all_tasks_blocked()
                 counts = system.statistics()
                 assert_no_message_lost(counts)
@@ -175,7 +179,7 @@ def test_accepted_messages_are_handled_or_become_dead_letters(
         assert_no_message_lost(final)
         assert running_tasks() == before
 
-    run(main)
+    run(main, loop_name)
 
 
 # --- Trees ------------------------------------------------------------------------------------------------------------
@@ -194,9 +198,9 @@ def tree_of_actors(children: tuple[Any, ...], refs: list[Ref]) -> Behavior[Any]:
             case "fail":
                 raise ValueError(ctx.self.path)
             case "hang":
-                await trio.sleep_forever()
+                await anyio.sleep_forever()
             case "slow":
-                await trio.sleep(1)
+                await anyio.sleep(1)
             case "end":
                 return Behaviors.stopped()
             case _:
@@ -223,13 +227,13 @@ def record_starts_and_stops(system: ActorSystem, events: list[tuple[str, Ref]]) 
     runtime_of(system).publish = record  # type: ignore[method-assign] # replaced for the test
 
 
-async def execute_actions(system: ActorSystem, refs: list[Ref], actions: list[tuple[str, int]], tasks: trio.Nursery) -> None:
+async def execute_actions(system: ActorSystem, refs: list[Ref], actions: list[tuple[str, int]], tasks: TaskGroup) -> None:
     """Apply random actions to random actors of the tree."""
     for action, number in actions:
         ref = refs[number % len(refs)]
         match action:
             case "sleep":
-                await trio.sleep(number / 100)
+                await anyio.sleep(number / 100)
             case "stop":
                 tasks.start_soon(functools.partial(system.stop, ref, grace=0.5))
             case _:
@@ -255,7 +259,7 @@ def check_order(events: list[tuple[str, Ref]]) -> None:
 @pytest.mark.parametrize("ending", ["normal", "raise", "cancel"])
 @given(tree=TREE, actions=ACTIONS, wait_for_start=st.booleans())
 def test_children_stop_before_their_parents(
-    ending: str, tree: tuple[Any, ...], actions: list[tuple[str, int]], wait_for_start: bool
+    loop_name: str, ending: str, tree: tuple[Any, ...], actions: list[tuple[str, int]], wait_for_start: bool
 ) -> None:
     """L3, L9: in random trees with random stops, failures and handlers that hang."""
     events: list[tuple[str, Ref]] = []
@@ -265,8 +269,8 @@ def test_children_stop_before_their_parents(
         system = ActorSystem()
         record_starts_and_stops(system, events)
         before = running_tasks()
-        with suppress_group(KeyError), trio.CancelScope() as scope:
-            async with trio.open_nursery() as tasks, system:
+        with suppress_group(KeyError), anyio.CancelScope() as scope:
+            async with anyio.create_task_group() as tasks, system:
                 refs.append(system.spawn(tree_of_actors(tree, refs), "top"))
                 if wait_for_start:
                     await wait_all_tasks_blocked()
@@ -279,7 +283,7 @@ def test_children_stop_before_their_parents(
         assert_no_message_lost(system.statistics())
         assert system.statistics().actors == 0
 
-    run(main)
+    run(main, loop_name)
     check_order(events)
 
 
@@ -304,11 +308,11 @@ async def test_statistics_add_up_at_every_checkpoint() -> None:
         ref.tell(2)
         counts = system.statistics()
         assert (counts.sent, counts.handled, counts.queued) == (2, 0, 2)
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(system.stop, ref)
             for _ in range(5):
                 assert_no_message_lost(system.statistics())
-                await trio.lowlevel.checkpoint()
+                await anyio.lowlevel.checkpoint()
         assert_no_message_lost(system.statistics())
 
 
@@ -335,7 +339,7 @@ async def test_statistics_include_stopped_actors_and_descendants() -> None:
 async def test_repeated_ask_that_an_actor_refuses_is_a_dead_letter() -> None:
     async with ActorSystem() as system:
         ref: Any = system.spawn(counter())
-        slot = AskSlot(runtime_of(system), ref, 5.0, trio.current_time())
+        slot = AskSlot(runtime_of(system), ref, 5.0, anyio.current_time())
         slot.repeated = 1
         ref.deliver(Get(slot), slot)
         await wait_all_tasks_blocked()

@@ -4,15 +4,18 @@ import functools
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from typing import Any
 
+import anyio
 import pytest
-import trio
 from hypothesis import given, strategies as st
-from trio.testing import wait_all_tasks_blocked
 
 from casty_trio import ActorFailedError, ActorSystem, Behavior, Behaviors, UsageError
 from casty_trio.events import ActorFailed, ActorStarted
 from casty_trio.settings import ActorSettings
-from tests.actors.helpers import Ctx, Get, Ref, async_counter, counter, recorder, run, running_tasks
+from casty_trio.testing import wait_all_tasks_blocked
+from tests.actors.helpers import Ctx, Get, Ref, async_counter, counter, recorder
+from tests.event_loops import run, running_tasks
+
+pytestmark = pytest.mark.anyio
 
 BATCH = ActorSettings().batch
 
@@ -41,7 +44,7 @@ async def test_messages_of_each_sender_are_handled_in_order() -> None:
 
     async with ActorSystem() as system:
         ref = system.spawn(recorder(received))
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for sender_id in range(7):
                 nursery.start_soon(sender, sender_id, ref)
         await wait_all_tasks_blocked()
@@ -59,7 +62,7 @@ async def test_actor_handles_one_message_at_a_time() -> None:
         running += 1
         max_running = max(max_running, running)
         for _ in range(message):
-            await trio.lowlevel.checkpoint()
+            await anyio.lowlevel.checkpoint()
         running -= 1
 
     async with ActorSystem() as system:
@@ -85,7 +88,7 @@ async def test_actor_that_always_has_messages_lets_others_run() -> None:
     async with ActorSystem() as system:
         system.spawn(Behaviors.receive(repeat)).tell(1)
         for _ in range(20):
-            await trio.lowlevel.checkpoint()
+            await anyio.lowlevel.checkpoint()
         assert 0 < handled < most
 
 
@@ -96,7 +99,7 @@ class CustomAwaitable:
         self._value = value
 
     def __await__(self) -> Generator[Any, Any, Any]:
-        yield from trio.lowlevel.checkpoint().__await__()  # noqa: ASYNC105 - `yield from` awaits it
+        yield from anyio.lowlevel.checkpoint().__await__()
         return self._value
 
 
@@ -112,7 +115,7 @@ class CallableHandler:
 
 
 async def handle_with_tag(tag: str, received: list[Any], ctx: Ctx, message: Any) -> None:
-    await trio.lowlevel.checkpoint()
+    await anyio.lowlevel.checkpoint()
     received.append(message)
 
 
@@ -148,7 +151,7 @@ async def test_any_callable_can_be_a_handler(kind: str) -> None:
 
 
 @given(st.lists(st.sampled_from(["plain", "async", "waits", "setup", "async setup"]), max_size=200))
-def test_kind_of_behaviour_can_change_with_every_message(kinds: list[str]) -> None:
+def test_kind_of_behaviour_can_change_with_every_message(loop_name: str, kinds: list[str]) -> None:
     """L1: order is kept when plain handlers, async handlers and setups follow each other."""
 
     async def program() -> list[int]:
@@ -163,11 +166,11 @@ def test_kind_of_behaviour_can_change_with_every_message(kinds: list[str]) -> No
 
             async def waits(ctx: Ctx, message: int) -> Behavior[Any]:
                 if kind == "waits":
-                    await trio.sleep(1)
+                    await anyio.sleep(1)
                 return plain(ctx, message)
 
             async def async_setup(ctx: Ctx) -> Behavior[Any]:
-                await trio.lowlevel.checkpoint()
+                await anyio.lowlevel.checkpoint()
                 return Behaviors.receive(waits)
 
             match kind:
@@ -182,10 +185,10 @@ def test_kind_of_behaviour_can_change_with_every_message(kinds: list[str]) -> No
             ref = system.spawn(become(0))
             for number in range(len(kinds)):
                 ref.tell(number)
-            await trio.sleep(len(kinds) + 1)
+            await anyio.sleep(len(kinds) + 1)
         return received
 
-    assert run(program) == list(range(len(kinds)))
+    assert run(program, loop_name) == list(range(len(kinds)))
 
 
 async def test_setup_runs_in_the_actor_before_the_first_message() -> None:
@@ -194,7 +197,7 @@ async def test_setup_runs_in_the_actor_before_the_first_message() -> None:
 
     async def outer(ctx: Ctx) -> Behavior[Any]:
         log.append(("outer", ctx.self.path))
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
         return Behaviors.setup(inner)
 
     def inner(ctx: Ctx) -> Behavior[Any]:
@@ -211,7 +214,7 @@ async def test_setup_runs_in_the_actor_before_the_first_message() -> None:
 
 @pytest.mark.parametrize("kind", ["plain", "async"])
 async def test_started_is_published_after_setup(kind: str) -> None:
-    gate, received = trio.Event(), list[Any]()
+    gate, received = anyio.Event(), list[Any]()
 
     async def async_setup(ctx: Ctx) -> Behavior[Any]:
         await gate.wait()
@@ -239,7 +242,7 @@ async def test_failure_in_setup_stops_the_actor(kind: str) -> None:
     boom, events = ValueError("boom"), list[Any]()
 
     async def async_setup(ctx: Ctx) -> Behavior[Any]:
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
         raise boom
 
     def plain_setup(ctx: Ctx) -> Behavior[Any]:

@@ -12,6 +12,8 @@ import pytest
 from casty_trio import ActorSystem, Behaviors
 from casty_trio.actors.message_size import estimate_size
 
+pytestmark = pytest.mark.anyio
+
 
 @dataclass
 class Plain:

@@ -4,16 +4,19 @@ import math
 from collections.abc import Callable
 from typing import Any, cast
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorSystem, Behavior, Behaviors, UsageError
 from casty_trio.errors import SettingsError, SystemClosedError
 from casty_trio.events import ActorFailed, DeadLetter
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, recorder, silent
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, parent, scripted_actor, supervised
 from tests.internals import event_subscribers_of
+
+pytestmark = pytest.mark.anyio
 
 # --- Times (tests/test_arguments.py has the invalid values of each argument) ---------------------------------------------
 
@@ -68,7 +71,7 @@ async def test_background_task_without_a_coroutine_fails_with_the_name_of_its_fu
 
 async def run_in_nursery(wait: Callable[[], Any]) -> None:
     """Call the function in a child task, and wait for it."""
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as nursery:
         nursery.start_soon(wait)
 
 

@@ -7,12 +7,14 @@ from typing import Any
 
 import pytest
 import trio
-from trio.testing import wait_all_tasks_blocked
 
 from casty_trio import ActorAddress, ActorContext, ActorRef, ActorSystem, Behaviors, Mailbox
 from casty_trio.events import DeadLetter
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Get, assert_no_message_lost, counter, recorder
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 
 @pytest.mark.parametrize("mailbox", [None, Mailbox(5)])

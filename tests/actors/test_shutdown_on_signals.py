@@ -10,14 +10,18 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorSystem, UsageError, shutdown_on_signals
 from casty_trio.errors import SettingsError, SystemClosedError
-from casty_trio.testing import Simulation, simulate
-from tests.actors.helpers import hung, running_tasks
+from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
+from tests.actors.helpers import hung
+from tests.event_loops import running_tasks
+
+pytestmark = pytest.mark.anyio
 
 ROOT = Path(__file__).parents[2]
 
@@ -54,7 +58,7 @@ async def running_program(hook_duration: float) -> AsyncIterator[tuple[trio.Proc
     process = await trio.lowlevel.open_process(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, cwd=ROOT)
     output = OutputLines(process)
     try:
-        with trio.fail_after(50):
+        with anyio.fail_after(50):
             assert await output.line() == "ready"
             yield process, output
     finally:
@@ -113,16 +117,16 @@ async def test_signal_cancels_the_body_but_not_the_actors(autojump_clock: MockCl
         await wait_all_tasks_blocked()
         async with shutdown_on_signals(system, signal.SIGUSR1) as scope:
             signal.raise_signal(signal.SIGUSR1)
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
         assert scope.received is signal.SIGUSR1
-    assert trio.current_time() == 5.0
+    assert anyio.current_time() == 5.0
 
 
 async def test_ctrl_break_stops_a_system_on_windows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(signal, "SIGBREAK", signal.SIGUSR1, raising=False)
     async with ActorSystem() as system, shutdown_on_signals(system) as scope:
         signal.raise_signal(signal.SIGUSR1)
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
     assert scope.received is signal.SIGUSR1
 
 
@@ -134,7 +138,7 @@ async def test_first_signal_during_the_shutdown_changes_nothing(autojump_clock: 
         async with shutdown_on_signals(system, signal.SIGUSR1) as scope:
             pass
     assert scope.received is signal.SIGUSR1
-    assert trio.current_time() == 5.0
+    assert anyio.current_time() == 5.0
 
 
 async def test_exception_of_the_body_is_raised_unchanged() -> None:
@@ -168,7 +172,7 @@ async def test_misuse_raises_an_error() -> None:
 def test_simulation_ignores_signals() -> None:
     async def scenario(sim: Simulation) -> None:
         async with ActorSystem(env=sim.env("host")) as system, shutdown_on_signals(system) as scope:
-            await trio.sleep(100)
+            await anyio.sleep(100)
         assert scope.received is None
 
     assert simulate(scenario, 1).seconds == 100
@@ -188,7 +192,7 @@ def test_ctrl_c_during_the_grace_period_cancels_the_actors(caplog: pytest.LogCap
     end_times = list[float]()
 
     async def press_ctrl_c() -> None:
-        await trio.sleep(0.5)  # before the system logs busy actors
+        await anyio.sleep(0.5)  # before the system logs busy actors
         signal.raise_signal(signal.SIGINT)  # Trio raises it in the main task, not in system tasks
 
     async def main() -> None:
@@ -198,7 +202,7 @@ def test_ctrl_c_during_the_grace_period_cancels_the_actors(caplog: pytest.LogCap
                 await wait_all_tasks_blocked()
                 trio.lowlevel.spawn_system_task(press_ctrl_c)
         finally:
-            end_times.append(trio.current_time())
+            end_times.append(anyio.current_time())
 
     with pytest.raises(KeyboardInterrupt):
         trio.run(main, clock=MockClock(autojump_threshold=0))

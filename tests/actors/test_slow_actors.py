@@ -6,17 +6,21 @@ import inspect
 import logging
 from typing import Any
 
+import anyio
 import pytest
 import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, AskTimeoutError, Behavior, Behaviors, OneForOneStrategy
 from casty_trio.events import ActorFailed
 from casty_trio.settings import ActorSettings
+from casty_trio.testing import wait_all_tasks_blocked
+
+pytestmark = pytest.mark.anyio
 
 
 async def call_service(seconds: float) -> None:
-    await trio.sleep(seconds)
+    await anyio.sleep(seconds)
 
 
 async def work(ctx: ActorContext[float], seconds: float) -> None:
@@ -39,7 +43,7 @@ async def test_slow_handler_is_logged_with_its_actor_and_its_line(
         ref = system.spawn(Behaviors.receive(work), "worker")
         for seconds in (3.0, 12.0, 0.0, 0.0):
             ref.tell(seconds)
-        await trio.sleep(60)
+        await anyio.sleep(60)
     place = f"at {last_line(call_service)}, called from {last_line(work)}"
     assert warnings(caplog) == [f"app: /worker has been handling one message for 10 s ({place}): 2 messages wait"]
 
@@ -65,7 +69,7 @@ async def test_actor_that_is_always_busy_with_quick_handlers_is_not_logged(
         ref = system.spawn(Behaviors.receive(work), "worker")
         for _ in range(40):
             ref.tell(9.0)
-        await trio.sleep(400)
+        await anyio.sleep(400)
     assert warnings(caplog) == []
 
 
@@ -74,7 +78,7 @@ async def test_handler_that_never_ends_leaves_no_deadline_behind(
 ) -> None:
     async with ActorSystem("app", settings=ActorSettings(grace=0)) as system:
         system.spawn(Behaviors.receive(work), "worker").tell(float("inf"))
-        await trio.sleep(20_000)
+        await anyio.sleep(20_000)
         await wait_all_tasks_blocked()
         assert trio.lowlevel.current_statistics().seconds_to_next_deadline == float("inf")
     assert [line.split()[8] for line in warnings(caplog)] == ["10", "100", "1000", "10000"]
@@ -90,7 +94,7 @@ async def test_many_slow_actors_of_one_parent_cause_few_lines(
 
     async with ActorSystem("app") as system:
         system.spawn(Behaviors.setup(parent), "pool")
-        await trio.sleep(100)
+        await anyio.sleep(100)
         assert warnings(caplog)[5:] == ["app: 195 more slow handlers of /pool were not logged"]
 
 
@@ -103,7 +107,7 @@ async def test_mailbox_is_logged_if_it_keeps_growing(
         for _ in range(3):
             for _ in range(1_100):
                 ref.tell(seconds)
-            await trio.sleep(6)
+            await anyio.sleep(6)
     assert ["/worker does not keep up with its mailbox" in line for line in warnings(caplog)] == [True] * is_logged
 
 
@@ -123,7 +127,7 @@ async def test_repeated_failures_are_logged_five_times_a_minute_and_then_counted
             for _ in range(50):
                 ref.tell(ValueError())
             ref.tell(KeyError())
-            await trio.sleep(70)
+            await anyio.sleep(70)
     logged = [type(record.exc_info[1]) for record in caplog.records if record.exc_info]
     assert logged == [*[ValueError] * 5, KeyError] * 2
     assert warnings(caplog) == [f"app: 45 more failures of /worker with ValueError at {last_line(fail)} were not logged"] * 2

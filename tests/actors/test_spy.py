@@ -2,14 +2,17 @@
 
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorFailedError, Behavior, Behaviors, Mailbox, OneForOneStrategy, Terminated
 from casty_trio.events import ActorFailed, SpyEvent
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, async_counter, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor
+
+pytestmark = pytest.mark.anyio
 
 
 @pytest.mark.parametrize("make", [counter, async_counter])
@@ -20,7 +23,7 @@ async def test_observer_gets_each_message_before_it_is_handled(make: Any, autoju
         observer = system.spawn(recorder(spy_events))
         behavior = Behaviors.supervise(Behaviors.spy(make(), observer), OneForOneStrategy())
         ref = system.spawn(behavior, "worker")
-        await trio.sleep(3)
+        await anyio.sleep(3)
         failing = Fail(Boom())
         ref.tell(1)
         with pytest.raises(ActorFailedError):
@@ -41,7 +44,7 @@ async def test_observer_gets_signals_timers_and_adapted_messages(autojump_clock:
         ref.tell(lambda ctx: ctx.watch(target))
         ref.tell(lambda ctx: ctx.timers.once("t", 1, "tick"))
         ref.tell(lambda ctx: ctx.adapter(str).tell(7))
-        await trio.sleep(2)
+        await anyio.sleep(2)
         await system.stop(target)
         await wait_all_tasks_blocked()
         assert [event.event for event in spy_events[3:]] == ["7", "tick", Terminated(target)]

@@ -2,9 +2,9 @@
 
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorFailedError,
@@ -19,8 +19,11 @@ from casty_trio import (
 from casty_trio.errors import StashFullError
 from casty_trio.events import ActorFailed, DeadLetter
 from casty_trio.settings import ActorSettings
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, assert_no_message_lost, counter
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor
+
+pytestmark = pytest.mark.anyio
 
 
 def stashing_actor(log: Log, *, waits: bool = False) -> Behavior[Any]:
@@ -46,7 +49,7 @@ def stashing_actor(log: Log, *, waits: bool = False) -> Behavior[Any]:
         return None
 
     async def stash_async(ctx: Ctx, message: Any) -> Any:
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
         return stash(ctx, message)
 
     return Behaviors.receive(stash_async if waits else stash)
@@ -83,10 +86,10 @@ async def test_stashed_asks_keep_their_deadlines(autojump_clock: MockClock) -> N
         async def ask(tag: str, timeout: float) -> None:
             answers.append(await system.ask_or_none(ref, lambda reply_to: Get(reply_to, tag), timeout=timeout))
 
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(ask, "short", 1)
             nursery.start_soon(ask, "long", 100)
-            await trio.sleep(2)
+            await anyio.sleep(2)
             assert answers == [None]
             ref.tell("open")
         assert answers == [None, ("long", 100.0)]
@@ -99,7 +102,7 @@ async def test_stashed_messages_become_dead_letters_at_the_end(end: Any) -> None
     async with checked_system() as system:
         dead_letters = collect_events(system, DeadLetter)
         ref = system.spawn(stashing_actor([]))
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
 
             async def ask() -> None:
                 with pytest.raises(ActorStoppedError):
@@ -192,7 +195,7 @@ async def test_message_that_is_answered_and_stashed_is_handled_again(answers_fir
         return Behaviors.receive(lambda ctx, message: log.append(message.tag))
 
     async def receive_async(ctx: Ctx, message: Any) -> Behavior[Any]:
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
         return receive(ctx, message)
 
     async with checked_system() as system:
@@ -269,7 +272,7 @@ async def test_counts_add_up_for_every_kind_of_stashed_message(autojump_clock: M
         ref.tell(lambda ctx: ctx.watch(target))
         ref.tell(lambda ctx: ctx.adapter(str).tell(7))
         ref.tell(lambda ctx: ctx.timers.once("t", 1, "tick"))
-        await trio.sleep(2)
+        await anyio.sleep(2)
         await system.stop(target)
         await wait_all_tasks_blocked()
         assert_no_message_lost(system.statistics())
@@ -283,11 +286,11 @@ async def test_unstashing_from_a_background_task_wakes_the_actor() -> None:
     """L4: no further message is needed."""
     log: Log = []
 
-    async def unstash_later(ctx: Ctx, gate: trio.Event) -> None:
+    async def unstash_later(ctx: Ctx, gate: anyio.Event) -> None:
         await gate.wait()
         ctx.stash.unstash_all()
 
-    gate = trio.Event()
+    gate = anyio.Event()
     async with checked_system() as system:
         ref = system.spawn(scripted_actor(log))
         ref.tell(lambda ctx: ctx.stash.add("stashed"))

@@ -5,9 +5,9 @@ import math
 from contextlib import nullcontext
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorStopped,
@@ -21,8 +21,11 @@ from casty_trio import (
 )
 from casty_trio.errors import InvalidNameError, NameInUseError, SystemClosedError
 from casty_trio.events import ActorFailed, DeadLetter
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Gated, Get, Ref, ask_into, assert_no_message_lost, counter, hung, recorder, silent
 from tests.actors.supervised_actors import collect_events
+
+pytestmark = pytest.mark.anyio
 
 
 @pytest.mark.parametrize("mailbox", [None, Mailbox(1_000), Mailbox(1_000, overflow="drop_oldest")])
@@ -35,7 +38,7 @@ async def test_stop_comes_before_queued_messages(mailbox: Mailbox | None) -> Non
         await gated.started.wait()
         for number in range(1_000):
             ref.tell(number)
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(system.stop, ref)
             await wait_all_tasks_blocked()
             gated.gate.set()
@@ -53,7 +56,7 @@ async def test_full_mailbox_does_not_drop_a_stop(overflow: Any, first: str) -> N
         ref = system.spawn(gated.behavior, mailbox=Mailbox(1, overflow=overflow))
         ref.tell("current")
         await gated.started.wait()
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             if first == "message":
                 ref.tell("queued")
             nursery.start_soon(system.stop, ref)
@@ -94,14 +97,14 @@ async def test_setup_that_hangs_is_cancelled_after_the_grace(autojump_clock: Moc
     """L7."""
 
     async def setup(ctx: Ctx) -> Behavior[Any]:
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
         return counter()
 
     async with ActorSystem() as system:
         ref = system.spawn(Behaviors.setup(setup))
         await wait_all_tasks_blocked()
         await system.stop(ref, grace=3)
-        assert trio.current_time() == 3
+        assert anyio.current_time() == 3
 
 
 async def test_message_whose_handler_is_cancelled_becomes_a_dead_letter(autojump_clock: MockClock) -> None:
@@ -123,7 +126,7 @@ async def test_stashed_message_whose_handler_is_cancelled_becomes_one_dead_lette
 
     async def stash(ctx: Ctx, message: Any) -> None:
         ctx.stash.add(message)
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
     async with ActorSystem() as system:
         letters = collect_events(system, DeadLetter)
@@ -142,11 +145,11 @@ async def test_shortest_grace_of_several_stops_applies(grace: float, autojump_cl
         ref = system.spawn(hung())
         ref.tell("hang")
         await wait_all_tasks_blocked()
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(lambda: system.stop(ref, grace=math.inf))
             nursery.start_soon(lambda: system.stop(ref, grace=50))
             nursery.start_soon(lambda: system.stop(ref, grace=grace))
-        assert trio.current_time() == grace
+        assert anyio.current_time() == grace
         await system.stop(ref)
         await system.wait_stopped(ref)
 
@@ -161,21 +164,21 @@ async def test_children_share_the_grace_of_their_parent(
         for name in ("a", "b"):
             middle = Behaviors.setup(lambda ctx: recorder([ctx.spawn(hung(), "leaf").tell("hang")]))
             ctx.spawn(hung() if name == "a" else middle, name).tell("hang")
-        await trio.sleep(handler_duration)
+        await anyio.sleep(handler_duration)
 
     async with ActorSystem() as system:
         ref = system.spawn(Behaviors.receive(receive), "top")
         ref.tell("begin")
         await wait_all_tasks_blocked()
-        start = trio.current_time()
+        start = anyio.current_time()
         await system.stop(ref)
-        assert trio.current_time() == start + stop_duration
+        assert anyio.current_time() == start + stop_duration
 
 
 @pytest.mark.parametrize("asks_before_the_stop", [True, False])
 async def test_stopping_actor_keeps_no_asker_waiting(asks_before_the_stop: bool, autojump_clock: MockClock) -> None:
     """L5: it handles no more messages, but waits for its children. Here, one of them asks it."""
-    gated, waits_for_child, answers = Gated(), trio.Event(), list[Any]()
+    gated, waits_for_child, answers = Gated(), anyio.Event(), list[Any]()
 
     async def ask_parent(ctx: Ctx, message: Any) -> None:
         if not asks_before_the_stop:
@@ -186,7 +189,7 @@ async def test_stopping_actor_keeps_no_asker_waiting(asks_before_the_stop: bool,
         ctx.spawn(Behaviors.receive(ask_parent)).tell("ask")
         return gated.behavior
 
-    async with ActorSystem() as system, trio.open_nursery() as nursery:
+    async with ActorSystem() as system, anyio.create_task_group() as nursery:
         parent = system.spawn(Behaviors.setup(setup), "parent")
         parent.tell("current")
         await wait_all_tasks_blocked()
@@ -197,7 +200,7 @@ async def test_stopping_actor_keeps_no_asker_waiting(asks_before_the_stop: bool,
         waits_for_child.set()
         await system.wait_stopped(parent)
         assert isinstance(answers[0], ActorStoppedError)
-        assert trio.current_time() == 0
+        assert anyio.current_time() == 0
         assert_no_message_lost(system.statistics())
 
 
@@ -206,11 +209,11 @@ async def test_ask_whose_handler_is_cancelled_does_not_wait_for_the_hooks(autoju
     answers: list[Any] = []
 
     async def close(ctx: Ctx) -> None:
-        await trio.sleep(0.5)
+        await anyio.sleep(0.5)
         assert isinstance(answers[0], ActorStoppedError)
         answers.append("closed")
 
-    async with ActorSystem() as system, trio.open_nursery() as nursery:
+    async with ActorSystem() as system, anyio.create_task_group() as nursery:
         ref = system.spawn(Behaviors.with_lifecycle(hung(), post_stop=close))
         nursery.start_soon(ask_into, answers, system, ref)
         await wait_all_tasks_blocked()
@@ -225,7 +228,7 @@ async def test_actor_stops_even_if_the_call_of_stop_is_cancelled() -> None:
         ref = system.spawn(gated.behavior, "worker")
         ref.tell("current")
         await gated.started.wait()
-        with trio.CancelScope() as scope:
+        with anyio.CancelScope() as scope:
             scope.cancel()
             await system.stop(ref)
         gated.gate.set()
@@ -331,7 +334,7 @@ async def test_name_is_in_use_until_its_actor_has_stopped() -> None:
             system.spawn(counter(), "name")
         ref.tell("current")
         await gated.started.wait()
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(system.stop, ref)
             await wait_all_tasks_blocked()
             with pytest.raises(NameInUseError, match="/name is still stopping"):
@@ -471,13 +474,13 @@ async def test_spawn_fails_while_the_system_stops() -> None:
         except SystemClosedError as error:
             errors.append(error)
 
-    async with trio.open_nursery() as nursery, ActorSystem() as system:
+    async with anyio.create_task_group() as nursery, ActorSystem() as system:
         system.spawn(Behaviors.receive(receive)).tell("go")
         await gated.started.wait()
         nursery.start_soon(open_when_blocked, gated.gate)
     assert len(errors) == 3
 
 
-async def open_when_blocked(gate: trio.Event) -> None:
+async def open_when_blocked(gate: anyio.Event) -> None:
     await wait_all_tasks_blocked()
     gate.set()

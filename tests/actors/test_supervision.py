@@ -3,9 +3,9 @@
 from itertools import pairwise, permutations
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorFailedError,
@@ -21,8 +21,11 @@ from casty_trio import (
     SupervisionStrategy,
 )
 from casty_trio.events import ActorFailed, ActorRestarted
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, ask_into, async_counter, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, always, checked_system, collect_events, supervised, with_hooks
+
+pytestmark = pytest.mark.anyio
 
 # --- One actor --------------------------------------------------------------------------------------------------------
 
@@ -86,7 +89,7 @@ async def test_queued_messages_and_asks_survive_a_restart(autojump_clock: MockCl
         ref.tell(5)
         total: int = await system.ask(ref, Get)
         assert total == 5
-        assert trio.current_time() == 1.0
+        assert anyio.current_time() == 1.0
 
 
 async def test_too_many_restarts_stop_the_actor() -> None:
@@ -108,7 +111,7 @@ async def test_restart_limit_counts_only_restarts_within_the_window(autojump_clo
         ref = system.spawn(Behaviors.supervise(counter(), OneForOneStrategy(max_restarts=1, within=10.0)))
         for _ in range(5):
             ref.tell(Fail(Boom()))
-            await trio.sleep(10.0)
+            await anyio.sleep(10.0)
         assert len(restarts) == 5
         for _ in range(2):
             ref.tell(Fail(Boom()))
@@ -128,12 +131,12 @@ async def test_backoff_doubles_and_delays_messages(autojump_clock: MockClock) ->
     start_times: list[float] = []
     async with checked_system() as system:
         strategy = OneForOneStrategy(max_restarts=4, backoff=Backoff(1.0, 4.0, jitter=0.0))
-        ref = system.spawn(supervised([], strategy, lambda ctx: start_times.append(trio.current_time())))
+        ref = system.spawn(supervised([], strategy, lambda ctx: start_times.append(anyio.current_time())))
         for _ in range(4):
             ref.tell(Boom())
         await wait_all_tasks_blocked()
         assert "waiting to restart, 3 queued" in system.tree()
-        await trio.sleep(20)
+        await anyio.sleep(20)
     assert start_times == [0.0, 1.0, 3.0, 7.0, 11.0]
 
 
@@ -142,13 +145,13 @@ async def test_backoff_reaches_a_maximum_that_is_longer_than_the_window(autojump
     starts: list[float] = []
 
     def setup(ctx: Ctx) -> Behavior[Any]:
-        starts.append(trio.current_time())
+        starts.append(anyio.current_time())
         raise Boom
 
     async with checked_system() as system:
         strategy = OneForOneStrategy(max_restarts=1_000, backoff=Backoff(1.0, 300.0, jitter=0.0))
         system.spawn(Behaviors.supervise(Behaviors.setup(setup), strategy))
-        await trio.sleep(1_200)
+        await anyio.sleep(1_200)
     assert [later - earlier for earlier, later in pairwise(starts)] == [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]
 
 
@@ -160,11 +163,11 @@ async def test_backoff_begins_again_when_the_actor_has_run_as_long_as_the_shorte
     starts: list[float] = []
     async with checked_system() as system:
         strategy = OneForOneStrategy(max_restarts=10, within=within, backoff=Backoff(4.0, maximum, 1.5, jitter=0.0))
-        ref = system.spawn(supervised([], strategy, lambda ctx: starts.append(trio.current_time())))
+        ref = system.spawn(supervised([], strategy, lambda ctx: starts.append(anyio.current_time())))
         for time in (0, 4 + 9, 13 + 6 + 9, 28 + 9 + 10):
-            await trio.sleep(time - trio.current_time())
+            await anyio.sleep(time - anyio.current_time())
             ref.tell(Boom())
-        await trio.sleep(50)
+        await anyio.sleep(50)
     assert starts == [0, 0 + 4, 13 + 6, 28 + 9, 47 + 4]
 
 
@@ -176,7 +179,7 @@ async def test_failures_of_several_background_tasks_cause_one_restart(autojump_c
         raise Boom
 
     def setup(ctx: Ctx) -> Behavior[Any]:
-        starts.append(trio.current_time())
+        starts.append(anyio.current_time())
         if len(starts) == 1:
             ctx.start_soon(fail)
             ctx.start_soon(fail)
@@ -184,13 +187,13 @@ async def test_failures_of_several_background_tasks_cause_one_restart(autojump_c
 
     async with checked_system() as system:
         system.spawn(Behaviors.supervise(Behaviors.setup(setup), OneForOneStrategy(backoff=Backoff(8.0, 8.0, jitter=0.0))))
-        await trio.sleep(60)
+        await anyio.sleep(60)
     assert starts == [0.0, 8.0]
 
 
 async def test_actor_that_resumes_is_idle() -> None:
     async def fail(ctx: Ctx, message: object) -> None:
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
         raise Boom
 
     async with checked_system() as system:
@@ -213,7 +216,7 @@ async def test_restarts_without_backoff_let_others_run() -> None:
         events = collect_events(system, ActorStopped)
         ref = system.spawn(Behaviors.supervise(Behaviors.setup(setup), OneForOneStrategy(max_restarts=500)))
         while starts < 5:
-            await trio.lowlevel.checkpoint()
+            await anyio.lowlevel.checkpoint()
         assert starts < 10
         await system.stop(ref)
         await wait_all_tasks_blocked()
@@ -229,9 +232,9 @@ async def test_stop_ends_the_backoff(autojump_clock: MockClock) -> None:
         ref = system.spawn(with_hooks(supervised(log, strategy, lambda ctx: log.append("setup")), log))
         ref.tell(Boom())
         ref.tell("message")
-        await trio.sleep(1)
+        await anyio.sleep(1)
         await system.stop(ref)
-        assert trio.current_time() == 1
+        assert anyio.current_time() == 1
         assert system.statistics().dead == 1
     assert log == ["pre_start", "setup", "pre_restart", "post_stop"]
 
@@ -241,8 +244,8 @@ async def test_end_of_the_block_ends_the_backoff(autojump_clock: MockClock) -> N
     async with checked_system() as system:
         strategy = OneForOneStrategy(backoff=Backoff(1_000.0, 1_000.0))
         system.spawn(supervised([], strategy)).tell(Boom())
-        await trio.sleep(1)
-    assert trio.current_time() == 1
+        await anyio.sleep(1)
+    assert anyio.current_time() == 1
 
 
 async def test_decider_that_raises_stops_the_actor() -> None:
@@ -283,7 +286,7 @@ async def test_failures_in_setup_and_hooks_reach_the_strategy(source: str) -> No
             raise Boom(source)
 
     async def async_setup(ctx: Ctx) -> Behavior[Any]:
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
         may_fail()
         return counter()
 
@@ -310,7 +313,7 @@ async def test_failing_pre_restart_does_not_shorten_the_backoff(autojump_clock: 
     hooks: Log = []
 
     def connect(ctx: Ctx) -> None:
-        if trio.current_time() < 5:
+        if anyio.current_time() < 5:
             raise Boom("no connection yet")
 
     def close(ctx: Ctx, failure: Exception) -> None:
@@ -321,7 +324,7 @@ async def test_failing_pre_restart_does_not_shorten_the_backoff(autojump_clock: 
     async with checked_system() as system:
         ref = system.spawn(Behaviors.supervise(behavior, OneForOneStrategy(backoff=Backoff(1.0, 30.0))))
         ref.tell(Fail(Boom("no connection yet")))
-        await trio.sleep(20)
+        await anyio.sleep(20)
         total: int = await system.ask(ref, Get)
         assert total == 3
     assert hooks == ["no connection yet"] * 3
@@ -363,7 +366,7 @@ async def test_failure_during_a_stop_causes_no_restart(autojump_clock: MockClock
     log: Log = []
 
     async def receive(ctx: Ctx, message: Any) -> None:
-        await trio.sleep(1)
+        await anyio.sleep(1)
         raise Boom
 
     async with checked_system() as system:
@@ -470,7 +473,7 @@ async def test_strategy_created_in_setup_keeps_its_restart_count(kind: type[Supe
 
     async with checked_system() as system:
         ref = system.spawn(Behaviors.setup(setup))
-        with trio.fail_after(5):
+        with anyio.fail_after(5):
             await system.wait_stopped(ref)
     assert len(starts) == 4
 
@@ -500,7 +503,7 @@ async def test_restart_does_not_wait_for_a_child_that_asks_its_parent(
     asks_before_the_failure: bool, autojump_clock: MockClock
 ) -> None:
     """L5, L10: the ask fails at once, because the parent starts again when its children have ended."""
-    fails, restarts, answers = trio.Event(), trio.Event(), list[Any]()
+    fails, restarts, answers = anyio.Event(), anyio.Event(), list[Any]()
 
     async def ask_parent(ctx: Ctx, message: Any) -> None:
         if not asks_before_the_failure:
@@ -524,5 +527,5 @@ async def test_restart_does_not_wait_for_a_child_that_asks_its_parent(
         restarts.set()
         reply: str = await system.ask(parent, Get)
         assert reply == "restarted"
-        assert trio.current_time() == 0
+        assert anyio.current_time() == 0
     assert isinstance(answers[0], ActorStoppedError)

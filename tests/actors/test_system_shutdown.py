@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, get_args
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorStopped, ActorSystem, Settings
 from casty_trio.actors.system_shutdown import PHASES, Phase
@@ -16,10 +16,12 @@ from casty_trio.errors import SystemClosedError
 from casty_trio.events import ShutdownHookFailed
 from casty_trio.settings import ActorSettings, LinkSettings, ShutdownSettings
 from casty_trio.system import ClusteredActorSystem
-from casty_trio.testing import Simulation, simulate
+from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import Get, counter, hung
 from tests.actors.supervised_actors import collect_events
 from tests.internals import node_of, runtime_of
+
+pytestmark = pytest.mark.anyio
 
 Log = list[Any]
 PHASES_IN_ORDER = get_args(Phase)
@@ -34,14 +36,14 @@ def test_phases_match_the_type_and_the_settings() -> None:
 
 async def run_system(ending: str, system: ActorSystem, log: Log, boom: Exception) -> None:
     """Run a system that ends normally, by an exception or by a cancellation, and log when its actors have stopped."""
-    with trio.CancelScope() as scope:
+    with anyio.CancelScope() as scope:
         async with system:
             ref = system.spawn(counter())
             runtime_of(system).shutdown.add_step("actors", partial(log_stopped_actors, system, log))
             await wait_all_tasks_blocked()
             if ending == "cancel":
                 scope.cancel()
-                await trio.sleep_forever()
+                await anyio.sleep_forever()
             if ending == "raise":
                 raise boom
             assert system.lookup(ref.path) == ref
@@ -61,7 +63,7 @@ async def test_phases_run_in_order_however_the_block_ends(ending: str, autojump_
     def hook(phase: Phase) -> Callable[[], object]:
         async def run() -> None:
             log.append(("started", phase))
-            await trio.sleep(1)
+            await anyio.sleep(1)
             log.append(("done", phase))
 
         return run
@@ -77,14 +79,14 @@ async def test_phases_run_in_order_however_the_block_ends(ending: str, autojump_
     expected: Log = [(what, phase) for phase in PHASES_IN_ORDER for what in ("started", "started", "done", "done")]
     expected.insert(expected.index(("started", "connections")), "stopped")
     assert log == expected
-    assert trio.current_time() == len(PHASES_IN_ORDER)
+    assert anyio.current_time() == len(PHASES_IN_ORDER)
     assert caught is (boom if ending == "raise" else None)
     assert getattr(boom, "__notes__", []) == []
 
 
 async def test_hooks_of_a_phase_run_concurrently(autojump_clock: MockClock) -> None:
     """The actors stop after the hooks of their phase."""
-    ready = trio.Event()
+    ready = anyio.Event()
     replies: list[int] = []
 
     async with ActorSystem() as system:
@@ -101,7 +103,7 @@ async def test_hooks_of_a_phase_run_concurrently(autojump_clock: MockClock) -> N
         system.on_shutdown("actors", ready.set)
         system.on_shutdown("connections", check_stopped)
     assert replies == [5]
-    assert trio.current_time() == 0
+    assert anyio.current_time() == 0
 
 
 async def test_failed_hook_is_published_and_logged(autojump_clock: MockClock, caplog: pytest.LogCaptureFixture) -> None:
@@ -113,7 +115,7 @@ async def test_failed_hook_is_published_and_logged(autojump_clock: MockClock, ca
         raise boom
 
     async def other_hook() -> None:
-        await trio.sleep(1)
+        await anyio.sleep(1)
         log.append("other hook")
 
     async with ActorSystem("shop") as system:
@@ -136,13 +138,13 @@ async def test_hook_is_cancelled_at_its_deadline(autojump_clock: MockClock) -> N
     settings = Settings(shutdown=ShutdownSettings(before_leave=2.0, drain=3.0))
 
     async def hang() -> None:
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
     async def hang_and_fail() -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(hang)
             try:
-                await trio.sleep_forever()
+                await anyio.sleep_forever()
             finally:
                 raise OSError("boom")
 
@@ -152,10 +154,10 @@ async def test_hook_is_cancelled_at_its_deadline(autojump_clock: MockClock) -> N
         system.on_shutdown("before-leave", hang)
         system.on_shutdown("before-leave", hang, timeout=1.0)
         system.on_shutdown("drain", hang_and_fail, timeout=100.0)
-        system.on_shutdown("leave", lambda: times.append(trio.current_time()))
+        system.on_shutdown("leave", lambda: times.append(anyio.current_time()))
         times: list[float] = []
     assert times == [5.0]
-    assert trio.current_time() == 5.0
+    assert anyio.current_time() == 5.0
     assert [(event.phase, type(event.failure)) for event in events[:2]] == [("before-leave", TimeoutError)] * 2
     assert [str(event.failure).split(" s,")[0] for event in events[:2]] == ["it took more than 1", "it took more than 2"]
     assert [event.phase for event in events[2:]] == ["drain", "drain"]
@@ -164,24 +166,24 @@ async def test_hook_is_cancelled_at_its_deadline(autojump_clock: MockClock) -> N
 
 async def test_hooks_keep_their_time_limit_in_a_cancelled_block(autojump_clock: MockClock) -> None:
     """L3: the actors are cancelled at once."""
-    with trio.move_on_after(1) as scope:
+    with anyio.move_on_after(1) as scope:
         async with ActorSystem() as system:
-            system.on_shutdown("leave", trio.sleep_forever, timeout=3.0)
+            system.on_shutdown("leave", anyio.sleep_forever, timeout=3.0)
             system.spawn(hung()).tell("go")
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
     assert scope.cancelled_caught
-    assert trio.current_time() == 4.0
+    assert anyio.current_time() == 4.0
 
 
 async def test_cancellation_during_the_shutdown_ends_the_grace_of_actors(autojump_clock: MockClock) -> None:
     """L3: the hooks still run to their end."""
     log: Log = []
-    with trio.move_on_after(1) as scope:
+    with anyio.move_on_after(1) as scope:
         async with ActorSystem() as system:
             system.spawn(hung()).tell("go")
             await wait_all_tasks_blocked()
-            system.on_shutdown("drain", partial(trio.sleep, 2))
-            system.on_shutdown("connections", lambda: log.append(trio.current_time()))
+            system.on_shutdown("drain", partial(anyio.sleep, 2))
+            system.on_shutdown("connections", lambda: log.append(anyio.current_time()))
     assert scope.cancelled_caught
     assert log == [2.0]
 
@@ -219,14 +221,14 @@ async def test_keyboard_interrupt_in_a_hook_cancels_the_other_hooks(autojump_clo
         async with system:
             system.spawn(counter())
             system.on_shutdown("before-leave", interrupt)
-            system.on_shutdown("before-leave", trio.sleep_forever)
+            system.on_shutdown("before-leave", anyio.sleep_forever)
             system.on_shutdown("leave", lambda: log.append("never"))
             runtime_of(system).shutdown.add_step("actors", partial(log_stopped_actors, system, log))
 
     with pytest.raises(KeyboardInterrupt):
         await run(ActorSystem())
     assert log == ["stopped"]
-    assert trio.current_time() == 0
+    assert anyio.current_time() == 0
 
 
 async def test_steps_of_the_system_have_the_deadline_of_their_phase(
@@ -236,12 +238,12 @@ async def test_steps_of_the_system_have_the_deadline_of_their_phase(
     async with ActorSystem(settings=Settings(shutdown=ShutdownSettings(before_leave=2.5))) as system:
         events = collect_events(system, ShutdownHookFailed)
         await wait_all_tasks_blocked()
-        runtime_of(system).shutdown.add_limited_step("before-leave", "waiting for ever", trio.sleep_forever)
-        system.on_shutdown("drain", partial(trio.sleep, 1))
+        runtime_of(system).shutdown.add_limited_step("before-leave", "waiting for ever", anyio.sleep_forever)
+        system.on_shutdown("drain", partial(anyio.sleep, 1))
     failures = [(event.hook, str(event.failure)) for event in events]
     assert failures == [("waiting for ever", "it took more than 2.5 s")]
     assert "shutdown: waiting for ever failed in the phase 'before-leave'" in caplog.text
-    assert trio.current_time() == 3.5
+    assert anyio.current_time() == 3.5
 
 
 @pytest.mark.parametrize(("count", "kind"), [(1, OSError), (2, ExceptionGroup)])
@@ -275,7 +277,7 @@ async def test_grace_of_actors_is_not_limited_by_their_phase(autojump_clock: Moc
     async with ActorSystem(settings=settings) as system, system.events(ActorStopped):
         system.spawn(hung()).tell("go")
         await wait_all_tasks_blocked()
-    assert trio.current_time() == 30.0
+    assert anyio.current_time() == 30.0
 
 
 def test_node_keeps_its_connections_until_the_last_phase() -> None:
@@ -293,11 +295,11 @@ def test_node_keeps_its_connections_until_the_last_phase() -> None:
         async with node(1) as one:
             async with node(2) as two:
                 two.resolve("casty://shop@node-1:4000/nobody").tell("hello")
-                await trio.sleep(1)
+                await anyio.sleep(1)
                 for phase in PHASES_IN_ORDER:
                     two.on_shutdown(phase, lambda: log.append(len(node_of(two).connections)))
             assert log == [1, 1, 1, 1, 1]
-            await trio.sleep(1)
+            await anyio.sleep(1)
             assert len(node_of(one).connections) == 0
 
     simulate(scenario, 1)

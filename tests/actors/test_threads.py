@@ -8,9 +8,9 @@ from functools import partial
 from inspect import CORO_CLOSED, getcoroutinestate
 from typing import Any
 
+import anyio
 import pytest
 import trio
-from trio.testing import wait_all_tasks_blocked
 
 from casty_trio import (
     ActorContext,
@@ -27,7 +27,10 @@ from casty_trio import (
     UsageError,
 )
 from casty_trio.events import Event
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.internals import actors_of
+
+pytestmark = pytest.mark.anyio
 
 ERROR_TEXT = "write trio.from_thread.run_sync"
 
@@ -54,11 +57,11 @@ async def test_tell_from_another_thread_raises_an_error(mailbox: Mailbox | None)
         for _ in range(2):
             await wait_all_tasks_blocked()
             with pytest.raises(UsageError, match=ERROR_TEXT):
-                await trio.to_thread.run_sync(ref.tell, 1)
+                await anyio.to_thread.run_sync(ref.tell, 1)
             with pytest.raises(UsageError, match=ERROR_TEXT):
-                await trio.to_thread.run_sync(trio.run, tell_from_another_run, ref)
+                await anyio.to_thread.run_sync(trio.run, tell_from_another_run, ref)
             ref.tell(2)
-        await trio.to_thread.run_sync(trio.from_thread.run_sync, ref.tell, 3)
+        await anyio.to_thread.run_sync(anyio.from_thread.run_sync, ref.tell, 3)
         assert await system.ask(ref, lambda reply_to: reply_to) == 7
         counts = system.statistics()
         assert (counts.handled, counts.queued) == (4, 0)
@@ -71,8 +74,8 @@ async def test_send_from_another_run_raises_an_error(mailbox: Mailbox | None) ->
         ref = system.spawn(adding_actor(), mailbox=mailbox)
         await wait_all_tasks_blocked()
         with pytest.raises(UsageError, match=ERROR_TEXT):
-            await trio.to_thread.run_sync(trio.run, ref.send, 1)
-        with trio.fail_after(5):
+            await anyio.to_thread.run_sync(trio.run, ref.send, 1)
+        with anyio.fail_after(5):
             assert await system.ask(ref, lambda reply_to: reply_to) == 0
 
 
@@ -88,7 +91,7 @@ async def test_ask_of_a_system_in_another_thread_raises_an_error(mailbox: Mailbo
         ref = system.spawn(adding_actor(), mailbox=mailbox)
         await wait_all_tasks_blocked()
         with pytest.raises(UsageError, match=ERROR_TEXT):
-            await trio.to_thread.run_sync(trio.run, ask_from_another_system, ref)
+            await anyio.to_thread.run_sync(trio.run, ask_from_another_system, ref)
         assert await system.ask(ref, lambda reply_to: reply_to) == 0
         assert system.statistics().handled == 1
 
@@ -96,13 +99,13 @@ async def test_ask_of_a_system_in_another_thread_raises_an_error(mailbox: Mailbo
 async def test_subscription_to_events_from_another_thread_raises_an_error() -> None:
     async with ActorSystem() as system:
         with pytest.raises(UsageError, match=ERROR_TEXT):
-            await trio.to_thread.run_sync(partial(system.event_stream.subscribe, system.spawn(Behaviors.ignore()), Event))
+            await anyio.to_thread.run_sync(partial(system.event_stream.subscribe, system.spawn(Behaviors.ignore()), Event))
 
 
 async def test_subscription_to_listings_from_another_thread_raises_an_error() -> None:
     async with ActorSystem() as system:
         with pytest.raises(UsageError, match=ERROR_TEXT):
-            await trio.to_thread.run_sync(system.subscribe, ServiceKey[Any]("service"))
+            await anyio.to_thread.run_sync(system.subscribe, ServiceKey[Any]("service"))
 
 
 CONTEXT_CALLS: dict[str, Callable[[ActorContext[Any], ActorRef[Any]], object]] = {
@@ -121,7 +124,7 @@ async def test_use_of_a_context_from_another_thread_raises_an_error(
     async def receive(ctx: ActorContext[ActorRef[str]], reply_to: ActorRef[str]) -> None:
         child = ctx.spawn(adding_actor())
         with pytest.raises(UsageError, match=ERROR_TEXT):
-            await trio.to_thread.run_sync(call, ctx, child)
+            await anyio.to_thread.run_sync(call, ctx, child)
         reply_to.tell("refused")
 
     async with ActorSystem() as system:
@@ -138,7 +141,7 @@ async def test_pipe_from_another_thread_closes_the_coroutine() -> None:
 
     async def receive(ctx: ActorContext[ActorRef[str]], reply_to: ActorRef[str]) -> None:
         with pytest.raises(UsageError, match=ERROR_TEXT):
-            await trio.to_thread.run_sync(lambda: ctx.pipe_to_self(piped, lambda _: reply_to))
+            await anyio.to_thread.run_sync(lambda: ctx.pipe_to_self(piped, lambda _: reply_to))
         reply_to.tell(getcoroutinestate(piped))
 
     async with ActorSystem() as system:
@@ -148,7 +151,7 @@ async def test_pipe_from_another_thread_closes_the_coroutine() -> None:
 async def test_passivate_from_another_thread_raises_an_error() -> None:
     async def receive(ctx: ActorContext[ActorRef[str]], reply_to: ActorRef[str]) -> None:
         with pytest.raises(UsageError, match=ERROR_TEXT):
-            await trio.to_thread.run_sync(ctx.passivate)
+            await anyio.to_thread.run_sync(ctx.passivate)
         reply_to.tell("refused")
 
     def entity(entity_id: str) -> Behavior[ActorRef[str]]:
@@ -168,14 +171,14 @@ async def test_reply_from_another_thread_needs_from_thread() -> None:
             reply_to.tell(5)
         except UsageError as error:
             errors.append(error)
-        trio.from_thread.run_sync(reply_to.tell, 6)
+        anyio.from_thread.run_sync(reply_to.tell, 6)
 
     async def receive(ctx: ActorContext[ActorRef[int]], reply_to: ActorRef[int]) -> None:
-        await trio.to_thread.run_sync(work, reply_to)
+        await anyio.to_thread.run_sync(work, reply_to)
 
     async with ActorSystem() as system:
         ref = system.spawn(Behaviors.receive(receive))
-        with trio.fail_after(5):
+        with anyio.fail_after(5):
             assert await system.ask(ref, lambda reply_to: reply_to) == 6
         assert [ERROR_TEXT in str(error) for error in errors] == [True]
 
@@ -183,12 +186,12 @@ async def test_reply_from_another_thread_needs_from_thread() -> None:
 async def test_spawn_from_another_thread_raises_an_error() -> None:
     async with ActorSystem() as system:
         with pytest.raises(UsageError, match=ERROR_TEXT):
-            await trio.to_thread.run_sync(system.spawn, adding_actor(), "adder")
+            await anyio.to_thread.run_sync(system.spawn, adding_actor(), "adder")
         system.spawn(adding_actor(), "adder")  # the name is not in use
 
         async def receive(ctx: ActorContext[str], message: str) -> None:
             with pytest.raises(UsageError, match=ERROR_TEXT):
-                await trio.to_thread.run_sync(ctx.spawn, adding_actor())
+                await anyio.to_thread.run_sync(ctx.spawn, adding_actor())
             ctx.spawn(adding_actor())
 
         system.spawn(Behaviors.receive(receive), "parent").tell("go")
@@ -199,7 +202,7 @@ async def test_spawn_from_another_thread_raises_an_error() -> None:
 async def test_tree_from_another_thread_raises_an_error() -> None:
     async with ActorSystem() as system:
         with pytest.raises(UsageError, match=ERROR_TEXT):
-            await trio.to_thread.run_sync(system.tree)
+            await anyio.to_thread.run_sync(system.tree)
 
 
 async def test_actors_can_be_spawned_while_another_thread_counts_them() -> None:
@@ -235,8 +238,8 @@ async def test_use_of_cluster_refs_from_another_thread_raises_an_error() -> None
         ]
         for call in calls:
             with pytest.raises(UsageError, match=ERROR_TEXT):
-                await trio.to_thread.run_sync(call)
-        with trio.fail_after(20):
+                await anyio.to_thread.run_sync(call)
+        with anyio.fail_after(20):
             for entity in "abcd":
                 total: int = await first.ask(refs[0], lambda r, entity=entity: ShardEnvelope(entity, r), timeout=15)
                 assert total == 0
@@ -252,15 +255,15 @@ async def test_use_of_refs_to_a_client_from_another_thread_raises_an_error() -> 
 
     async with ClusteredActorSystem("shop", "127.0.0.1", 0, "n1") as node:
         node.spawn(Behaviors.sharded(collecting, num_shards=1), "collector")
-        async with ClusterClient([node.self_node.address], "shop") as client, trio.open_nursery() as nursery:
+        async with ClusterClient([node.self_node.address], "shop") as client, anyio.create_task_group() as nursery:
             collector: ActorRef[Any] = client.entity_ref("collector", num_shards=1)
             collector.tell(ShardEnvelope("a", client.spawn(Behaviors.ignore())))
             nursery.start_soon(client.ask, collector, lambda r: ShardEnvelope("a", r))
-            with trio.fail_after(20):
+            with anyio.fail_after(20):
                 refs = [await receiver.receive() for _ in range(2)]
             for ref in refs:
                 with pytest.raises(UsageError, match=ERROR_TEXT):
-                    await trio.to_thread.run_sync(trio.run, ref.send, 1)
+                    await anyio.to_thread.run_sync(trio.run, ref.send, 1)
             refs[1].tell(1)
 
 
@@ -282,7 +285,7 @@ async def test_durable_actor_of_another_thread_cannot_send_to_an_entity() -> Non
 
     async with ClusteredActorSystem("shop", "127.0.0.1", 0, "n1") as node:
         node.spawn(Behaviors.sharded(adding_entity, num_shards=4), "adder")
-        await trio.to_thread.run_sync(trio.run, run_other_system, node.entity_ref("adder", "a"))
+        await anyio.to_thread.run_sync(trio.run, run_other_system, node.entity_ref("adder", "a"))
     assert [ERROR_TEXT in text for text in texts] == [True]
 
 

@@ -6,22 +6,25 @@ import weakref
 from itertools import pairwise
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorSystem, Behavior, Behaviors, Mailbox, OneForOneStrategy
 from casty_trio.errors import SettingsError
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, counter
 from tests.actors.supervised_actors import Boom, Log, checked_system, scripted_actor, supervised
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 
 class TimedLog(list[Any]):
     """A log that adds the time to each entry."""
 
     def append(self, entry: Any) -> None:
-        super().append((trio.current_time(), entry))
+        super().append((anyio.current_time(), entry))
 
 
 @pytest.mark.parametrize("waits", [False, True])
@@ -32,7 +35,7 @@ async def test_timers_send_messages_when_they_are_due(waits: bool, autojump_cloc
         ref: Any = system.spawn(scripted_actor(log, waits=waits))
         ref.tell(lambda ctx: ctx.timers.once("once", 2.5, "once"))
         ref.tell(lambda ctx: ctx.timers.periodic("tick", 1.0, "tick"))
-        await trio.sleep(2.6)
+        await anyio.sleep(2.6)
         assert log == [(1, "tick"), (2, "tick"), (2.5, "once")]
         timers = ref.cell.extras.timers
         assert (timers.is_active("once"), timers.is_active("tick")) == (False, True)
@@ -73,11 +76,11 @@ async def test_timer_replaces_the_one_with_the_same_name(autojump_clock: MockClo
         ref.tell(lambda ctx: ctx.timers.once("t", 1, "old"))
         ref.tell(lambda ctx: ctx.timers.periodic("t", 2, "newer"))
         ref.tell(lambda ctx: ctx.timers.once("t", 3, "newest"))
-        await trio.sleep(10)
+        await anyio.sleep(10)
         assert log == [(3, "newest")]
         ref.tell(lambda ctx: ctx.timers.once("t", 1, "x"))
         ref.tell(lambda ctx: results.extend([ctx.timers.cancel("t"), ctx.timers.cancel("t"), ctx.timers.is_active("t")]))
-        await trio.sleep(10)
+        await anyio.sleep(10)
         assert (results, len(log)) == ([True, False, False], 1)
 
 
@@ -90,7 +93,7 @@ async def test_timers_of_different_actors_can_have_the_same_name(autojump_clock:
             ref.tell(lambda ctx: ctx.timers.once("same", 1, ctx.self.path))
         await wait_all_tasks_blocked()
         refs[0].tell(lambda ctx: ctx.timers.cancel("same") and None)
-        await trio.sleep(2)
+        await anyio.sleep(2)
     assert logs == [[], [refs[1].path]]
 
 
@@ -106,13 +109,13 @@ async def test_queued_message_of_a_cancelled_timer_is_dropped(periodic: bool, au
         else:
             ctx.timers.once("cancelled", 1, "cancelled")
             ctx.timers.once("replaced", 1, "replaced")
-        await trio.sleep(1.5)
+        await anyio.sleep(1.5)
         ctx.timers.cancel("cancelled")
         ctx.timers.once("replaced", 1, "new")
 
     async with checked_system() as system:
         system.spawn(scripted_actor(log)).tell(cancel_late)
-        await trio.sleep(10)
+        await anyio.sleep(10)
         assert log == ["new"]
 
 
@@ -121,13 +124,13 @@ async def test_periodic_timer_queues_one_message_at_most(autojump_clock: MockClo
     log = TimedLog()
 
     async def busy(ctx: Ctx) -> None:
-        await trio.sleep(4.5)
+        await anyio.sleep(4.5)
 
     async with checked_system() as system:
         ref = system.spawn(scripted_actor(log))
         ref.tell(lambda ctx: ctx.timers.periodic("tick", 1, "tick"))
         ref.tell(busy)
-        await trio.sleep(6.5)
+        await anyio.sleep(6.5)
         assert log == [(4.5, "tick"), (5, "tick"), (6, "tick")]
 
 
@@ -151,14 +154,14 @@ async def test_timer_messages_ignore_the_mailbox_capacity(mailbox: Mailbox, auto
     async def busy(ctx: Ctx) -> None:
         ctx.timers.once("first", 0, "first")
         ctx.timers.once("second", 1, "second")
-        await trio.sleep(2)
+        await anyio.sleep(2)
 
     async with checked_system() as system:
         ref = system.spawn(scripted_actor(log), mailbox=mailbox)
         ref.tell(busy)
-        await trio.sleep(0.5)
+        await anyio.sleep(0.5)
         ref.tell("message")
-        await trio.sleep(10)
+        await anyio.sleep(10)
         assert sorted(log) == ["first", "message", "second"]
         assert system.statistics().dead == 0
 
@@ -172,7 +175,7 @@ async def test_timers_end_when_their_actor_stops_or_restarts(ending: str, autoju
         ctx.timers.periodic("periodic", 1, "old")
         ctx.timers.once("once", 1, "old")
         ctx.timers.once("far", 4, "old")
-        await trio.sleep(2)  # messages of two timers are queued now
+        await anyio.sleep(2)  # messages of two timers are queued now
         if ending in ("restart", "failure"):
             raise Boom
         return Behaviors.stopped() if ending == "Behaviors.stopped" else None
@@ -180,11 +183,11 @@ async def test_timers_end_when_their_actor_stops_or_restarts(ending: str, autoju
     async with checked_system() as system:
         ref = system.spawn(supervised(log, OneForOneStrategy(max_restarts=1 if ending == "restart" else 0)))
         ref.tell(start)
-        await trio.sleep(1.5)
+        await anyio.sleep(1.5)
         if ending == "system.stop":
             await system.stop(ref)
         if ending != "end of the block":
-            await trio.sleep(10)
+            await anyio.sleep(10)
             assert (system.lookup(ref.path) is not None) == (ending == "restart")
     assert log == []
     assert (system.statistics().sent, system.statistics().dead) == (1, 0)
@@ -195,13 +198,13 @@ async def test_timer_message_dropped_by_a_stop_is_not_counted(autojump_clock: Mo
 
     async def busy(ctx: Ctx) -> None:
         ctx.timers.once("t", 1, "never")
-        await trio.sleep(2)
+        await anyio.sleep(2)
 
     for mailbox in (None, Mailbox(3)):
         async with checked_system() as system:
             ref = system.spawn(scripted_actor([]), mailbox=mailbox)
             ref.tell(busy)
-            await trio.sleep(1.5)
+            await anyio.sleep(1.5)
             await system.stop(ref)
             counts = system.statistics()
             assert (counts.sent, counts.handled, counts.dead, counts.dead_letters) == (1, 1, 0, 0)
@@ -220,7 +223,7 @@ async def test_timers_started_after_the_end_of_an_actor_do_nothing(autojump_cloc
         await system.stop(system.spawn(Behaviors.with_lifecycle(counter(), post_stop=post_stop)))
         contexts[0].timers.once("very late", 1, "late")
         contexts[0].timers.periodic("very late too", 1, "late")
-        await trio.sleep(5)
+        await anyio.sleep(5)
         assert system.statistics().sent == 0
 
 
@@ -272,12 +275,12 @@ async def test_slow_handlers_hardly_delay_the_timers_of_other_actors(
 
     def setup(ctx: Ctx) -> Behavior[Any]:
         ctx.timers.periodic("tick", 0.05, "tick")
-        return Behaviors.receive(lambda ctx, message: ticks.append(trio.current_time()))
+        return Behaviors.receive(lambda ctx, message: ticks.append(anyio.current_time()))
 
     async with ActorSystem() as system:
         system.spawn(Behaviors.setup(setup))
         slow = system.spawn(Behaviors.receive(receive_async if is_async else receive))
         for number in [200] if tells_itself else range(500):
             slow.tell(number)
-        await trio.sleep(2)
+        await anyio.sleep(2)
     assert max(late - early for early, late in pairwise(ticks[2:])) < 0.07  # the length of the first batch is fixed

@@ -2,12 +2,16 @@
 
 from typing import Any
 
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+import anyio
+import pytest
+from trio.testing import MockClock
 
 from casty_trio import ActorSystem, Backoff, Behaviors, OneForOneStrategy
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, async_counter, counter, hung, recorder
 from tests.actors.supervised_actors import Boom, checked_system, scripted_actor, supervised
+
+pytestmark = pytest.mark.anyio
 
 
 async def test_tree_shows_states_and_queued_messages(autojump_clock: MockClock) -> None:
@@ -25,8 +29,8 @@ async def test_tree_shows_states_and_queued_messages(autojump_clock: MockClock) 
         restarting.tell(Boom())
         restarting.tell("waits")
         stopping.tell("hang")
-        await trio.sleep(2)
-        async with trio.open_nursery() as nursery:
+        await anyio.sleep(2)
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(system.stop, stopping)
             await wait_all_tasks_blocked()
             assert system.tree().splitlines() == [
@@ -55,7 +59,7 @@ async def test_idle_actor_is_not_shown_as_busy(autojump_clock: MockClock) -> Non
         for _ in range(10):
             total: int = await system.ask(ref, Get)
             assert total == 0
-            await trio.sleep(5)
+            await anyio.sleep(5)
         assert "worker  running, 0 queued" in system.tree()
 
 
@@ -66,6 +70,6 @@ async def test_tree_shows_hundred_levels() -> None:
     async with checked_system() as system:
         system.spawn(nested_actor(100), "c")
         while system.statistics().actors < 101:
-            await trio.lowlevel.checkpoint()
+            await anyio.lowlevel.checkpoint()
         await wait_all_tasks_blocked()
         assert len(system.tree().splitlines()) == 102

@@ -3,9 +3,9 @@
 from contextlib import suppress
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorFailedError,
@@ -24,8 +24,11 @@ from casty_trio.actors.refs import LastingRef
 from casty_trio.errors import DeathPactError
 from casty_trio.events import ActorFailed, UnhandledMessage
 from casty_trio.model.address import ActorAddress
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Gated, Get, Ref, assert_no_message_lost, counter, hung, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised
+
+pytestmark = pytest.mark.anyio
 
 
 def forward_to(ref: Ref) -> Behavior[Any]:
@@ -147,7 +150,7 @@ async def test_terminated_comes_after_unstashed_messages() -> None:
     async with checked_system() as system:
         target = system.spawn(Behaviors.receive(lambda ctx, message: watcher.tell(message)))
         watcher: Any = None
-        gate, waiting = trio.Event(), trio.Event()
+        gate, waiting = anyio.Event(), anyio.Event()
 
         async def wait_at_gate(ctx: Ctx) -> None:
             ctx.stash.unstash_all()
@@ -186,7 +189,7 @@ async def test_no_terminated_after_unwatch(when: str) -> None:
                 watcher.tell(unwatch(target))
                 await system.stop(target)
             case _:
-                gate, waiting = trio.Event(), trio.Event()
+                gate, waiting = anyio.Event(), anyio.Event()
 
                 async def unwatch_at_gate(ctx: Ctx) -> None:
                     waiting.set()
@@ -241,7 +244,7 @@ async def test_unwatch_ends_the_watches_of_all_actors_behind_a_ref() -> None:
         ref = CountingRef(system.spawn(counter()))
         watcher = system.spawn(scripted_actor(log))
         watcher.tell(watch(ref))
-        gate, waiting = trio.Event(), trio.Event()
+        gate, waiting = anyio.Event(), anyio.Event()
 
         async def watch_next_at_gate(ctx: Ctx) -> None:
             waiting.set()
@@ -267,7 +270,7 @@ async def test_watch_renewed_before_terminated_arrives_gets_only_one() -> None:
         target = system.spawn(counter())
         watcher = system.spawn(scripted_actor(log))
         watcher.tell(watch(target))
-        gate, waiting = trio.Event(), trio.Event()
+        gate, waiting = anyio.Event(), anyio.Event()
 
         async def renew_watch_at_gate(ctx: Ctx) -> None:
             waiting.set()
@@ -372,7 +375,7 @@ async def test_stopped_watcher_gets_no_terminated(autojump_clock: MockClock) -> 
             watcher = system.spawn(scripted_actor(log))
             watcher.tell(watch(target))
             await wait_all_tasks_blocked()
-            async with trio.open_nursery() as nursery:
+            async with anyio.create_task_group() as nursery:
                 for ref in [watcher, target] if watcher_first else [target, watcher]:
                     nursery.start_soon(system.stop, ref)
         busy, target = system.spawn(hung()), system.spawn(counter())
@@ -389,11 +392,11 @@ async def test_terminated_comes_after_handler_and_post_stop(autojump_clock: Mock
     log: Log = []
 
     async def post_stop(ctx: Ctx) -> None:
-        await trio.sleep(0.5)
+        await anyio.sleep(0.5)
         log.append("post_stop")
 
     async def receive(ctx: Ctx, message: Any) -> None:
-        await trio.sleep(2)
+        await anyio.sleep(2)
         log.append("handled")
 
     async with checked_system() as system:
@@ -404,7 +407,7 @@ async def test_terminated_comes_after_handler_and_post_stop(autojump_clock: Mock
         await wait_all_tasks_blocked()
         await system.stop(target)
         await wait_all_tasks_blocked()
-        assert trio.current_time() == 2.5
+        assert anyio.current_time() == 2.5
         assert log == ["handled", "post_stop", Terminated(target)]
 
 
@@ -480,7 +483,7 @@ async def test_on_signal_can_return_any_behaviour() -> None:
     log: Log = []
 
     async def on_signal(ctx: Ctx, signal: Any) -> Behavior[Any]:
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
         return recorder(log)
 
     async with checked_system() as system:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+import anyio
 import pytest
 import trio
 import trio.testing
@@ -22,10 +23,12 @@ from casty_trio.actors.watchdog import Watchdog, find_running_actor
 from casty_trio.env import RealEnv
 from casty_trio.events import LoopBlocked
 from casty_trio.settings import ActorSettings
-from casty_trio.testing import Simulation, simulate
+from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, silent
 from tests.actors.supervised_actors import collect_events
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 SETTINGS = ActorSettings(blocked_after=0.2)
 
@@ -44,7 +47,7 @@ def blocks_in_handler() -> Behavior[Any]:
 
 def blocks_in_async_handler() -> Behavior[Any]:
     async def receive(ctx: Ctx, message: float) -> None:
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
         block_loop(message)
 
     return Behaviors.receive(receive)
@@ -55,7 +58,7 @@ def blocks_in_child_task() -> Behavior[Any]:
         block_loop(seconds)
 
     async def receive(ctx: Ctx, message: float) -> None:
-        async with trio.open_nursery() as inner:
+        async with anyio.create_task_group() as inner:
             inner.start_soon(work, message)
 
     return Behaviors.receive(receive)
@@ -87,10 +90,10 @@ async def test_blocking_actor_is_reported_with_its_path(
     """L14: once, with the blocked line, whichever code of the actor blocks. The log entry comes while it blocks."""
     async with ActorSystem("shop", settings=SETTINGS) as system, system.events(LoopBlocked) as events:
         system.spawn(Behaviors.setup(lambda ctx: parent_of(ctx, behavior())), "team").tell(0.8)
-        with trio.fail_after(30):
+        with anyio.fail_after(30):
             event = await anext(events)
         ended = time.time()
-        with trio.move_on_after(0.3):
+        with anyio.move_on_after(0.3):
             pytest.fail(f"it was reported again: {await anext(events)}")
     assert isinstance(event, LoopBlocked)
     assert event.path == "/team/slow"
@@ -129,10 +132,10 @@ async def test_idle_or_busy_loop_is_not_reported() -> None:
     """L14."""
     async with ActorSystem(settings=ActorSettings(blocked_after=0.5)) as system:
         events = collect_events(system, LoopBlocked)
-        await trio.sleep(0.9)
+        await anyio.sleep(0.9)
         end = time.monotonic() + 0.9
         while time.monotonic() < end:
-            await trio.lowlevel.checkpoint()
+            await anyio.lowlevel.checkpoint()
     assert events == []
 
 
@@ -153,13 +156,13 @@ async def test_only_clustered_systems_have_a_watchdog_by_default() -> None:
 async def test_watchdog_thread_ends_however_the_block_ends(ending: str) -> None:
     """L3, L12."""
     boom = KeyError("boom")
-    with trio.CancelScope() as scope:
+    with anyio.CancelScope() as scope:
         try:
             async with ActorSystem(settings=SETTINGS):
                 if ending == "raise":
                     raise boom
                 scope.cancel()
-                await trio.sleep_forever()
+                await anyio.sleep_forever()
         except KeyError as error:
             assert error is boom  # noqa: PT017 - the block must not end the test
     assert watchdog_threads() == []
@@ -204,7 +207,7 @@ async def test_watchdog_thread_ends_if_its_loop_has_ended() -> None:
     async def main() -> None:
         Watchdog(runtime_of(ActorSystem(env=RecordingEnv(), settings=ActorSettings(blocked_after=1.0))))
 
-    await trio.to_thread.run_sync(trio.run, main)
+    await anyio.to_thread.run_sync(trio.run, main)
     assert checks[0](lambda: None) is False
 
 
@@ -221,7 +224,7 @@ async def test_code_that_creates_an_actor_belongs_to_its_parent(monkeypatch: pyt
 
     async with ActorSystem() as system:
         system.spawn(Behaviors.setup(setup), "parent")
-        await trio.testing.wait_all_tasks_blocked()
+        await wait_all_tasks_blocked()
     assert [path for path, _ in filter(None, found)] == ["", "/parent"]
 
 
