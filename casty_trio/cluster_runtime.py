@@ -22,8 +22,8 @@ order in which they need it.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from types import NoneType
 from typing import Any, Final, Literal, TypeVar, cast
@@ -33,6 +33,7 @@ from msgspec.structs import astuple
 
 from casty_trio.actors.mailbox import MessagesWaiting, UnclearMessage
 from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.client_topology import ClientTopology
 from casty_trio.cluster.downing import DowningStrategy, KeepMajority, StoreDecides
 from casty_trio.cluster.gossip import MembershipEnded
@@ -182,6 +183,7 @@ class ClusterRuntime:
 
         self._ended: MembershipEnded | None = None  # set if this node does not join again
         self._leave_requested = self._handed_over = self._refuses_clients = False
+        self._nursery = ServiceNursery(runtime.name)
         self._handing_over = trio.Lock()
         self.node.handlers[FrameKind.SUBSCRIBE] = self._on_subscribe
         # Earlier versions send these frames, and an unknown kind is an error.
@@ -209,28 +211,29 @@ class ClusterRuntime:
             return DurableEntityStore(self.runtime.log, self._store_calls, shard_type, num_shards)
         return SharedEntityStore(self.runtime, self.data, shard_type, num_shards)
 
-    async def open(self) -> None:
-        """Listen, start the services, and look for the cluster; see `ClusteredActorSystem.__aenter__`."""
-        await self.node.open()
-        start = self.runtime.start_service
-        self.cluster.begin()
-        start(self.cluster.run, "membership")
-        start(self._receptionist.registry.run, "services")
-        start(self.topics.registry.run, "topics")
-        start(self._barriers.run, "barriers")
-        start(self.sharding.run, "sharding")
-        start(self.data.run, "shared values")
-        if self._discovery is not None:
-            start(self._discovery.run, "discovery")
-        if self.store_membership is not None:
-            start(self.store_membership.run, "table of members")
-        try:
-            await self._wait_for_start()
-        except BaseException as error:
-            await self.runtime.close(type(error), error, error.__traceback__)
-            raise
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """The whole life of a node. Each service starts after those that it needs, and ends before them."""
+        async with (
+            self.node.listen() as listener,
+            self.runtime.open(),
+            self.runtime.open_persistence(),
+            self.node.open(listener),
+            self.cluster.open(),
+            self._discovery.open() if self._discovery is not None else nullcontext(),
+            self.store_membership.open() if self.store_membership is not None else nullcontext(),
+            self._receptionist.registry.open(),
+            self.topics.registry.open(),
+            self._barriers.open(),
+            self.data.open(),
+            self.sharding.open(),
+            self._singletons.open(),
+            self._nursery.open(),
+            self.runtime.run_actors(),
+        ):
+            yield
 
-    async def _wait_for_start(self) -> None:
+    async def wait_for_start(self) -> None:
         """Wait until the block may begin. Without seeds, a program expects that its node is a member at once."""
         if self._required_quorum:
             await self.wait_for(self._required_quorum)
@@ -313,7 +316,7 @@ class ClusterRuntime:
             self.runtime.check_running()
             if not self._leave_requested:  # in its own task, because the node goes on leaving if the caller is cancelled
                 self._leave_requested = True
-                self.runtime.start_service(self._leave, "leaving")
+                self._nursery.start_soon(self._leave, "leaving")
         await self._wait_ended()
         await trio.lowlevel.checkpoint()
 
@@ -413,13 +416,13 @@ class ClusterRuntime:
         self.sharding.node_downed()
         self._singletons.node_downed()
         if self._ended is not None:
-            self.runtime.start_service(partial(self._fail, self._end_error(ended)), "end")
+            self._nursery.start_soon(partial(self._fail, self._end_error(ended)), "end")
             return
         self._disconnect()
         if self.hosts_nothing:
             self._join_again()  # at once, so that calls after this one concern the new membership
         else:
-            self.runtime.start_service(self._join_when_stopped, "rejoin")
+            self._nursery.start_soon(self._join_when_stopped, "rejoin")
 
     def _end_error(self, ended: MembershipEnded) -> Exception:
         """The error for calls that wait for the cluster when this node is no longer a member."""

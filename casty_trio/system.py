@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from os import PathLike
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
@@ -23,6 +23,7 @@ from casty_trio.model.address import ActorAddress, AddressMap, check_name
 from casty_trio.model.behavior import Broadcasted, Daemons
 from casty_trio.model.context import Behavior, Mailbox, System, typed_as
 from casty_trio.model.events import ClusterState, Event, EventStream, Lagged
+from casty_trio.model.failures import exit_nursery
 from casty_trio.model.member import Member
 from casty_trio.model.projection import PersistedEvent, Projection, ProjectionStatus
 from casty_trio.model.pubsub import ClientReceptionist, PubSub
@@ -95,6 +96,7 @@ class ActorSystem(System):
     """
 
     _runtime: ActorRuntime
+    _life: AbstractAsyncContextManager[None]
 
     def __init__(
         self,
@@ -124,7 +126,9 @@ class ActorSystem(System):
             SystemClosedError: the system was started before. Create a new one.
             UsageError: the caller does not run on Trio.
         """
-        await self._runtime.open()
+        life = self._live()
+        await life.__aenter__()
+        self._life = life  # not earlier, because a second block is refused
         return self
 
     @delay_ctrl_c
@@ -136,7 +140,13 @@ class ActorSystem(System):
         Raises:
             BaseException: a failure of the system itself, if the body did not raise. A single failure is not in a group.
         """
-        return await self._runtime.close(kind, error, traceback)
+        return await exit_nursery(self._life, error, None, trio.Cancelled)
+
+    @asynccontextmanager
+    async def _live(self) -> AsyncGenerator[None]:
+        """The whole life of the system, from its start to the end of its last task. One task enters and leaves it."""
+        async with self._runtime.open(), self._runtime.open_persistence(), self._runtime.run_actors():
+            yield
 
     @property
     def name(self) -> str:
@@ -568,8 +578,18 @@ class ClusteredActorSystem(ActorSystem):
             WaitTimeoutError: fewer than ``required_quorum`` members were up in time. The node has left the cluster again.
             SystemClosedError: the system was started before. Create a new one.
         """
-        await self._cluster.open()
+        await super().__aenter__()
+        try:
+            await self._cluster.wait_for_start()
+        except BaseException as error:
+            await self.__aexit__(type(error), error, error.__traceback__)
+            raise
         return self
+
+    @asynccontextmanager
+    async def _live(self) -> AsyncGenerator[None]:
+        async with self._cluster.open():
+            yield
 
     @overload
     def spawn(

@@ -1,18 +1,16 @@
 """The runtime behind `ActorSystem`: it creates the parts of a system and connects them.
 
-There are two nurseries. The outer one contains the system's own tasks, such as the one for deadlines. The inner one belongs
-to the supervisor task of the top-level actors and contains the actors. At the end of the block, the actors stop first,
-children before parents, and then the other tasks.
+A system enters `ActorRuntime.open` first, then its services, and `ActorRuntime.run_actors` last. So the actors stop first,
+children before parents, then the services, and then the tasks that all of them use, such as the one for deadlines.
 """
 
 from __future__ import annotations
 
 import math
 import os
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
-from types import TracebackType
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
@@ -25,6 +23,7 @@ from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetters
 from casty_trio.actors.gate import HandlerGate
 from casty_trio.actors.interfaces import ActorView, PersistenceView
 from casty_trio.actors.refs import AskableRef, LocalRef, ReplySlot
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.actors.slow_actors import SlowActors
 from casty_trio.actors.subscriptions import LocalReceptionist, SystemEventStream
 from casty_trio.actors.supervision import Children, draw
@@ -37,7 +36,6 @@ from casty_trio.model.address import ActorAddress, check_name
 from casty_trio.model.context import Behavior, Mailbox, System
 from casty_trio.model.deadlines import Expiring, ScheduledCall
 from casty_trio.model.events import Event
-from casty_trio.model.failures import exit_nursery
 from casty_trio.model.ref import ActorRef, BroadcastRef
 from casty_trio.model.statistics import SystemStatistics
 from casty_trio.settings import ASK_TIMEOUT, ActorSettings, Settings, SettingsSection, merge_settings
@@ -108,10 +106,9 @@ class ActorRuntime:
         self.shutdown: Shutdown = Shutdown(self)
         self.shutdown.add_step("actors", self._stop_actors)
         self.clock: Callable[[], float] = trio.current_time
-        self._nursery_manager: AbstractAsyncContextManager[trio.Nursery] | None = None
-        self._closed = False
+        self._nursery = ServiceNursery(self.name)
+        self._was_entered = self._closed = False
         self.thread: int = 0
-        self._service_scopes: dict[trio.CancelScope, None] = {}
         self.persistence: PersistenceView | None = None
         self.takes_signals: bool = False
         self._incarnation = 0
@@ -122,7 +119,7 @@ class ActorRuntime:
     @property
     def running(self) -> bool:
         """Whether the system is inside its block."""
-        return self._nursery_manager is not None and not self._closed
+        return self._was_entered and not self._closed
 
     def rename(self, node_id: str) -> None:
         """Change the id of the node before its start. The default id contains the port, which may not be known earlier."""
@@ -136,7 +133,7 @@ class ActorRuntime:
             SystemClosedError: the block was entered before.
             UsageError: the caller is not a task of Trio.
         """
-        if self._nursery_manager is not None:
+        if self._was_entered:
             raise SystemClosedError(f"{self.name} was entered before: make a new system for a new block")
         if not in_trio_task():
             raise UsageError(
@@ -188,65 +185,59 @@ class ActorRuntime:
 
     # --- The block ----------------------------------------------------------------------------------------------------
 
-    async def open(self) -> None:
-        """Start the tasks of the system; see `ActorSystem.__aenter__`."""
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Run the tasks for asks and timers, which actors and services need."""
         self.check_can_open()
         if os.getpid() != self._process:  # other forks of the process may enter their copies, too
             self.uid = self.env.uid()
-        self.thread = running_thread()
+        self.thread, self._was_entered = running_thread(), True
         entered.add(self)
         enable_loggers()
-        self._nursery_manager = trio.open_nursery()
-        nursery = self._nursery = await self._nursery_manager.__aenter__()
         self.clock = trio.lowlevel.current_clock().current_time  # `trio.current_time` would look it up at each call
         self._ask_turn = AskTurn(self.clock)
-        self.start_service(self.asks.run, "asks")
-        self.start_service(self.deadlines.run, "timers")
-        if self.gate is not None:
-            self.start_service(self.gate.run, "gate")
-        if self.persistence is not None:
-            self.start_service(self.persistence.run, "store")
-        nursery.start_soon(self._root.supervise, name="/ (supervisor)")
-        self._watchdog = Watchdog(self)
+        async with self._nursery.open():
+            self.start_service(self.asks.run, "asks")
+            self.start_service(self.deadlines.run, "timers")
+            if self.gate is not None:
+                self.start_service(self.gate.run, "gate")
+            self._watchdog = Watchdog(self)
+            try:
+                yield
+            finally:
+                self._close()
 
-    async def close(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool | None:
-        """Run the phases of the shutdown, and end all tasks; see `ActorSystem.__aexit__`."""
-        assert self._nursery_manager is not None, "the block was entered"
-        stopping: BaseException | None = None
-        try:
-            await self.shutdown.run()
-        except BaseException as raised:  # noqa: BLE001 - `exit_nursery` raises it; it may be the nursery's own cancellation
-            stopping = raised
+    def _close(self) -> None:
         self.repeat_log.log_omitted()
         if self.clustered:
             self.log.info("stopped")
         self._closed = True
-        for scope in list(self._service_scopes):
-            scope.cancel()
         self._watchdog.stop()
         self.deadlines.close()
         for slot in self.asks.close():
             slot.fail(ActorStoppedError("the system has stopped: nobody is left to reply"))
         self.event_stream.close()
         self.services.close()
-        self._nursery.cancel_scope.cancel()
-        return await exit_nursery(self._nursery_manager, error, stopping, trio.Cancelled)
+
+    @asynccontextmanager
+    async def run_actors(self) -> AsyncGenerator[None]:
+        """Run the actors. The end of the block runs all phases of the shutdown, so enter it after all services."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._root.supervise, name="/ (supervisor)")
+            try:
+                yield
+            except BaseException as error:
+                await self.shutdown.run(error)
+                raise
+            await self.shutdown.run()
+
+    def open_persistence(self) -> AbstractAsyncContextManager[None]:
+        """The block of `persistence`; an empty one without a store."""
+        return nullcontext() if self.persistence is None else self.persistence.open()
 
     def start_service(self, run: Callable[[], Awaitable[object]], name: str) -> None:
-        """Run a task of the system itself. It ends after the shutdown, also if the block is cancelled."""
-        self._nursery.start_soon(self._run_service, run, name=f"{self.name} ({name})")
-
-    async def _run_service(self, run: Callable[[], Awaitable[object]]) -> None:
-        with trio.CancelScope(shield=True) as scope:
-            if self._closed:
-                scope.cancel()
-            self._service_scopes[scope] = None
-            try:
-                await run()
-            finally:
-                del self._service_scopes[scope]
+        """Run a task that belongs to no single service. It ends after the shutdown, also if the block is cancelled."""
+        self._nursery.start_soon(run, name)
 
     def stop_actors(self) -> None:
         """Request all actors to stop, and do not wait for them."""

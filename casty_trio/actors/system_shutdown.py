@@ -22,7 +22,7 @@ import trio
 
 from casty_trio.errors import SystemClosedError, UsageError
 from casty_trio.model.events import ShutdownHookFailed
-from casty_trio.model.failures import flatten, leaf_errors
+from casty_trio.model.failures import combine_errors, flatten, leaf_errors
 from casty_trio.settings import ShutdownSettings
 from casty_trio.transport.event_loops import catch_failures
 from casty_trio.validation import check_choice, check_seconds, refuse
@@ -99,8 +99,11 @@ class Shutdown:
         """Add a step that is cancelled after the time limit of the phase. ``name`` says in the log what it does."""
         self.add_step(phase, partial(self._run_limited, phase, name, step))
 
-    async def run(self) -> None:
+    async def run(self, cause: BaseException | None = None) -> None:
         """Run all phases.
+
+        Parameters:
+            cause: the exception that has ended the block, such as a cancellation. No exception of a step hides it.
 
         Raises:
             BaseException: the exceptions of the steps, in a group if there are several.
@@ -118,9 +121,10 @@ class Shutdown:
                     except BaseException as error:  # noqa: BLE001 - raised after all phases
                         raised.append(error)
             if raised:
-                raise flatten(BaseExceptionGroup("at the end", raised), trio.Cancelled)
+                raised = [flatten(BaseExceptionGroup("at the end", raised), trio.Cancelled)]
+                raise raised[0] if cause is None else combine_errors(cause, raised[0], trio.Cancelled)
         finally:
-            del raised  # a traceback refers to this frame: leave no cycle
+            del raised, cause  # a traceback refers to this frame: leave no cycle
 
     async def _run_limited(self, phase: Phase, name: str, step: Callable[[], Awaitable[object]]) -> None:
         limit = PHASES[phase](self._runtime.all_settings.shutdown)

@@ -84,7 +84,7 @@ class ClientFeed:
             self._start_sending(connection)
 
     def _start_sending(self, connection: PeerConnection) -> None:
-        self._cluster.runtime.start_service(partial(self._send_all, connection), f"{self._content} for a client")
+        self._cluster.node.nursery.start_soon(partial(self._send_all, connection), f"{self._content} for a client")
 
     async def _send_all(self, connection: PeerConnection) -> None:
         """Send all data, and repeat that until nothing has changed in the meantime."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final, TypeVar
 
 import trio
 
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.messages import Address
 from casty_trio.cluster.service import ClusterService
 from casty_trio.discovery.lookups import Lookup, NodeDirectory, ask_once
@@ -46,16 +48,23 @@ class SeedDiscovery:
         self._cluster = cluster
         self._runtime = cluster.runtime
         self._find = find
+        self._nursery = ServiceNursery(cluster.runtime.name)
         self._scope = trio.CancelScope()
         self._is_due = trio.Event()
         cluster.on_seeds_needed = lambda: self._is_due.set()
         self._withdrawal = trio.Lock()  # `leave` and the shutdown may call `withdraw` at the same time
         self._withdrawn = False  # whether it has made its only attempt
 
-    async def run(self) -> None:
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
         """Look for seed nodes until the node has left the cluster."""
-        if isinstance(self._find, NodeDirectory):
-            self._runtime.shutdown.add("actors", self.withdraw, None)
+        async with self._nursery.open():
+            if isinstance(self._find, NodeDirectory):
+                self._runtime.shutdown.add("actors", self.withdraw, None)
+            self._nursery.start_soon(self._run, "discovery")
+            yield
+
+    async def _run(self) -> None:
         found: tuple[Address, ...] = ()
         with self._scope:
             while True:

@@ -18,8 +18,8 @@ received it, so no locks are needed. A `WakeupTimer` calls the parts when their 
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -27,6 +27,7 @@ import trio
 
 from casty_trio.actors.refs import WatchableRef
 from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster import downing, failure_detector, messages
 from casty_trio.cluster.downing import (
     SLOWEST_ANSWER,
@@ -121,7 +122,7 @@ class ClusterService:
     Attributes:
         runtime: the actors of the node.
         log: logs the changes of the cluster.
-        gossip: decides on the members. It is set by `begin`, before any connection is accepted.
+        gossip: decides on the members. It is set by `open`, before any connection is accepted.
         state: the cluster as programs see it.
         by_uid: its members.
         changed: set and replaced at each change, and when a check of the membership ends.
@@ -151,7 +152,6 @@ class ClusterService:
         self._hosts_nothing = hosts_nothing
         self._on_changed = on_changed
         self._on_merged = on_merged
-        self._merges = 0
         self._seeds = seeds
         self._roles = roles
         self._strategy = strategy
@@ -177,19 +177,28 @@ class ClusterService:
         self._former_members: tuple[Member, ...] = ()  # of the last cluster, until this node has joined again
         self._managed: tuple[Address, ...] = ()  # the peers that are wanted or members
         self._effects: EffectQueue[Effect] = EffectQueue(self._perform)
+        self._nursery = ServiceNursery(node.runtime.name)
         self._timer = WakeupTimer(self._now, self._next_wakeup, self._tick)
         self.gossip: Gossip
         self._detector: FailureDetector
         self._downing: Downing
         self._reported_removed_by: set[int] = set()  # members that refuse connections of this node as removed
-        self._versions = self._messages = self._bytes = 0  # statistics of earlier memberships, and of all messages
+        self._merges = self._versions = self._messages = self._bytes = 0  # of earlier memberships, and of all messages
         self._check: MembershipCheck | None = None  # whether this node is still a member
         self._no_check_before = -math.inf  # silent neighbours start no check before this time
         node.handlers[FrameKind.MEMBERSHIP] = node.handlers[FrameKind.VIEW] = self._on_frame
 
     # --- Life cycle ---------------------------------------------------------------------------------------------------
 
-    def begin(self, *, moves: bool = False) -> None:
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Look for a cluster, and call the parts whenever their next work is due."""
+        async with self._nursery.open():
+            self._begin()
+            self._nursery.start_soon(self._timer.run, "membership")
+            yield
+
+    def _begin(self, *, moves: bool = False) -> None:
         """Look for a cluster. ``moves`` means that the last cluster of this node has yielded to another one."""
         runtime, now = self.runtime, self._now()
         self._reported_removed_by.clear()
@@ -206,11 +215,7 @@ class ClusterService:
         self._update_connections(self.state)
         self._perform_all(self.gossip.tick(now))
         if isinstance(self._strategy, KeepLease) and isinstance(self._strategy.acquire, Lease):
-            runtime.start_service(partial(self._test_lease, self._strategy.acquire), "lease")
-
-    async def run(self) -> None:
-        """Call the parts whenever their next work is due."""
-        await self._timer.run()
+            self._nursery.start_soon(partial(self._test_lease, self._strategy.acquire), "lease")
 
     @property
     def has_left(self) -> bool:
@@ -244,7 +249,7 @@ class ClusterService:
         self._former_members = tuple(m for m in self.members or self._former_members if m.uid != former.me.uid)
         self._publish(ClusterState())
         self.node.peers.quarantined.clear()  # the cluster that this node joins may consist of members that it has removed
-        self.begin(moves=former.ended is not None and former.ended.moves)
+        self._begin(moves=former.ended is not None and former.ended.moves)
         self.on_seeds_needed()
         self.on_table_needed()
 
@@ -515,7 +520,7 @@ class ClusterService:
             return
         if decision.ask_lease is not None:
             acquire = partial(self._acquire_lease, decision.ask_lease, decision, self.state.unreachable)
-            self.runtime.start_service(acquire, "lease")
+            self._nursery.start_soon(acquire, "lease")
             return
         if decision.down and self.runtime.uid not in decision.down:
             self._start_check(self._now())  # the members on which this node counts may be on the other side by now

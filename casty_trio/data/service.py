@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -19,6 +19,7 @@ from trio.lowlevel import ParkingLot
 
 from casty_trio.actors.refs import Carrier, ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.service import ClusterService
 from casty_trio.cluster.state_machines import WakeupTimer
 from casty_trio.data import replica as protocol
@@ -127,20 +128,26 @@ class DataService(DataAccess):
         self._answered = ParkingLot()  # calls that wait for other nodes
         self._changes = WeakValueDictionary[Place, trio.Event]()  # see `follow`
         self._is_closed = False
-        self._clients = ClientRequests(cluster.runtime, self, self._replica, codec)
+        self._nursery = ServiceNursery(cluster.runtime.name)
+        self._clients = ClientRequests(cluster.runtime, self._nursery, self, self._replica, codec)
         self._timer = WakeupTimer(self._now, self._next_wakeup, self._tick)
         cluster.node.handlers[FrameKind.DATA] = self._on_frame
         self._runtime.shutdown.add_limited_step("connections", "storing shared data", self._close)
 
-    async def run(self) -> None:
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
         """Follow the members, send changes, and compare the data with other nodes."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._timer.run, name="shared values")
+        async with self._nursery.open():
+            self._nursery.start_soon(self._follow_members, "members for shared values")
+            self._nursery.start_soon(self._timer.run, "shared values")
             if self._storage is not None:
-                nursery.start_soon(self._storage.run, name="stored shared values")
-            while True:
-                self._update_members()
-                await self._cluster.changed.wait()
+                self._nursery.start_soon(self._storage.run, "stored shared values")
+            yield
+
+    async def _follow_members(self) -> None:
+        while True:
+            self._update_members()
+            await self._cluster.changed.wait()
 
     async def _close(self) -> None:
         """Store the last changes, and wake those who wait for others: there will be none."""
@@ -562,7 +569,7 @@ class DataService(DataAccess):
             case protocol.Missing(versions):
                 if uid not in self._receivers:
                     self._receivers.add(uid)
-                    self._runtime.start_service(partial(self._send_missing, connection, versions), "shared values")
+                    self._nursery.start_soon(partial(self._send_missing, connection, versions), "shared values")
             case protocol.StatePart():
                 self._on_state_part(uid, message)
             case protocol.ReadRequest(number) if self._may_answer:
@@ -703,12 +710,16 @@ class ClientRequests:
 
     Parameters:
         runtime: the actors of this node.
+        nursery: runs the tasks.
         data: the values of this node.
         replica: their entries.
         codec: encodes them.
     """
 
-    def __init__(self, runtime: ActorRuntime, data: DataService, replica: Replica, codec: StateCodec) -> None:
+    def __init__(
+        self, runtime: ActorRuntime, nursery: ServiceNursery, data: DataService, replica: Replica, codec: StateCodec
+    ) -> None:
+        self._nursery = nursery
         self._runtime = runtime
         self._data = data
         self._replica = replica
@@ -727,7 +738,7 @@ class ClientRequests:
         frame = messages.unpack(messages.DataRequest, body)
         slot = connection.accept_ask(frame, "shared values")
         slot.carrier = task = _RequestTask()
-        self._runtime.start_service(partial(self._answer, slot, task, frame.request), "shared values of a client")
+        self._nursery.start_soon(partial(self._answer, slot, task, frame.request), "shared values of a client")
 
     async def _answer(self, slot: RemoteReplyRef, task: _RequestTask, request: messages.ValueRequest) -> None:
         with task.scope:

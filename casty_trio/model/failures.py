@@ -163,7 +163,7 @@ def _notes(error: BaseException) -> str:
     return f" ({'; '.join(notes)})" if notes else ""
 
 
-def _combine(body: BaseException, stopping: BaseException | None, cancelled: type[BaseException]) -> BaseException:
+def combine_errors(body: BaseException, stopping: BaseException | None, cancelled: type[BaseException]) -> BaseException:
     """Combine the exception of a cancelled body with one that was raised while the block was stopping."""
     if stopping is None or isinstance(stopping, cancelled):
         return body
@@ -193,7 +193,7 @@ async def exit_nursery(
         The return value for ``__aexit__``.
     """
     body_failed = body is not None and not has_cancellation(body, cancelled)
-    passed = stopping if body_failed or body is None else _combine(body, stopping, cancelled)
+    passed = stopping if body_failed or body is None else combine_errors(body, stopping, cancelled)
     try:
         absorbed = await manager.__aexit__(
             type(passed) if passed else None, passed, passed.__traceback__ if passed else None

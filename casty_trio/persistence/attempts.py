@@ -29,6 +29,7 @@ from casty_trio.persistence.store import MOST_ATTEMPTS, MessageId, StateClaim, S
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.actors.service_nursery import ServiceNursery
     from casty_trio.persistence.store_calls import StoreCalls
 
 FOLLOW_UP: Final = 1.0
@@ -64,9 +65,10 @@ class Attempts:
         poison_messages: the number of messages that were set aside here.
     """
 
-    def __init__(self, runtime: RuntimeView, calls: StoreCalls) -> None:
+    def __init__(self, runtime: RuntimeView, nursery: ServiceNursery, calls: StoreCalls) -> None:
         self.poison_messages: int = 0
         self._runtime = runtime
+        self._nursery = nursery
         self._calls = calls
         self._turn = trio.Semaphore(1)  # another task may release it
         self._ending: list[tuple[AttemptingActor, MessageId]] = []  # the records that this node is going to delete
@@ -139,8 +141,7 @@ class Attempts:
                 await self._record(actor, message_id, 0)
             self._ending.remove((actor, message_id))
 
-        if self._runtime.running:
-            self._runtime.start_service(end, "end of an attempt")
+        self._nursery.start_soon(end, "end of an attempt")
 
     async def _record(self, actor: AttemptingActor, message_id: MessageId, count: int) -> None:
         if not actor.changes.is_lost:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.failures import describe_error
 from casty_trio.persistence.projections import list_projections
@@ -51,9 +52,10 @@ class EventRetention:
         deleted: the number of events that this system has deleted.
     """
 
-    def __init__(self, runtime: ActorRuntime, calls: StoreCalls, log: ThrottledLogger) -> None:
+    def __init__(self, runtime: ActorRuntime, nursery: ServiceNursery, calls: StoreCalls, log: ThrottledLogger) -> None:
         self.deleted: int = 0
         self._runtime = runtime
+        self._nursery = nursery
         self._calls = calls
         self._log = log
         self._types: dict[str, float] = {}  # the retention of each sharded type, in seconds
@@ -69,7 +71,7 @@ class EventRetention:
         retentions[name] = seconds
         if not self._is_running:
             self._is_running = True
-            self._runtime.start_service(self._run, "old events")
+            self._nursery.start_soon(self._run, "old events")
 
     @property
     def _shortest(self) -> float:

@@ -12,8 +12,8 @@ starts these entities if necessary. If an entity is not durable, its messages ar
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from casty_trio.actors.hosted_cell import HostedCell
 from casty_trio.actors.mailbox import MESSAGES_WAITING
 from casty_trio.actors.refs import AskedMessage
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.errors import (
     ActorFailedError,
     AskError,
@@ -125,12 +126,13 @@ class PersistenceService:
         wake_entity: Callable[[str, str], bool] = lambda kind, entity_id: False,
         forget_entity: Callable[[str, str, bool], bool] = lambda kind, entity_id, has_new_state: False,
     ) -> None:
-        self.attempts: Attempts = Attempts(runtime, calls)
+        self._nursery = ServiceNursery(runtime.name)
+        self.attempts: Attempts = Attempts(runtime, self._nursery, calls)
         self._store = calls.store
         self._calls = calls
         self._runtime = runtime
         self._throttled_log = ThrottledLogger(runtime.log, runtime.env.now)
-        self._retention = EventRetention(runtime, calls, self._throttled_log)
+        self._retention = EventRetention(runtime, self._nursery, calls, self._throttled_log)
         self._codec = codec
         self._message_codec = message_codec
         self._actors: dict[Key, DurableActor] = {}
@@ -461,25 +463,31 @@ class PersistenceService:
 
     # --- The store ----------------------------------------------------------------------------------------------------
 
-    async def run(self) -> None:
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Connect to the store, and run the tasks that call it. The end of the block disconnects."""
+        try:
+            async with self._nursery.open():
+                self._nursery.start_soon(self._call_store, "store")
+                self._nursery.start_soon(self._watch_asks, "slow store")
+                self._nursery.start_soon(self._search, "stored messages")
+                self._nursery.start_soon(partial(count_age, self._advance_age, self._remove_old), "old rows")
+                self._nursery.start_soon(self._release_regularly, "ended claims")
+                yield
+        finally:
+            await self._calls.close()
+
+    async def _call_store(self) -> None:
         """Call the store whenever something waits."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._watch_asks, name="slow store")
-            nursery.start_soon(self._search, name="stored messages")
-            nursery.start_soon(count_age, self._advance_age, self._remove_old, name="old rows")
-            nursery.start_soon(self._release_regularly, name="ended claims")
-            try:
-                await self._calls.retry(trio.lowlevel.checkpoint)  # opens the store
-                while True:
-                    if self._changed:
-                        await self._store_changes(self._changed.next_batch())
-                    if self._unchecked:
-                        await self._check_next_claims()
-                    if not (self._changed or self._unchecked):
-                        await self._wakeup.wait()
-                        self._wakeup = trio.Event()
-            finally:
-                await self._calls.close()
+        await self._calls.retry(trio.lowlevel.checkpoint)  # opens the store
+        while True:
+            if self._changed:
+                await self._store_changes(self._changed.next_batch())
+            if self._unchecked:
+                await self._check_next_claims()
+            if not (self._changed or self._unchecked):
+                await self._wakeup.wait()
+                self._wakeup = trio.Event()
 
     async def _store_changes(self, actors: list[DurableActor]) -> None:
         """Make one call of the store for some actors: a commit, or renewed claims if a former commit has failed."""

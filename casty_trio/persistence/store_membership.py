@@ -8,13 +8,14 @@ down.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final, TypeVar
 
 import trio
 
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.gossip import new_cluster_id
 from casty_trio.cluster.membership_view import MembershipView
 from casty_trio.cluster.messages import Address
@@ -76,6 +77,7 @@ class StoreMembership:
         self._calls = StoreCalls(cluster.runtime, shared.store.duplicate() or shared.store, is_quiet=True)
         self._is_idle = is_idle
         self._on_late_removal = on_late_removal
+        self._nursery = ServiceNursery(cluster.runtime.name)
         self._scope = trio.CancelScope()
         self._is_due = trio.Event()
         self._watcher = self._new_watcher()
@@ -99,24 +101,31 @@ class StoreMembership:
 
     # --- Rounds -------------------------------------------------------------------------------------------------------
 
-    async def run(self) -> None:
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Keep the row of this node, and read the table, until the node has left the cluster."""
+        try:
+            async with self._nursery.open():
+                self._nursery.start_soon(self._run, "table of members")
+                yield
+        finally:
+            if self._calls.store is not self._shared.store:  # the durable actors need theirs until their own end
+                await self._calls.close()
+
+    async def _run(self) -> None:
         """Make a round each second, and whenever the membership needs a new table."""
         next_increment = -math.inf
-        try:
-            with self._scope:
-                while not (self._cluster.has_left and self._is_idle()):
-                    self._is_due = trio.Event()
-                    increases = trio.current_time() >= next_increment
-                    if increases:
-                        next_increment = trio.current_time() + INTERVAL
-                    await self._make_round(increases)
-                    await trio.sleep(SHORTEST_PAUSE)
-                    with trio.move_on_at(next_increment):
-                        await self._is_due.wait()
-                await self._remove_own_rows()
-            await trio.sleep_forever()  # the store may be that of the durable actors, which need it until the end
-        finally:
-            await self._calls.close()
+        with self._scope:
+            while not (self._cluster.has_left and self._is_idle()):
+                self._is_due = trio.Event()
+                increases = trio.current_time() >= next_increment
+                if increases:
+                    next_increment = trio.current_time() + INTERVAL
+                await self._make_round(increases)
+                await trio.sleep(SHORTEST_PAUSE)
+                with trio.move_on_at(next_increment):
+                    await self._is_due.wait()
+            await self._remove_own_rows()
 
     async def _make_round(self, increases: bool) -> None:
         """Read the table, and change it until nothing is left to do."""

@@ -19,12 +19,14 @@ All nodes remember the releases that they have seen. If the coordinator ends, th
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import AsyncGenerator, Collection
+from contextlib import asynccontextmanager
 from typing import Final, TypeAlias
 
 import msgspec
 import trio
 
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import BarrierCountError, SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.model.member import MemberStatus
@@ -59,6 +61,7 @@ class BarrierService:
     def __init__(self, cluster: ClusterService, registry: RegistryService) -> None:
         self._cluster = cluster
         self._registry = registry
+        self._nursery = ServiceNursery(cluster.runtime.name)
         self._changed = trio.Event()
         self._calls: dict[RegistryEntry, BarrierCall] = {}  # by the entry of the party
         self._waiting: dict[PartyId, str] = {}  # the paths of all parties, in the order in which this node has seen them
@@ -66,19 +69,26 @@ class BarrierService:
         self._released: dict[PartyId, str] = {}  # the paths of releases, for parties that wait or were not seen yet
         self.releases: dict[PartyId, RegistryEntry] = {}
 
-    async def run(self) -> None:
-        """Handle changes, those at the same time together. When the system closes, all waiting calls fail."""
-        try:
-            while True:
-                await self._changed.wait()
-                while self._cluster.is_unconfirmed():  # other nodes may have removed this one, and count without it
-                    await self._cluster.wait_confirmed()
-                self._changed = trio.Event()
-                self._review()
-                await trio.lowlevel.checkpoint()  # send the releases first: after its barrier, a program may block or crash
-                self._continue_released()
-        finally:
-            self.close(SystemClosedError(f"{self._cluster.runtime.node_id} has stopped: nobody comes to its barriers"))
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Serve the barriers. At the end of the block, all waiting calls fail."""
+        async with self._nursery.open():
+            self._nursery.start_soon(self._run, "barriers")
+            try:
+                yield
+            finally:
+                self.close(SystemClosedError(f"{self._cluster.runtime.node_id} has stopped: nobody comes to its barriers"))
+
+    async def _run(self) -> None:
+        """Handle changes, those at the same time together."""
+        while True:
+            await self._changed.wait()
+            while self._cluster.is_unconfirmed():  # other nodes may have removed this one, and count without it
+                await self._cluster.wait_confirmed()
+            self._changed = trio.Event()
+            self._review()
+            await trio.lowlevel.checkpoint()  # send the releases first: after its barrier, a program may block or crash
+            self._continue_released()
 
     def changed(self, keys: Collection[str] = (BARRIERS,)) -> None:
         """The members have changed, or entries of other nodes under these keys."""

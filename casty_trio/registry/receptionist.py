@@ -10,11 +10,13 @@ everything that concerns other nodes.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator
+from contextlib import asynccontextmanager
 from typing import Any, Final
 
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.refs import LocalRef
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.actors.subscriptions import RemoteListings, next_report
 from casty_trio.cluster.client_topology import ClientFeed
 from casty_trio.cluster.service import ClusterService
@@ -62,15 +64,19 @@ class RegistryService:
         self.state: Registry = self._new_registry()
         self.members: dict[int, Member] = {}
         self._now = cluster.runtime.env.now
+        self._nursery = ServiceNursery(cluster.runtime.name)
         self._timer = WakeupTimer(self._now, self._next_wakeup, self._tick)
         cluster.node.handlers[kind] = self._on_frame
 
     def _new_registry(self) -> Registry:
         return Registry(self._cluster.runtime.uid, COMPARE_INTERVAL, self._send, self._changed)
 
-    async def run(self) -> None:
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
         """Send changes, and compare with other members when it is time."""
-        await self._timer.run()
+        async with self._nursery.open():
+            self._nursery.start_soon(self._timer.run, "topics" if self._kind == FrameKind.TOPICS else "services")
+            yield
 
     def add(self, entry: RegistryEntry) -> None:
         """Register an actor of this node.

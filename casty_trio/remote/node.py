@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from contextlib import suppress
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -24,6 +25,7 @@ from trio.lowlevel import checkpoint
 from casty_trio.actors.ask import AskSlot, actor_running_in, blocking_actor, is_held, open_asks
 from casty_trio.actors.refs import AskableRef, ReplySlot, repeat_or_fail
 from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.errors import (
     ActorFailedError,
     DecodeError,
@@ -110,6 +112,7 @@ class Node:
         connections: the open connections.
         peers: the other nodes.
         clients: the actors of clients.
+        nursery: runs the tasks of the connections.
         handlers: the handlers of frames, by their kind. Each service of the cluster adds its own.
         protocol_errors: how many connections were closed because of what the peer has sent.
     """
@@ -141,13 +144,16 @@ class Node:
         self.admission: AdmissionControl = AdmissionControl(runtime.all_settings.access, self.throttled_log, runtime.env.rng)
         self.protocol_errors: int = 0
         self.connections: dict[PeerConnection, None] = {}
+        self.nursery: ServiceNursery = ServiceNursery(runtime.name)
         self._addresses = addresses
         runtime.host, runtime.port = addresses.host, addresses.port
         self._accepting = trio.CancelScope()
         self._connection_ended = trio.Event()
         self.circular_asks: CircularAskDetector = CircularAskDetector(runtime)
         self.clients: ClientGateway = ClientGateway(runtime)
-        self.peers: Peers = Peers(runtime, codec, self.throttled_log, cluster, self.clients, self._start_dialer)
+        self.peers: Peers = Peers(
+            runtime, codec, self.throttled_log, cluster, self.clients, self.nursery, self._start_dialer
+        )
         self.handlers: dict[int, FrameHandler] = {
             FrameKind.ACTOR: self._on_actor,
             FrameKind.CANCEL: self._on_cancel,
@@ -172,8 +178,9 @@ class Node:
 
     # --- The block ----------------------------------------------------------------------------------------------------
 
-    async def open(self) -> None:
-        """Listen, start the runtime of the actors, and accept connections.
+    @asynccontextmanager
+    async def listen(self) -> AsyncGenerator[Listener[ByteStream]]:
+        """Take the address of this node. Its id may contain the port, so this comes before everything else.
 
         Raises:
             OSError: the address is in use or not available, or its default cannot be found. A note has the details.
@@ -188,16 +195,21 @@ class Node:
             self.node_id = self._addresses.id_at(runtime.port, runtime.env)
             runtime.rename(self.node_id)
             self.cluster_log.set_prefix(self.node_id)
-            await runtime.open()
-        except BaseException:
+            yield listener
+        finally:
             with trio.CancelScope(shield=True, deadline=trio.current_time()):
                 await listener.aclose()
-            raise
-        runtime.start_service(partial(self._serve, listener), "connections")
-        runtime.start_service(self.circular_asks.run, "circular asks")
-        if self.connector.certificate_expires_at is not None:
-            runtime.start_service(self.connector.watch_certificate, "certificate")
-        self.cluster_log.info("listening; other nodes and clients reach this node at %s:%d", *self.address)
+
+    @asynccontextmanager
+    async def open(self, listener: Listener[ByteStream]) -> AsyncGenerator[None]:
+        """Accept connections, and dial other nodes."""
+        async with self.nursery.open():
+            self.nursery.start_soon(partial(self._serve, listener), "connections")
+            self.nursery.start_soon(self.circular_asks.run, "circular asks")
+            if self.connector.certificate_expires_at is not None:
+                self.nursery.start_soon(self.connector.watch_certificate, "certificate")
+            self.cluster_log.info("listening; other nodes and clients reach this node at %s:%d", *self.address)
+            yield
 
     async def _listen(self, host: str) -> Listener[ByteStream]:
         port = self._addresses.bind_port
@@ -282,7 +294,7 @@ class Node:
         return None
 
     def _start_dialer(self, peer: Peer) -> None:
-        self.runtime.start_service(Dialer(self, peer).run, f"dials to {peer.host}:{peer.port}")
+        self.nursery.start_soon(Dialer(self, peer).run, f"dials to {peer.host}:{peer.port}")
 
     def connect(self, link: Link, peer: Peer | None = None) -> PeerConnection:
         """Register a connection after its handshake. The caller runs `serve` for it.
@@ -631,7 +643,7 @@ class Dialer:
             self._failures = 0
             self._pause()  # a short one, because the other node may end each connection at once
             connection = node.connect(link, peer)
-            node.runtime.start_service(partial(node.serve, connection), f"connection to {peer.node_id}")
+            node.nursery.start_soon(partial(node.serve, connection), f"connection to {peer.node_id}")
         elif is_gone and peer.wanted and uid == node.runtime.uid:
             await self._exchange_views()
 

@@ -46,6 +46,7 @@ from casty_trio.actors.refs import (
     repeat_or_fail,
 )
 from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.env import running_thread
 from casty_trio.errors import (
     AskError,
@@ -633,6 +634,7 @@ class Peers:
         throttled_log: logs the end of nodes.
         cluster: the cluster.
         clients: the actors of clients.
+        nursery: runs the tasks of the connections.
         start_dialer: starts the task that connects to a node while that is needed, and calls `forget` at its end.
 
     Attributes:
@@ -648,6 +650,7 @@ class Peers:
         throttled_log: ThrottledLogger,
         cluster: ClusterHooks,
         clients: ClientGateway,
+        nursery: ServiceNursery,
         start_dialer: Callable[[Peer], None],
     ) -> None:
         self.runtime: ActorRuntime = runtime
@@ -658,6 +661,7 @@ class Peers:
         self.last_dial: int = 0
         self._throttled_log = throttled_log
         self._clients = clients
+        self._nursery = nursery
         self._start_dialer = start_dialer
         self._by_address: dict[tuple[str, int], Peer] = {}  # those with a dialer
         self._forgotten: WeakValueDictionary[tuple[str, int], Peer] = WeakValueDictionary()  # refs still contain them
@@ -821,7 +825,7 @@ class Peers:
         connection = self.connection_to(member.address, member.uid)
         if left and connection is not None:
             wait = partial(self._remove_after_goodbye, member, reason, connection)
-            self.runtime.start_service(wait, f"goodbye of {member.node_id}")
+            self._nursery.start_soon(wait, f"goodbye of {member.node_id}")
         else:
             self._declare_gone(member, reason)
 

@@ -538,7 +538,7 @@ class EntityChildren(Children):
         self._limit_running(cell)
         if self._idle_time < math.inf and not self._checks_idle:
             self._checks_idle = True
-            self.node.runtime.start_service(self._passivate_idle, f"passivates idle entities of {self.router.shard_type}")
+            self.node.nursery.start_soon(self._passivate_idle, f"passivates idle entities of {self.router.shard_type}")
         expected = self._expected.pop(entity_id, None)
         if expected is not None:
             expected.found([cell.ref])

@@ -218,7 +218,7 @@ class RememberedEntities:
         self._to_start.extend(entity_ids)
         if self._to_start and not self._is_starting:
             self._is_starting = True
-            self._runtime.start_service(self._start_queued, f"starts remembered entities of {self._router.shard_type}")
+            self._node.nursery.start_soon(self._start_queued, f"starts remembered entities of {self._router.shard_type}")
 
     async def _start_queued(self) -> None:
         pause = 1.0 / self._runtime.all_settings.entities.revive_rate
@@ -234,7 +234,7 @@ class RememberedEntities:
         if shard not in self._calling and not self._closed:
             self._calling.add(shard)
             name = f"stores the entities of {self._router.shard_type}, shard {shard}"
-            self._runtime.start_service(partial(self._store_shard, shard), name)
+            self._node.nursery.start_soon(partial(self._store_shard, shard), name)
 
     async def _store_shard(self, shard: int) -> None:
         """Call the store until it has all changes of a shard."""

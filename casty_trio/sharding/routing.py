@@ -23,6 +23,7 @@ import msgspec
 import trio
 
 from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.service import ClusterService
 from casty_trio.cluster.state_machines import EffectQueue, WakeupTimer
 from casty_trio.errors import (
@@ -113,6 +114,7 @@ class NodeContext:
         routes_changed: whether a shard has another owner since clients were last informed.
         durable_types: the types whose entities are durable. The node that starts the first one informs all members.
         remembered_types: the types that were spawned here with ``remember_entities=True``.
+        nursery: runs the tasks of all sharded types.
         timer: calls `tick`. Call its method `wake` if the next tick may be due earlier.
     """
 
@@ -141,6 +143,7 @@ class NodeContext:
         self.durable_types: set[str] = set()
         self.remembered_types: set[str] = set()
         self._on_durable_type = on_durable_type
+        self.nursery: ServiceNursery = ServiceNursery(cluster.runtime.name)
         self.timer: WakeupTimer = WakeupTimer(self.now, due, tick)
         self._changed = trio.Event()
 
@@ -594,7 +597,7 @@ class ShardRouter:
     def _send_held_soon(self, shard: int, unsent: bytes) -> None:
         if shard in self.held:
             continue_later = partial(self._send_held_later, shard, self.assignments.routes[shard], unsent)
-            self.node.runtime.start_service(continue_later, "held messages")
+            self.node.nursery.start_soon(continue_later, "held messages")
 
     async def _send_held_later(self, shard: int, uid: int, unsent: bytes) -> None:
         """Continue when the connection has room for the next message."""

@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -221,9 +222,12 @@ class ShardingService:
             FrameKind.HAND_OFF_COMPLETE: partial(self._on_hand_off_frame, HandOffComplete),
         }
 
-    async def run(self) -> None:
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
         """Wake regions and coordinators when a time has come."""
-        await self._node.timer.run()
+        async with self._node.nursery.open():
+            self._node.nursery.start_soon(self._node.timer.run, "sharding")
+            yield
 
     # --- Programs and clients -----------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractAsyncContextManager
 from contextvars import copy_context
 from functools import partial
 from typing import Any, ClassVar, Final, TypeVar, cast
@@ -38,6 +39,7 @@ from casty_trio.actors.refs import (
     holding_threads,
     running_task,
 )
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.actors.supervision import RestartOrder
 from casty_trio.cluster.downing import removal_margin
 from casty_trio.cluster.service import ClusterService
@@ -259,6 +261,7 @@ class LeaseHolder:
 
     Parameters:
         node: has the settings, the deadlines and the log.
+        nursery: runs the task.
         name: the name of the singleton.
         lease: the lease of the program.
         on_changed: called when the lease is acquired or lost, and when this object is `closed`.
@@ -267,7 +270,7 @@ class LeaseHolder:
         closed: whether the lease was released, or its release took too long.
     """
 
-    def __init__(self, node: Node, name: str, lease: Lease, on_changed: Callable[[], None]) -> None:
+    def __init__(self, node: Node, nursery: ServiceNursery, name: str, lease: Lease, on_changed: Callable[[], None]) -> None:
         self._node = node
         self._runtime = runtime = node.runtime
         self._name = name
@@ -283,7 +286,7 @@ class LeaseHolder:
         self._deadline = ScheduledCall(math.inf, self._close)  # of the lease, or of its release
         self.closed: bool = False
         self._released = trio.Event()  # set by `release`
-        runtime.start_service(self._run, f"lease of {name}")
+        nursery.start_soon(self._run, f"lease of {name}")
 
     @property
     def is_held(self) -> bool:
@@ -669,7 +672,7 @@ class SingletonManager:
 
     def _continue_later(self, uid: int, unsent: bytes) -> None:
         self._waits_for_room = True
-        self._runtime.start_service(partial(self._wait_for_room, uid, unsent), "held messages")
+        self._service.nursery.start_soon(partial(self._wait_for_room, uid, unsent), "held messages")
 
     async def _wait_for_room(self, uid: int, unsent: bytes) -> None:
         """Continue when the connection has room for the next message."""
@@ -735,7 +738,9 @@ class SingletonManager:
             return
         if self._behavior.lease is not None:
             if self._lease is None and self._runtime.running:
-                self._lease = LeaseHolder(self._node, self.name, self._behavior.lease, self._on_lease_changed)
+                self._lease = LeaseHolder(
+                    self._node, self._service.nursery, self.name, self._behavior.lease, self._on_lease_changed
+                )
             if self._lease is None or not self._lease.is_held:
                 return
         children = self.cell.ensure_children()
@@ -762,7 +767,7 @@ class SingletonManager:
             timeout = self._runtime.all_settings.singletons.stop_timeout
             instance.stop_after_queue(self._behavior.stop_message, timeout)
             patience = 0.0 if self.cell.stopping else timeout  # like any stopped actor, it leaves its queued messages
-            self._runtime.start_service(partial(stop_in_steps, instance, patience), f"stops {self.name}")
+            self._service.nursery.start_soon(partial(stop_in_steps, instance, patience), f"stops {self.name}")
 
     def _release(self) -> None:
         """The actor has stopped: send the messages that wait here to the successor, and then release the singleton."""
@@ -842,12 +847,18 @@ class SingletonService:
 
     Attributes:
         cluster: the membership of the node.
+        nursery: runs the tasks of all singletons, such as the renewal of their leases.
     """
 
     def __init__(self, cluster: ClusterService) -> None:
+        self.nursery: ServiceNursery = ServiceNursery(cluster.runtime.name)
         self.cluster: ClusterService = cluster
         self._managers: dict[str, SingletonManager] = {}
         cluster.node.handlers[FrameKind.SINGLETON] = self._on_frame
+
+    def open(self) -> AbstractAsyncContextManager[None]:
+        """Run the tasks of the singletons."""
+        return self.nursery.open()
 
     def spawn(
         self, singleton: Singleton[Any], name: str | None, mailbox: Mailbox | None, *, needs_store: bool = False
