@@ -26,19 +26,12 @@ from trio.lowlevel import (
     wait_task_rescheduled,
 )
 
-from casty_trio.actors.refs import (
-    AskId,
-    Carrier,
-    LocalRef,
-    ReplySlot,
-    SentAsk,
-    hold,
-    holding_threads,
-    outer_tasks,
-    running_task,
-)
+from casty_trio.actors.refs import AskId, Carrier, LocalRef, ReplySlot, SentAsk, outer_tasks, running_task
 from casty_trio.env import running_thread
 from casty_trio.errors import AskError, AskTimeoutError, ReplyNotSentError, UsageError
+from casty_trio.held_calls import (
+    HeldCall,
+)
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.deadlines import DeadlineHeap, Expiring, ScheduledCall
 from casty_trio.model.failures import circular_ask_error
@@ -116,11 +109,13 @@ class AskSlot(ReplySlot):
     def address(self) -> ActorAddress:
         return self._runtime.address_of(f"/$asks/{self.number}", self.number)
 
-    def tell(self, message: Any) -> None:
+    def _tell_later(self, message: Any) -> HeldCall:
+        self._runtime.check_thread()
+        return super()._tell_later(message)
+
+    def _tell_now(self, message: Any) -> None:
         if running_thread() != self._runtime.thread:
             self._runtime.check_thread()
-        if holding_threads and hold(self.tell, message):
-            return
         if self.closed:
             self._runtime.dead_letter(message, self, self.late, late=True)
             return

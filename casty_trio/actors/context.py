@@ -20,18 +20,20 @@ from casty_trio.actors.message_size import estimate_size
 from casty_trio.actors.refs import (
     AdapterRef,
     AskedMessage,
-    HeldTimer,
     LastingRef,
     LocalRef,
     ReplySlot,
     WatchableRef,
     format_ask_id,
-    held_timer,
-    hold,
-    holding_threads,
     instance_of,
 )
 from casty_trio.errors import CastyError, NotWatchableError, StashFullError, UsageError
+from casty_trio.held_calls import (
+    HeldTimer,
+    held_calls,
+    held_timer,
+    hold,
+)
 from casty_trio.logs import PrefixedLog, library_logger
 from casty_trio.model import context
 from casty_trio.model.context import ActorContext, System
@@ -89,7 +91,7 @@ class Context(ActorContext[M]):
             raise no_child_error(ref, self._cell.path)
         self._cell.runtime.check_thread()
         grace = self._cell.runtime.settings.grace
-        if not (holding_threads and hold(ref.cell.stop, grace)):
+        if not hold(ref.cell.stop, grace):
             ref.cell.stop(grace)
 
     def watch(self, ref: ActorRef[Any]) -> None:
@@ -171,7 +173,7 @@ class Context(ActorContext[M]):
             raise
 
     def _start_task(self, run: Callable[[], Awaitable[object]], named_after: object, patience: float) -> None:
-        if holding_threads and hold(copy_context().run, self._start_task, run, named_after, patience):
+        if hold(copy_context().run, self._start_task, run, named_after, patience):
             return
         name = getattr(named_after, "__qualname__", None) or type(named_after).__name__
         self._cell.ensure_children().start_task(run, name, patience)
@@ -322,14 +324,14 @@ class ActorTimers(NamedTimers[M]):
     _cell: ActorView
 
     def cancel(self, name: str) -> bool:
-        if holding_threads:
-            was_active = self.is_active(name)
-            if hold(self.cancel, name, kind=HeldTimer):
-                return was_active
-        return super().cancel(name)
+        if held_calls() is None:
+            return super().cancel(name)
+        was_active = self.is_active(name)
+        hold(self.cancel, name, kind=HeldTimer)
+        return was_active
 
     def is_active(self, name: str) -> bool:
-        call = held_timer(name) if holding_threads else None
+        call = held_timer(name)
         if call is not None:
             return call.is_start
         durable = self._cell.extras.durable  # it also knows the stored timers of an earlier instance
@@ -353,5 +355,5 @@ class ActorTimers(NamedTimers[M]):
 
     def _start(self, name: str, delay: float, message: M, interval: float | None) -> None:
         self._cell.runtime.check_thread()
-        if not (holding_threads and hold(self._start, name, delay, message, interval, kind=HeldTimer)):
+        if not hold(self._start, name, delay, message, interval, kind=HeldTimer):
             super()._start(name, delay, message, interval)

@@ -15,8 +15,11 @@ import trio
 from trio.lowlevel import Abort, checkpoint, current_task, reschedule, wait_task_rescheduled
 
 from casty_trio.actors.message_size import MessageLoad
-from casty_trio.actors.refs import LocalRef, ReplySlot, hold, holding_threads, outer_tasks
+from casty_trio.actors.refs import LocalRef, ReplySlot, outer_tasks
 from casty_trio.errors import MailboxFullError, SelfAskError
+from casty_trio.held_calls import (
+    held_calls,
+)
 from casty_trio.model.deadlines import Timer
 from casty_trio.serialization.type_names import message
 from casty_trio.transport.event_loops import delay_ctrl_c
@@ -140,7 +143,7 @@ class BoundedRef(LocalRef[M]):
         """Discard ended asks if the mailbox is full. Returns whether there is room and no sender waits for it."""
         if not self.load.is_full:
             return not self._waiting
-        may_clean = not holding_threads  # else the handler of a durable actor would hold the messages of waiting senders
+        may_clean = held_calls() is None  # else a durable handler would hold the messages of waiting senders
         if may_clean and self.cell.runtime.clock() >= self._clean_at:
             self._clean_at = self.cell.runtime.clock() + CLEAN_INTERVAL
             self.cell.discard_ended_asks(self.cell.queue)
@@ -149,10 +152,9 @@ class BoundedRef(LocalRef[M]):
     def takes_messages(self) -> bool:
         return self._make_room() or self._mailbox.overflow == "drop_oldest"
 
-    def tell(self, message: M) -> None:
+    def _tell_now(self, message: M) -> None:
         self.cell.runtime.check_thread()
-        if not (holding_threads and hold(self.tell, message)):
-            self.offer(message, self.accept)
+        self.offer(message, self.accept)
 
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
         try:
@@ -203,7 +205,7 @@ class BoundedRef(LocalRef[M]):
     def accept(self, item: Any) -> None:
         if not self.cell.ended:
             self.load.add(item)
-        LocalRef.tell(self, item)  # pyright: ignore[reportUnknownMemberType] # faster than `super()`
+        LocalRef._tell_now(self, item)  # pyright: ignore[reportUnknownMemberType] # faster than `super()`
 
     def offer(self, item: Any, put: Callable[[Any], None]) -> None:
         """Pass a new message to ``put`` if there is room, or else apply the overflow rule.

@@ -3,24 +3,23 @@
 `LocalRef.tell` is called more often than anything else: it counts the message, appends it to the actor's queue, and wakes
 the actor if it waits. Bounded mailboxes have a ref class of their own, `mailbox.BoundedRef`, so that other actors do not pay
 for the check.
-
-The last section holds back what the handler of a durable actor sends or starts, until its new state is stored.
 """
 
 from __future__ import annotations
 
-import inspect
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias, TypeVar
 
 import msgspec
 from trio.lowlevel import Task, checkpoint, current_task, in_trio_task
 
 from casty_trio.env import running_thread
 from casty_trio.errors import ActorStoppedError, AskError
+from casty_trio.held_calls import (
+    HeldCall,
+)
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.ref import ActorRef
 
@@ -226,9 +225,8 @@ class AskableRef(ActorRef[M]):
         See also `ReplySlot.may_call`.
         """
 
-    def tell(self, message: M) -> None:
-        if not (holding_threads and hold(self.tell, message)):
-            self.deliver(message, None)
+    def _tell_now(self, message: M) -> None:
+        self.deliver(message, None)
 
     async def send(self, message: M) -> None:
         """Send a message. Subclasses override this if their messages may have to wait for room."""
@@ -292,11 +290,13 @@ class LocalRef(WatchableRef[M]):
         cell = self.cell
         return cell.runtime.address_of(cell.path, self.incarnation)
 
-    def tell(self, message: M) -> None:
+    def _tell_later(self, message: M) -> HeldCall:
+        self.cell.runtime.check_thread()
+        return super()._tell_later(message)
+
+    def _tell_now(self, message: M) -> None:
         if running_thread() != self.thread:
             self.cell.runtime.check_thread()
-        if holding_threads and hold(self.tell, message):  # from a durable actor: sent once its state is stored
-            return
         self.sent = sent = self.sent + 1
         self._queue.append(message)
         if self.cell.needs_wake:
@@ -551,78 +551,3 @@ def unchanged(message: Any) -> Any:
 def owner_of(ref: ActorRef[Any]) -> ActorRef[Any]:
     """The actor or adapter whose end also ends the subscriptions of the ref."""
     return ref.watched if isinstance(ref, AdapterRef) else ref
-
-
-# --- Calls of durable actors -------------------------------------------------------------------------------------------
-#
-# While the handler of a durable actor runs, refs, timers and contexts pass their calls to `hold`. The handler is a plain
-# function, so no other code of the thread runs meanwhile. For all other actors, this costs the check of an empty dict.
-
-
-HeldCall: TypeAlias = partial[object]
-
-
-class HeldMessage(HeldCall):
-    """A message to an entity: ``ref.tell(message)``. It is stored together with the state of its sender."""
-
-    @property
-    def recipient(self) -> Any:
-        """The ref of the entity."""
-        return cast("Any", self.func).__self__
-
-    @property
-    def message(self) -> Any:
-        return self.args[0]
-
-
-class HeldTimer(HeldCall):
-    """A timer that is set, ``start(name, delay, message, interval)``, or cancelled, ``cancel(name)``."""
-
-    @property
-    def name(self) -> str:
-        """The name of the timer."""
-        name: str = self.args[0]
-        return name
-
-    @property
-    def once(self) -> tuple[float, Any] | None:
-        """Delay and message, if the timer fires once; None if it is periodic or cancelled."""
-        return self.args[1:3] if self.is_start and self.args[3] is None else None
-
-    @property
-    def is_start(self) -> bool:
-        """Whether the timer is set."""
-        return len(self.args) > 1
-
-
-holding_threads: dict[int, list[HeldCall]] = {}
-"""The held calls of each thread in which the handler of a durable actor runs now."""
-
-
-def hold(call: Callable[..., object], *arguments: object, kind: type[HeldCall] = partial) -> bool:
-    """Keep a call until the state is stored. Returns False if the caller is not in the handler of a durable actor."""
-    calls = holding_threads.get(running_thread())
-    if calls is None:
-        return False
-    calls.append(kind(call, *arguments))
-    return True
-
-
-def held_timer(name: str) -> HeldTimer | None:
-    """The last call for a timer in the durable handler that runs now; None if there is none."""
-    calls = holding_threads.get(running_thread(), [])
-    return next((call for call in reversed(calls) if isinstance(call, HeldTimer) and call.name == name), None)
-
-
-def held_reply(slot: object, calls: list[HeldCall]) -> HeldCall | None:
-    """The reply to an ask among held calls; None if there is none."""
-    return next((call for call in calls if getattr(call.func, "__self__", None) is slot), None)
-
-
-def drop_calls(calls: list[HeldCall]) -> None:
-    """Forget held calls that will not be made, or have failed, and close the coroutines in them."""
-    for call in calls:
-        for argument in call.args:
-            if inspect.iscoroutine(argument):
-                argument.close()  # otherwise Python warns that it was never awaited
-    calls.clear()

@@ -176,7 +176,7 @@ class LocalActorRef(ActorRef[M]):
     def address(self) -> ActorAddress:
         return self.runtime.address_of(self.cell.path, self.cell.incarnation)
 
-    def tell(self, message: M) -> None:
+    def _tell_now(self, message: M) -> None:
         if running_thread() != self.runtime.thread:  # as in `check_thread`, without the call and the check of the event loop
             raise self.runtime.wrong_thread_error()
         self.cell.put(message)

@@ -158,7 +158,7 @@ class ClusterRef(ActorRef[M]):
         ask.stream = stream = self.route(message, ask)  # before `write`, which may drop the message
         stream.write(kind, body)
 
-    def tell(self, message: M) -> None:
+    def _tell_now(self, message: M) -> None:
         runtime = self.runtime
         if running_thread() != runtime.thread:  # as in `check_thread`, without the call and the check of the event loop
             raise runtime.wrong_thread_error()

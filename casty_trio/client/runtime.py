@@ -319,7 +319,7 @@ class ClientAsk(ActorRef[Any]):
     def address(self) -> ActorAddress:
         return self.asks.runtime.address_of(f"/$asks/{self.number}", self.number)
 
-    def tell(self, message: Any) -> None:
+    def _tell_now(self, message: Any) -> None:
         runtime = self.asks.runtime
         if running_thread() != runtime.thread:  # as in `check_thread`, without the call and the check of the event loop
             raise runtime.wrong_thread_error()

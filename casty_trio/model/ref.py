@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from abc import ABCMeta, abstractmethod
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar, final
 
+from casty_trio.held_calls import HeldCall, held_calls, holding_threads
 from casty_trio.model.address import ActorAddress, quote_name
 from casty_trio.model.entity import ShardEnvelope
 from casty_trio.settings import ASK_TIMEOUT
@@ -32,12 +33,22 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
     message to any node, and it arrives as an equal ref. The ref of a stopped actor stays usable: its messages become dead
     letters.
 
+    A subclass implements `address`, `send` and ``_tell_now(message)``, which `tell` calls. It cannot override `tell`.
+
     Examples:
         >>> ref = system.spawn(counter(), "counter")
         >>> ref.tell(Increment(1))
     """
 
     __slots__ = ()
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if next(base for base in cls.__mro__ if "tell" in vars(base)) is not ActorRef:
+            raise TypeError(
+                f"{cls.__name__} overrides tell(), so durable actors would send to it before their state is stored: "
+                "rename the method to _tell_now(), which ActorRef.tell() calls"
+            )
 
     @property
     @abstractmethod
@@ -49,12 +60,13 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
         """The path of the actor in the tree of its system, such as ``/team/worker-0``."""
         return self.address.path
 
-    @abstractmethod
+    @final
     def tell(self, message: M_contra) -> None:
         """Send a message without waiting.
 
         If the message cannot be delivered, because the actor has stopped, or because its bounded mailbox or the connection
-        to its node is full, it becomes a `DeadLetter` event with the reason.
+        to its node is full, it becomes a `DeadLetter` event with the reason. In the handler of a durable actor, the
+        message is sent after the new state is stored.
 
         Parameters:
             message: the message. Do not change it afterwards: on the same node, the actor receives this object.
@@ -65,6 +77,19 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
             MailboxFullError: the actor's mailbox is full and was created with ``overflow="reject"``.
             UsageError: the call comes from another thread than that of the system or client, or from a forked process.
         """
+        if holding_threads and (calls := held_calls()) is not None:  # the first check only saves a call
+            calls.append(self._tell_later(message))
+        else:
+            self._tell_now(message)
+
+    @abstractmethod
+    def _tell_now(self, message: M_contra) -> None:
+        """Deliver a message of `tell`."""
+
+    def _tell_later(self, message: M_contra) -> HeldCall:
+        """Return the call that sends a message of a durable handler after the commit. An exception fails the handler."""
+        tell: Callable[[Any], object] = self.tell
+        return HeldCall(tell, message)
 
     @abstractmethod
     async def send(self, message: M_contra) -> None:

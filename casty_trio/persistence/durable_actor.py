@@ -39,19 +39,8 @@ from msgspec.structs import replace
 from trio.lowlevel import ParkingLot
 
 from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, StoredItem, UnclearMessage
-from casty_trio.actors.refs import (
-    AskedMessage,
-    HeldCall,
-    HeldMessage,
-    HeldTimer,
-    drop_calls,
-    format_ask_id,
-    held_reply,
-    holding_threads,
-    repeat_or_fail,
-)
+from casty_trio.actors.refs import AskedMessage, format_ask_id, repeat_or_fail
 from casty_trio.actors.supervision import StoredMessageFailure
-from casty_trio.env import running_thread
 from casty_trio.errors import (
     AskError,
     CastyError,
@@ -63,6 +52,15 @@ from casty_trio.errors import (
     StateVersionError,
     UnknownTypeNameError,
     UsageError,
+)
+from casty_trio.held_calls import (
+    HeldCall,
+    HeldMessage,
+    HeldTimer,
+    drop_calls,
+    held_reply,
+    start_holding,
+    stop_holding,
 )
 from casty_trio.model.behavior import ASYNC_HANDLER, DELETED, ERASED, SAME, STOPPED, UNHANDLED, Durable, Persisted
 from casty_trio.model.context import Behavior
@@ -714,9 +712,7 @@ class DurableState:
             EncodeError: the new state or an event cannot be stored.
             Exception: an exception of the handler or of ``add_to_change``. After any exception, the state is the former one.
         """
-        calls: list[HeldCall] = []
-        thread = running_thread()
-        holding_threads[thread] = calls
+        calls = start_holding()
         try:
             result = self._behavior.on_command(ctx, self.value, message)
             value, change = self.value, None
@@ -734,7 +730,7 @@ class DurableState:
             self.restart()
             raise
         finally:
-            del holding_threads[thread]
+            stop_holding()
         self.value = value
         if change is not None and change.state_revision != UNCHANGED:
             self._keep(change.state, change.revision)

@@ -14,7 +14,7 @@ import trio
 from trio.lowlevel import checkpoint
 
 from casty_trio.actors.cell import ActorCell
-from casty_trio.actors.refs import AskableRef, ExpectedInstance, LastingRef, WatchableRef, hold, holding_threads
+from casty_trio.actors.refs import AskableRef, ExpectedInstance, LastingRef, WatchableRef
 from casty_trio.errors import (
     AskError,
     AskTimeoutError,
@@ -76,9 +76,7 @@ class AllMembersRef(BroadcastRef[Any], LastingRef[Any]):
         """The present actors, for a watch."""
         return ExpectedInstance(self._cluster.runtime, f"/{self.name}", self._actors().values())
 
-    def tell(self, message: Any) -> None:
-        if holding_threads and hold(self.tell, message):
-            return
+    def _tell_now(self, message: Any) -> None:
         self._cluster.runtime.check_thread()
         actors = self._actors()
         for member in sorted(actors, key=self._is_local):  # this node last: if the message cannot be encoded, nobody gets it

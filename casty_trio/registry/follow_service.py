@@ -15,7 +15,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
-from casty_trio.actors.refs import hold, holding_threads
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import (
     DecodeError,
@@ -26,6 +25,9 @@ from casty_trio.errors import (
     ProtocolError,
     SystemClosedError,
     UnknownActorError,
+)
+from casty_trio.held_calls import (
+    hold,
 )
 from casty_trio.registry.feeds import Feeds
 from casty_trio.registry.followers import Followers
@@ -178,7 +180,7 @@ class FollowService:
         Parameters:
             publication: the number with which these nodes confirm the message; 0 if nobody waits for that.
         """
-        if holding_threads and hold(self.publish, topic, message):
+        if hold(self.publish, topic, message):
             return ()
         if self._published is not None:
             self._published.add(topic)

@@ -22,7 +22,7 @@ from trio.lowlevel import checkpoint, current_task
 
 from casty_trio.actors.ask import fail_unsent
 from casty_trio.actors.interfaces import ActorView
-from casty_trio.actors.refs import AskId, Carrier, LocalRef, ReplySlot, SentAsk, WatchableRef, Watcher, hold, holding_threads
+from casty_trio.actors.refs import AskId, Carrier, LocalRef, ReplySlot, SentAsk, WatchableRef, Watcher
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.errors import (
     AskError,
@@ -122,9 +122,7 @@ class RemoteReplyRef(ReplySlot):
         receiver = 0 if connection.peer is None else connection.runtime.uid  # a node numbers its asks for each other node
         return self.given_id or (connection.link.peer.uid, receiver, self.number)
 
-    def tell(self, message: Any) -> None:
-        if holding_threads and hold(self.tell, message):
-            return
+    def _tell_now(self, message: Any) -> None:
         connection = self.connection
         if self.closed:
             connection.runtime.dead_letter(message, self, self.late, late=True)

@@ -39,8 +39,6 @@ from casty_trio.actors.refs import (
     ReplySlot,
     WatchableRef,
     Watcher,
-    hold,
-    holding_threads,
     instance_of,
     own_adapter,
     repeat_or_fail,
@@ -60,6 +58,9 @@ from casty_trio.errors import (
     ReplyDecodeError,
     ReplyNotSentError,
     UsageError,
+)
+from casty_trio.held_calls import (
+    hold,
 )
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.address import ActorAddress
@@ -755,7 +756,7 @@ class Peers:
 
     def tell_all(self, addresses: Sequence[ActorAddress], message: Any) -> None:
         """Send a message to several actors of one other node, in as few frames as possible."""
-        if holding_threads and hold(self.tell_all, addresses, message):
+        if hold(self.tell_all, addresses, message):
             return
         peer = self._peer_of(addresses[0], dial=True)
         for start in range(0, len(addresses), MOST_TARGETS):

@@ -36,17 +36,7 @@ from casty_trio.actors.deferred_messages import Mode
 from casty_trio.actors.hosted_cell import DOWNED_GRACE, HostedCell, MembershipStatusView
 from casty_trio.actors.interfaces import ActorView
 from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, StopAfterQueue
-from casty_trio.actors.refs import (
-    ADAPTER,
-    AdaptedMessage,
-    ExpectedInstance,
-    LocalRef,
-    ReplySlot,
-    WatchableRef,
-    bound_to,
-    hold,
-    holding_threads,
-)
+from casty_trio.actors.refs import ADAPTER, AdaptedMessage, ExpectedInstance, LocalRef, ReplySlot, WatchableRef, bound_to
 from casty_trio.actors.supervision import Children
 from casty_trio.errors import (
     ActorStoppedError,
@@ -56,6 +46,9 @@ from casty_trio.errors import (
     StaleOwnerError,
     SystemClosedError,
     UnknownActorError,
+)
+from casty_trio.held_calls import (
+    hold,
 )
 from casty_trio.model.address import quote_name
 from casty_trio.model.behavior import STOPPED, Behaviors, Daemons, Durable, Sharded
@@ -113,10 +106,10 @@ class EntityContext(Context[Any]):
         is_done = cell.got_stop_message and not HostedCell.has_open_work(cell)  # queued messages do not count
         if is_done or cell.handles_stop_message:
             # The same as returning `stopped()`, which a durable handler cannot return together with a new state.
-            if not (holding_threads and hold(cell.signal, STOPPED)):
+            if not hold(cell.signal, STOPPED):
                 cell.signal(STOPPED)
             return
-        if holding_threads and hold(self.passivate):
+        if hold(self.passivate):
             return
         cell.entities.passivate(cell)
         if cell.paused is not None:

@@ -34,18 +34,13 @@ from trio.lowlevel import checkpoint
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.deferred_messages import Mode
 from casty_trio.actors.message_size import estimate_size
-from casty_trio.actors.refs import (
-    AskableRef,
-    HeldMessage,
-    LastingRef,
-    LocalRef,
-    ReplySlot,
-    WatchableRef,
-    hold,
-    holding_threads,
-)
+from casty_trio.actors.refs import AskableRef, LastingRef, LocalRef, ReplySlot, WatchableRef
 from casty_trio.cluster.state_machines import EffectQueue
 from casty_trio.errors import ActorStoppedError, AskError, CircularAskError, OutcomeUnknownError, ShardCountError, UsageError
+from casty_trio.held_calls import (
+    HeldCall,
+    HeldMessage,
+)
 from casty_trio.model.address import ActorAddress, quote_name
 from casty_trio.model.behavior import Daemons, Sharded
 from casty_trio.model.entity import EntityStore, ShardEnvelope, check_entity_message, daemon_id, is_envelope
@@ -120,12 +115,12 @@ class EntityRef(AskableRef[M], LastingRef[M]):
         """The name of the entity's type."""
         return self._region.shard_type
 
-    def tell(self, message: M) -> None:
-        if holding_threads:
-            self._region.node.runtime.check_thread()
-            check_entity_message(self.shard_type, self.entity_id, message)  # it may be stored before it is delivered
-            if hold(self.tell, message, kind=HeldMessage):
-                return
+    def _tell_later(self, message: M) -> HeldCall:
+        self._region.node.runtime.check_thread()
+        check_entity_message(self.shard_type, self.entity_id, message)  # it may be stored before it is delivered
+        return HeldMessage(self.tell, message)
+
+    def _tell_now(self, message: M) -> None:
         self._current_region().deliver(self.entity_id, message, None)
 
     async def send(self, message: M) -> None:
@@ -157,12 +152,13 @@ class RegionRef(LocalRef[ShardEnvelope[M]]):
     def expected_child(self, name: str) -> WatchableRef[Any] | None:
         return self.region.entities.instance_of(name)
 
-    def tell(self, message: ShardEnvelope[M]) -> None:
+    def _tell_later(self, message: ShardEnvelope[M]) -> HeldCall:
         entity_id, content = self.region.open_envelope(message)
-        if holding_threads:
-            self.region.entities.entity_ref(entity_id).tell(content)
-        else:
-            self.region.deliver(entity_id, content, None)
+        return self.region.entities.entity_ref(entity_id)._tell_later(content)
+
+    def _tell_now(self, message: ShardEnvelope[M]) -> None:
+        entity_id, content = self.region.open_envelope(message)
+        self.region.deliver(entity_id, content, None)
 
     async def send(self, message: ShardEnvelope[M]) -> None:
         await self.region.send(*self.region.open_envelope(message))

@@ -35,8 +35,6 @@ from casty_trio.actors.refs import (
     ReplySlot,
     WatchableRef,
     bound_to,
-    hold,
-    holding_threads,
     running_task,
 )
 from casty_trio.actors.service_nursery import ServiceNursery
@@ -121,9 +119,8 @@ class SingletonRef(LocalRef[M], LastingRef[M]):
             raise UsageError(f"{self.path} is a singleton, which may move: subscribe or register ctx.self in its setup")
         return self.instance()
 
-    def tell(self, message: M) -> None:
-        if not (holding_threads and hold(self.tell, message)):
-            self.deliver(message, None)
+    def _tell_now(self, message: M) -> None:
+        self.deliver(message, None)
 
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
         self.manager.deliver(message, slot)

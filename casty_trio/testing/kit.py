@@ -20,7 +20,6 @@ from itertools import count
 from random import Random
 from typing import Any, Generic, TypeVar, TypeVarTuple, cast, overload
 
-from casty_trio.actors.refs import HeldTimer, held_timer, hold, holding_threads
 from casty_trio.errors import (
     DeathPactError,
     DecodeError,
@@ -29,6 +28,11 @@ from casty_trio.errors import (
     NotWatchableError,
     StashFullError,
     UsageError,
+)
+from casty_trio.held_calls import (
+    HeldTimer,
+    held_timer,
+    hold,
 )
 from casty_trio.logs import PrefixedLog, library_logger
 from casty_trio.model import context
@@ -468,9 +472,7 @@ class RecordingRef(ActorRef[M_contra]):
         """All messages so far, in order."""
         return tuple(self._received)
 
-    def tell(self, message: M_contra) -> None:
-        if holding_threads and hold(self.tell, message):
-            return
+    def _tell_now(self, message: M_contra) -> None:
         actor = _recorded_actor.get()
         if actor is not None:
             actor.record(effects.Told(self, message))
@@ -539,7 +541,7 @@ class KitActor:
 
     def record_later(self, effect: effects.Effect) -> None:
         """Record an effect of a durable handler when its state is stored; any other effect at once."""
-        if not (holding_threads and hold(self.record, effect)):
+        if not hold(self.record, effect):
             self.record(effect)
 
     def entity_ref(self, shard_type: str, entity_id: str) -> RecordingRef[Any]:
@@ -604,7 +606,7 @@ class KitTimers(context.Timers[M]):
 
     def cancel(self, name: str) -> bool:
         was_active = self.is_active(name)
-        if holding_threads and hold(self.cancel, name, kind=HeldTimer):
+        if hold(self.cancel, name, kind=HeldTimer):
             return was_active
         if self._actor.timers.pop(name, None) is None:
             return False
@@ -616,7 +618,7 @@ class KitTimers(context.Timers[M]):
         return name in self._actor.timers if call is None else call.is_start
 
     def _start(self, name: str, delay: float, message: M, interval: float | None) -> None:
-        if holding_threads and hold(self._start, name, delay, message, interval, kind=HeldTimer):
+        if hold(self._start, name, delay, message, interval, kind=HeldTimer):
             return
         self._actor.stored_timers.discard(name)
         timer = self._actor.timers[name] = effects.TimerStarted(name, delay, message, periodic=interval is not None)
@@ -802,7 +804,7 @@ class KitContext(context.ActorContext[M]):
         self._stop(ref)
 
     def _stop(self, ref: ActorRef[Any]) -> None:
-        if holding_threads and hold(self._stop, ref):
+        if hold(self._stop, ref):
             return
         self._actor.stopping.append(ref.path)
         self._actor.record(effects.ChildStopped(ref))

@@ -244,7 +244,7 @@ class EventRef(ActorRef[Event]):
     def address(self) -> ActorAddress:
         return self._address
 
-    def tell(self, message: Event) -> None:
+    def _tell_now(self, message: Event) -> None:
         self._listener(message)
 
     async def send(self, message: Event) -> None:

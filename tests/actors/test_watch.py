@@ -219,7 +219,7 @@ class CountingRef(LastingRef[Any]):
     def instance(self) -> Any:
         return self.actor
 
-    def tell(self, message: Any) -> None:
+    def _tell_now(self, message: Any) -> None:
         self.actor.tell(message)
 
     async def send(self, message: Any) -> None:

@@ -169,6 +169,12 @@ MUTANTS = [
         ("GuardedCoroutine.send", "gate.time_left <= 0", "False"),
     ),
     _mutant(
+        "D1-refs",
+        "the messages of a durable actor leave before its state is stored",
+        "persistence/test_held_calls.py::test_new_kind_of_ref_gets_only_the_messages_of_stored_changes",
+        ("ActorRef.tell", "calls.append(self._tell_later(message))", "self._tell_now(message)"),
+    ),
+    _mutant(
         "D3-locks",
         "a program that reads the files of SQLite ends its locks",
         "persistence/test_sqlite_files.py::test_commits_stay_visible_after_the_program_has_read_all_files",

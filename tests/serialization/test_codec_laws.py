@@ -34,7 +34,7 @@ class FakeRef(ActorRef[Any]):
     def address(self) -> ActorAddress:
         return self._address
 
-    def tell(self, message: Any) -> None:
+    def _tell_now(self, message: Any) -> None:
         raise AssertionError("a fake ref cannot be used")
 
     async def send(self, message: Any) -> None:

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from casty_trio.actors.mailbox import StoredItem
-from casty_trio.actors.refs import holding_threads
+from casty_trio.held_calls import holding_threads
 from casty_trio.persistence import durable_actor
 from casty_trio.persistence.durable_actor import ActorInbox, Change, ChangeQueue
 from casty_trio.persistence.sqlite_store import MemoryStore
@@ -58,7 +58,10 @@ _next_commit = ChangeQueue.next_commit
 _succeeded = ActorInbox.succeeded
 BUGS: dict[str, tuple[int, Callable[[], Any]]] = {
     "a commit of a former owner is accepted": (0, lambda: patch.object(MemoryStore, "commit", _commit_of_any_owner)),
-    "replies do not wait for the commit": (3, lambda: patch.object(durable_actor, "holding_threads", {})),
+    "replies do not wait for the commit": (
+        3,
+        lambda: patch.multiple(durable_actor, start_holding=list, stop_holding=lambda: None),
+    ),
     "claims reuse one number": (3, lambda: patch.object(StoreCalls, "new_number", lambda self: 7)),
     "answers are not stored": (0, lambda: patch.object(ChangeQueue, "next_commit", _commit_without_answers)),
     "a message is deleted before its effect is stored": (

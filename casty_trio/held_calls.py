@@ -1,0 +1,103 @@
+"""Holds back what the handler of a durable actor sends or starts, until its new state is stored.
+
+The durable actor calls its handler between `start_holding` and `stop_holding`, and makes the collected calls after the
+commit. Messages need no further code: `ActorRef.tell` holds them for every kind of ref. Any other effect, such as a timer,
+begins with ``if hold(self.method, ...): return``.
+
+The calls are kept for each thread. The handler is a plain function, so exactly its own code runs in the thread meanwhile. A
+context variable would be less exact: the tasks, callbacks and threads that the handler starts would inherit it.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, TypeAlias, cast
+
+from casty_trio.env import running_thread
+
+HeldCall: TypeAlias = partial[object]
+
+
+class HeldMessage(HeldCall):
+    """A message to an entity: ``ref.tell(message)``. It is stored together with the state of its sender."""
+
+    @property
+    def recipient(self) -> Any:
+        """The ref of the entity."""
+        return cast("Any", self.func).__self__
+
+    @property
+    def message(self) -> Any:
+        return self.args[0]
+
+
+class HeldTimer(HeldCall):
+    """A timer that is set, ``start(name, delay, message, interval)``, or cancelled, ``cancel(name)``."""
+
+    @property
+    def name(self) -> str:
+        """The name of the timer."""
+        name: str = self.args[0]
+        return name
+
+    @property
+    def once(self) -> tuple[float, Any] | None:
+        """Delay and message, if the timer fires once; None if it is periodic or cancelled."""
+        return self.args[1:3] if self.is_start and self.args[3] is None else None
+
+    @property
+    def is_start(self) -> bool:
+        """Whether the timer is set."""
+        return len(self.args) > 1
+
+
+holding_threads: Final[dict[int, list[HeldCall]]] = {}
+"""The held calls of each thread in which the handler of a durable actor runs now."""
+
+
+def start_holding() -> list[HeldCall]:
+    """Hold the calls of this thread from now on. Returns the list that collects them."""
+    calls: list[HeldCall] = []
+    holding_threads[running_thread()] = calls
+    return calls
+
+
+def stop_holding() -> None:
+    """Let the calls of this thread take effect at once again."""
+    del holding_threads[running_thread()]
+
+
+def held_calls() -> list[HeldCall] | None:
+    """The calls that the running handler has made so far; None if the caller is not in the handler of a durable actor."""
+    return holding_threads.get(running_thread())
+
+
+def hold(call: Callable[..., object], *arguments: object, kind: type[HeldCall] = partial) -> bool:
+    """Keep a call until the state is stored. Returns False if the caller is not in the handler of a durable actor."""
+    calls = held_calls()
+    if calls is None:
+        return False
+    calls.append(kind(call, *arguments))
+    return True
+
+
+def held_timer(name: str) -> HeldTimer | None:
+    """The last call for a timer in the durable handler that runs now; None if there is none."""
+    calls = held_calls() or []
+    return next((call for call in reversed(calls) if isinstance(call, HeldTimer) and call.name == name), None)
+
+
+def held_reply(slot: object, calls: list[HeldCall]) -> HeldCall | None:
+    """The reply to an ask among held calls; None if there is none."""
+    return next((call for call in calls if getattr(call.func, "__self__", None) is slot), None)
+
+
+def drop_calls(calls: list[HeldCall]) -> None:
+    """Forget held calls that will not be made, or have failed, and close the coroutines in them."""
+    for call in calls:
+        for argument in call.args:
+            if inspect.iscoroutine(argument):
+                argument.close()  # otherwise Python warns that it was never awaited
+    calls.clear()
