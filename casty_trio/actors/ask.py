@@ -16,17 +16,10 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
-import trio
-from trio.lowlevel import (
-    Abort,
-    Task,
-    checkpoint,
-    current_task,
-    reschedule,
-    wait_task_rescheduled,
-)
+import anyio
+from anyio.lowlevel import checkpoint
 
-from casty_trio.actors.refs import AskId, Carrier, LocalRef, ReplySlot, SentAsk, outer_tasks, running_task
+from casty_trio.actors.refs import AskId, Carrier, LocalRef, ReplySlot, SentAsk
 from casty_trio.env import running_thread
 from casty_trio.errors import AskError, AskTimeoutError, ReplyNotSentError, UsageError
 from casty_trio.held_calls import (
@@ -36,7 +29,7 @@ from casty_trio.model.address import ActorAddress
 from casty_trio.model.deadlines import DeadlineHeap, Expiring, ScheduledCall
 from casty_trio.model.failures import circular_ask_error
 from casty_trio.model.ref import describe_recipient
-from casty_trio.transport.event_loops import delay_ctrl_c
+from casty_trio.event_loop import Parking, delay_ctrl_c
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import ActorView, RuntimeView
@@ -63,13 +56,17 @@ class AskSlot(ReplySlot):
 
     Attributes:
         copy_reply: copies the reply as if it came from another node; None without ``check_serialization=True``.
+        asker: the task of the actor that waits for the reply; None if no actor waits.
+        caller_deadline: the earliest deadline of the caller's cancel scopes, in scheduler time.
     """
 
     __slots__ = (
         "__weakref__",
         "_number",
         "_runtime",
-        "_task",
+        "_parking",
+        "asker",
+        "caller_deadline",
         "_timeout",
         "_value",
         "copy_reply",
@@ -90,7 +87,9 @@ class AskSlot(ReplySlot):
         self.error: AskError | None = None
         self._runtime = runtime
         self._timeout = timeout
-        self._task: Task | None = None
+        self._parking: Parking | None = None
+        self.asker: ActorTask | None = None
+        self.caller_deadline: float = math.inf
         self._number = 0
         self.copy_reply: Callable[[Any], Any] | None = None
         self.may_call: bool = True
@@ -156,29 +155,21 @@ class AskSlot(ReplySlot):
 
     @property
     def waits_until(self) -> float:
-        if self._task is not None:
-            return min(self.deadline, deadline_of(self._task))
-        return self.deadline if self.callee is None else min(self.deadline, trio.current_effective_deadline())
+        return min(self.deadline, self.caller_deadline)
 
     @property
     def is_nested(self) -> bool:
-        asker = self._task or current_task()  # the asker sends its message before it waits
-        return any(task.name.startswith("/") for task in outer_tasks(asker))  # the names of actors' tasks begin so
+        asker = running_task() if self._parking is None else self.asker  # the asker sends its message before it waits
+        return asker is not None
 
-    @property
-    def asker(self) -> Task | None:
-        """The task that waits for the reply."""
-        return self._task
-
-    def park(self, task: Task, message: object) -> Awaitable[object]:
-        """An awaitable that ends when the ask is over; this saves a coroutine per ask.
-
-        The caller awaits it at once, and calls `give_up` if this raises.
-        """
-        self._task = task
+    def park(self, message: object) -> Awaitable[object]:
+        """Wait until the ask is over. The caller awaits the result at once, and calls `give_up` if this raises."""
         self.message = message
-        task.custom_sleep_data = self  # `open_asks` finds the ask here
-        return wait_task_rescheduled(self._abort)  # noqa: ASYNC105 - the caller awaits it
+        self.asker = running_task()
+        if self.asker is not None:
+            self.asker.asks[id(self)] = self
+        self._parking = self._runtime.loop.new_parking()
+        return self._parking.park(self._abort)
 
     def give_up(self) -> None:
         """Notify the carrier that the caller was cancelled.
@@ -187,7 +178,7 @@ class AskSlot(ReplySlot):
         fixed order, and the order of the notices must be reproducible.
         """
         if not self.closed:  # Ctrl-C, just before the wait
-            self._abort(None)
+            self._abort()
         if self.carrier is not None:
             self.carrier.ask_ended(self)
 
@@ -208,9 +199,9 @@ class AskSlot(ReplySlot):
 
     @delay_ctrl_c
     def _close(self, asked: str | None = None) -> None:
-        if self._task is not None:
-            reschedule(self._task)  # first, because it raises near the recursion limit
-            self._task = self.message = None
+        if self._parking is not None:
+            self._parking.unpark()  # first, because it raises near the recursion limit
+            self._end_wait()
         self.closed = True
         # The heap of deadlines may keep a closed ask for a while: it must not keep actors and messages alive.
         self.target = asked
@@ -219,12 +210,17 @@ class AskSlot(ReplySlot):
         if self.carrier is not None:  # nothing else reports a time-out, for example, to the carrier
             self.carrier.ask_ended(self)
 
-    def _abort(self, _: object) -> Abort:
+    def _abort(self) -> None:
         self.closed = True
-        self.deadline = trio.current_time()  # handlers see that no caller waits
+        self.deadline = self._runtime.clock()  # handlers see that no caller waits
         self.target = self.asked
-        self.held_by = self.callee = self.message = self.sent = self._task = None
-        return Abort.SUCCEEDED
+        self.held_by = self.callee = self.sent = None
+        self._end_wait()
+
+    def _end_wait(self) -> None:
+        if self.asker is not None:
+            del self.asker.asks[id(self)]
+        self._parking = self.asker = self.message = None
 
 
 class AskTurn:
@@ -252,23 +248,6 @@ class AskTurn:
         if not self.asks_left and ends == self.ends:  # no other asker has begun the next turn
             self.ends = self._clock() + TURN
             self.asks_left = ASKS_PER_TURN
-
-
-def deadline_of(task: Task) -> float:
-    """The earliest deadline of the cancel scopes around another task; infinity if it cannot be read.
-
-    `trio.current_effective_deadline` works for the current task only, and a call in each ask would cost 5 % of its time. So
-    this reads a private attribute of Trio, and only when a handler asks for its deadline.
-    """
-    try:
-        return float(cast("Any", task)._cancel_status.effective_deadline())
-    except (AttributeError, RecursionError):  # another version of Trio, or too many nested scopes
-        return math.inf
-
-
-def is_any_within(some: Iterable[Task | None], tasks: Container[object]) -> bool:
-    """Whether one of ``some`` is in ``tasks``, or runs in a nursery that one of ``tasks`` has opened."""
-    return any(outer in tasks for task in some for outer in outer_tasks(task))
 
 
 class Deadlines(Generic[X]):
@@ -306,7 +285,7 @@ class Deadlines(Generic[X]):
 #
 # Asks form a cycle when the handler of the asked actor waits for an ask itself, the actor that it asked waits for the next
 # one, and so on, up to the handler that asks now. The search needs no record per message: the open asks of a handler are in
-# the tasks that wait for them (`task.custom_sleep_data`), and `ReplySlot.held_by` is the actor that has the message.
+# `ActorTask.asks`, and `ReplySlot.held_by` is the actor that has the message.
 
 
 def refuse_self_wait(cell: ActorView) -> None:
@@ -315,7 +294,7 @@ def refuse_self_wait(cell: ActorView) -> None:
     Raises:
         UsageError: the caller is such a handler. An actor ends after its handlers, so neither would end.
     """
-    caller = actor_running_in(cell.runtime, current_task())
+    caller = actor_running_in(cell.runtime, running_task())
     if caller is not None and not cell.ended and f"{caller.path}/".startswith(f"{cell.path}/"):
         raise UsageError(
             f"{caller.path} would wait for {cell.path}, which cannot end before: return Behaviors.stopped(), or wait in a "
@@ -323,16 +302,9 @@ def refuse_self_wait(cell: ActorView) -> None:
         )
 
 
-def actor_running_in(runtime: RuntimeView, task: Task | None) -> ActorView | None:
-    """The actor whose handler runs in a task, or in the task that opened its nursery; None if there is none.
-
-    Background tasks of actors do not count, because they run no handler.
-    """
-    for outer in outer_tasks(task):
-        ref = runtime.lookup(outer.name) if outer.name.startswith("/") else None
-        if isinstance(ref, LocalRef) and ref.cell.task is outer:
-            return ref.cell
-    return None
+def actor_running_in(runtime: RuntimeView, task: ActorTask | None) -> ActorView | None:
+    """The actor of a system whose handlers run in a task; None if there is none, and for a background task."""
+    return task.cell if task is not None and task.cell.task is task and task.cell.runtime is runtime else None
 
 
 def refuse_circular_ask(asked: ActorView) -> None:
@@ -341,8 +313,8 @@ def refuse_circular_ask(asked: ActorView) -> None:
     Raises:
         CircularAskError: the handler waits for the caller; `SelfAskError` if the caller is the actor itself.
     """
-    tasks = [task for task in outer_tasks(running_task()) if task.name.startswith("/")]  # the names of actors begin so
-    if not tasks:  # no actor can wait for this caller; the search would take long if the handler has many open asks
+    caller = running_task()
+    if caller is None:  # no actor can wait for this caller; the search would take long if the handler has many open asks
         return
     seen = {asked}
     todo = [(asked, [asked.path])]  # actors, each with the paths from the asked one to it
@@ -350,24 +322,13 @@ def refuse_circular_ask(asked: ActorView) -> None:
         cell, paths = todo.pop()
         if cell.task is None:
             continue
-        if cell.task in tasks:
+        if cell.task is caller:
             raise circular_ask_error([cell.path, *paths])
-        for slot in open_asks(cell.task):
+        for slot in cell.task.asks.values():
             target = blocking_actor(slot)
             if target is not None and target not in seen:
                 seen.add(target)
                 todo.append((target, [*paths, target.path]))
-
-
-def open_asks(task: Task) -> Iterator[ReplySlot]:
-    """The asks that a task waits for, including the tasks of the nurseries that it has opened."""
-    tasks = [task]
-    while tasks:
-        task = tasks.pop()
-        if isinstance(task.custom_sleep_data, ReplySlot):
-            yield task.custom_sleep_data
-        for nursery in task.child_nurseries:
-            tasks.extend(nursery.child_tasks)
 
 
 def is_held(slot: ReplySlot) -> bool:

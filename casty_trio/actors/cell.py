@@ -30,15 +30,15 @@ from types import CoroutineType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeAlias, TypeVar, cast
 
 import msgspec
-import trio
-from outcome import Error, Value
-from trio.lowlevel import Abort, Task, checkpoint, current_task, reschedule, wait_task_rescheduled
+import anyio
+from anyio.lowlevel import checkpoint
+from outcome import Error, Outcome, Value
 
+from casty_trio.actors.actor_task import ActorTask, running_task
 from casty_trio.actors.ask import refuse_circular_ask
 from casty_trio.actors.context import ActorStash, ActorTimers, Context, notify_observers, observed
 from casty_trio.actors.mailbox import (
     UNCOUNTED,
-    WAKE_UP,
     BoundedRef,
     MessagesWaiting,
     PipedResult,
@@ -56,7 +56,6 @@ from casty_trio.actors.refs import (
     ReplySlot,
     WatchableRef,
     repeat_or_fail,
-    running_task,
 )
 from casty_trio.actors.supervision import (
     Children,
@@ -108,7 +107,8 @@ from casty_trio.model.failures import (
 )
 from casty_trio.model.restart_strategies import Directive, RestartWindow, SupervisionStrategy
 from casty_trio.serialization.refs import EncodedMessage
-from casty_trio.transport.event_loops import as_failure, delay_ctrl_c, limit_hooks, split_failure
+from casty_trio.event_loop import Parking, allow_ctrl_c, delay_ctrl_c
+from casty_trio.failure_guards import as_failure, limit_hooks, split_failure
 from casty_trio.validation import check_instance
 
 if TYPE_CHECKING:
@@ -220,7 +220,7 @@ class ActorCell(Generic[M]):
         initial: the behaviour of a start or restart.
         blueprint: the wrappers of the behaviour: strategies, hooks, services and observers.
         context: the ``ctx`` of the handlers and hooks.
-        task: the Trio task, once it runs.
+        task: the task for the handlers, once it runs.
         queue: the mailbox: user messages and the items of `actors.mailbox`.
         needs_wake: whether a sender has to call `wake`: the task waits for a message, or the actor has ended.
         slot: the ask whose message is being handled; None for other messages.
@@ -237,6 +237,7 @@ class ActorCell(Generic[M]):
         _batch_began: when the last batch began, in scheduler time.
         _batch_left: the number of messages that the batch may still handle after an awaited result.
         _checks_each_item: whether all messages pass through `_handle`.
+        _handed: the result or the exception of a handler that has run in the task of an asker, until the loop takes it.
         _handler: None until the first behaviour is applied, also during a restart.
         _current: the message that is being handled; None between batches, or if it is in the stash.
         _scope: the cancel scope around the loop, from the first awaited result on.
@@ -256,7 +257,7 @@ class ActorCell(Generic[M]):
     ref: LocalRef[M] = field(init=False)
     context: Context[M] = field(init=False)
     children: Children | None = None
-    task: Task | None = None
+    task: ActorTask | None = None
     queue: deque[Any] = field(default_factory=lambda: deque())
     needs_wake: bool = False
     slot: ReplySlot | None = None
@@ -271,6 +272,8 @@ class ActorCell(Generic[M]):
     _batch_left: int = 0
     _checks_each_item: bool = field(init=False)
     _handler: Any = None
+    _handed: Outcome[Pending] | None = None
+    _parking: Parking = field(init=False)
     _on_signal: Any = None
     _current: object = None
     _extras: OptionalParts | None = None
@@ -293,6 +296,7 @@ class ActorCell(Generic[M]):
         else:
             self.ref = BoundedRef(self, self.runtime.next_incarnation(), mailbox)
         self._checks_each_item = self.ref.is_bounded
+        self._parking = self.runtime.loop.new_parking()
         self._batch = min(FIRST_BATCH, self.runtime.settings.batch)
         self.context = self.context_type(self)
 
@@ -370,7 +374,7 @@ class ActorCell(Generic[M]):
 
     async def run(self) -> None:  # noqa: C901, PLR0915 - one function, because each frame of an idle actor takes memory
         """Run the actor from its first behaviour to its end."""
-        self.task = current_task()
+        task = self.task = ActorTask(self, self.parent)
         action: NextAction = NextStep.START
         failure: Exception | None = None
         try:
@@ -384,7 +388,12 @@ class ActorCell(Generic[M]):
                     if pending is not STOPPED:
                         with self._open_scope() as self._scope:
                             while self._handler is None and isinstance(pending, Awaitable):
-                                pending = self._finish_start(await pending, action)
+                                task.begin_step()
+                                try:
+                                    pending = await pending
+                                finally:
+                                    task.end_step()
+                                pending = self._finish_start(pending, action)
                             while not isinstance(pending, Instruction):
                                 if pending is None:
                                     pending = await self._wait()
@@ -394,9 +403,11 @@ class ActorCell(Generic[M]):
                                         self.busy_since = trio.current_time()
                                 else:
                                     self.runtime.slow_actors.begin_handler(self, self.handler_timeout)
+                                    task.begin_step()
                                     try:
                                         pending = await pending
                                     finally:
+                                        task.end_step()
                                         self.runtime.slow_actors.end_handler(self)
                                     pending = self._continue(pending)
                         self._check_cancelled(pending)
@@ -416,31 +427,39 @@ class ActorCell(Generic[M]):
                 raise cancellations from None
         finally:
             try:
+                task.begin_step()
                 failure = await self._close(failure)
             finally:
                 self._end(failure)
+                task.end()
                 del failure, action  # a traceback refers to this frame: leave no cycle
 
     @delay_ctrl_c
-    def _wait(self) -> Awaitable[Pending]:
+    async def _wait(self) -> Pending:
         """Wait for a message or a signal. If one is already there, only let other tasks run.
 
-        The awaited result is None, or the result of a handler that `answer` has called meanwhile.
+        Returns None, or the result of a handler that `answer` has called meanwhile.
         """
         if self.queue or self._signals:
-            return checkpoint()  # noqa: ASYNC105 - the caller awaits it
+            await self.runtime.loop.checkpoint()
+            return None
         self.needs_wake = True
-        return wait_task_rescheduled(self._cancel_wait)  # noqa: ASYNC105 - the caller awaits it
+        try:
+            await self._parking.park(self._cancel_wait)
+        except anyio.get_cancelled_exc_class():
+            if self._handed is None:  # otherwise, the result comes first; the next wait raises again
+                raise
+        handed, self._handed = self._handed, None
+        try:
+            return None if handed is None else handed.unwrap()
+        finally:
+            del handed  # the traceback of its exception refers to this frame: leave no cycle
 
-    def _cancel_wait(self, _: object) -> Abort:
-        if not self.needs_wake:  # a handler that runs in the task of an asker cancels this task
-            self.queue.append(WAKE_UP)  # so that `answer` continues this task, which then raises
-            return Abort.FAILED
+    def _cancel_wait(self) -> None:
         self.needs_wake = False
-        return Abort.SUCCEEDED
 
     @delay_ctrl_c
-    def answer(self, slot: ReplySlot, asker: Task) -> None:
+    def answer(self, slot: ReplySlot) -> None:
         """Handle the message of an ask in the asker's task, while the actor's own task waits.
 
         The actor's task continues only if there is more to do. It then gets the exception of the handler, or the result if
@@ -456,21 +475,21 @@ class ActorCell(Generic[M]):
             began = real_time()
         message, slot.called_with = slot.called_with, None  # leave no cycle
         self.needs_wake = False
-        asker.custom_sleep_data = task  # for `running_task`
         try:
-            pending = task.context.run(type(self)._handle_asked, self, message, slot)  # faster than a bound method
+            pending = task.call(self._handle_asked, message, slot)
         except BaseException as error:  # noqa: BLE001 - it is raised again in the actor's task, where supervision decides
-            reschedule(task, Error(error))
+            self._handed = Error(error)
+            self._parking.unpark()
             return
         finally:
-            asker.custom_sleep_data = None
             if gate is not None:
                 gate.charge(began)
         if pending is not None or self.queue or self._signals:
-            reschedule(task, Value(pending))
+            self._handed = Value(pending)
+            self._parking.unpark()
         else:
             self.end_message()
-            self.needs_wake = True
+            self.needs_wake = self._parking.is_parked  # the handler may have cancelled the task
 
     def _answer_later(self, slot: ReplySlot) -> None:
         """Queue the message of an ask that `answer` must not handle now."""
@@ -505,7 +524,7 @@ class ActorCell(Generic[M]):
         if self._scope is not None and self._durable is None:  # a durable actor waits only for its store
             self._scope.cancel()
             text = f"the handler of {self.path} took more than handler_timeout={self.handler_timeout:g} s"
-            self.signal(OverdueHandler(HandlerTimeoutError(f"{text} ({waiting_place(cast('Task', self.task))})")))
+            self.signal(OverdueHandler(HandlerTimeoutError(f"{text} ({waiting_place(cast('ActorTask', self.task))})")))
 
     def message_kept(self, message: object) -> None:
         """The present message is in the stash, so it is not lost if its handler is cancelled."""
@@ -631,7 +650,7 @@ class ActorCell(Generic[M]):
         result = self._handler(self.context, item)
         return None if result is None or result is SAME else self._apply(result)
 
-    @trio.lowlevel.disable_ki_protection
+    @allow_ctrl_c
     def _handle_asked(self, message: Any, slot: ReplySlot) -> Pending:
         self.slot = slot
         slot.held_by = self
@@ -850,6 +869,7 @@ class ActorCell(Generic[M]):
         """Apply supervision to an exception. Returns the next step, and the failure if it ends the actor."""
         if isinstance(error, RestartOrder):
             return (NextStep.END, None) if self.has_to_stop else (error, None)
+        self.runtime.loop.uncancel()  # ``Task.cancel`` of asyncio is a failure of this actor, and must not end the others
         failure = error.failure if isinstance(error, UndecidedFailure) else as_failure(error)
         if failure is None:
             self.needs_wake = False  # Ctrl-C may have come just before the wait for a message
@@ -1045,7 +1065,7 @@ class ActorCell(Generic[M]):
     def wake(self) -> None:
         """Continue the actor's task, which waits because there was nothing to do."""
         if self.needs_wake and not self.ended:
-            reschedule(cast("Task", self.task))  # first, because it raises near the recursion limit
+            self._parking.unpark()  # first, because it raises near the recursion limit
             self.needs_wake = False
 
     async def wait_stopped(self) -> None:

@@ -1,7 +1,8 @@
 """Gives heartbeats and connections their turn, however many actors of a node are ready to run.
 
-Trio runs all tasks that are ready before it looks at sockets and timers again. If a thousand handlers are ready, the node
-would answer no heartbeat until the last one has run. So the tasks of actors pass a `HandlerGate` whenever they continue.
+An event loop runs all tasks that are ready before it looks at sockets and timers again. If a thousand handlers are ready,
+the node would answer no heartbeat until the last one has run. So the tasks of actors pass a `HandlerGate` whenever they
+continue.
 
 The gate adds up the time that actors take. After `TURN` seconds it closes, and their tasks wait in a queue. It stays closed
 for some rounds of the scheduler, in which only other tasks run. Then the waiting tasks continue, the oldest first.
@@ -14,10 +15,10 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Final
 
-from trio.lowlevel import Abort, ParkingLot, Task, checkpoint, current_task, reschedule, wait_task_rescheduled
+from anyio.lowlevel import checkpoint
 
 from casty_trio.env import real_time
-from casty_trio.transport.event_loops import delay_ctrl_c
+from casty_trio.event_loop import ParkingLot, WrappedCoroutine, delay_ctrl_c, running_loop
 
 TURN: Final = 0.05
 """Seconds for which actors may run before the other tasks of the node get their turn, and the length of that turn."""
@@ -38,7 +39,7 @@ class HandlerGate:
         self.time_left: float = math.inf  # the gate is always open while its own task does not run
         self.closes_at: float = math.inf
         self._until_closed = ParkingLot()
-        self._waiting: deque[Task] = deque()
+        self._waiting: deque[Callable[[], object]] = deque()  # functions that continue the tasks
 
     @delay_ctrl_c
     def charge(self, began: float) -> None:
@@ -56,8 +57,9 @@ class HandlerGate:
 
         The wait cannot be cancelled, because the task may have got a result, such as a lock, that it has not seen yet.
         """
-        self._waiting.append(current_task())
-        return wait_task_rescheduled(lambda _: Abort.FAILED).send(None)  # noqa: ASYNC105 - the caller yields for it
+        yielded, resume = running_loop().suspend()
+        self._waiting.append(resume)
+        return yielded
 
     async def run(self) -> None:
         """Open the gate again whenever it has closed, until cancelled."""
@@ -89,19 +91,16 @@ class HandlerGate:
 
     def _release(self, count: int) -> None:
         for _ in range(min(count, len(self._waiting))):
-            reschedule(self._waiting.popleft())
+            self._waiting.popleft()()
 
 
-class GuardedCoroutine(Coroutine[Any, Any, None]):
-    """The coroutine of a task that continues only while a gate is open.
+class GuardedCoroutine(WrappedCoroutine):
+    """The coroutine of a task that continues only while a gate is open."""
 
-    It is a class, because a generator around the coroutine would take more memory, and would hide its frames from Trio.
-    """
-
-    __slots__ = ("_coroutine", "_gate", "_held")
+    __slots__ = ("_gate", "_held")
 
     def __init__(self, coroutine: Coroutine[Any, Any, None], gate: HandlerGate) -> None:
-        self._coroutine = coroutine
+        super().__init__(coroutine)
         self._gate = gate
         self._held: tuple[object] | None = None  # the result of the last wait, while the task is in the queue
 
@@ -121,13 +120,11 @@ class GuardedCoroutine(Coroutine[Any, Any, None]):
             del value  # it may contain an exception whose traceback refers to this frame: leave no cycle
 
     def throw(self, *error: Any) -> Any:
-        return self._coroutine.throw(*error)
-
-    def close(self) -> None:
-        self._coroutine.close()
-
-    def __await__(self) -> Generator[Any, Any, None]:
-        raise TypeError("only the scheduler can run this coroutine")
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._coroutine, name)  # such as ``cr_frame``, for stack traces
+        """Continue with an exception, as asyncio does for a cancellation. Only the next step can wait at the gate."""
+        self._held = None
+        began = real_time()
+        try:
+            return self._coroutine.throw(*error)
+        finally:
+            self._gate.charge(began)
+            del error  # as in `send`

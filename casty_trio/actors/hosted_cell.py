@@ -22,17 +22,16 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 import trio
 
+from casty_trio.actors.actor_task import ActorTask, running_task
 from casty_trio.actors.cell import SLOW_PATH_TYPES, ActorCell, NextAction, NextStep
 from casty_trio.actors.deferred_messages import DeferredMessages
 from casty_trio.actors.mailbox import UNCOUNTED, PipedResult, StopAfterQueue
-from casty_trio.actors.refs import AdaptedMessage, AskedMessage, ReplySlot, running_task
+from casty_trio.actors.refs import AdaptedMessage, AskedMessage, ReplySlot
 from casty_trio.errors import ActorStoppedError
 from casty_trio.model.behavior import STOPPED
 from casty_trio.model.deadlines import DeadlineHeap, ScheduledCall
 
 if TYPE_CHECKING:
-    from trio.lowlevel import Task
-
     from casty_trio.actors.supervision import Children
 
 FIRST_LOOK: Final = 0.02
@@ -167,7 +166,7 @@ class HostedCell(ActorCell[Any]):
         return False
 
     @property
-    def working_tasks(self) -> list[Task | None]:
+    def working_tasks(self) -> list[ActorTask | None]:
         """The tasks that do open work: background tasks, and the actors below this one."""
         if self.children is None:
             return []
@@ -177,7 +176,7 @@ class HostedCell(ActorCell[Any]):
     @property
     def runs_current_task(self) -> bool:
         """Whether the caller does open work: what it sends to the actor is a result."""
-        return self.children is not None and trio.lowlevel.in_trio_task() and self.children.does_open_work(running_task())
+        return self.children is not None and self.children.does_open_work(running_task())
 
     def take_result(self, message: object) -> None:
         """Queue a message that its open work has sent. It is not deferred."""
@@ -272,11 +271,11 @@ class HostedCell(ActorCell[Any]):
         await self.host.wait_confirmed()
         return STOPPED if self._stop_requested else initial
 
-    def answer(self, slot: ReplySlot, asker: trio.lowlevel.Task) -> None:
+    def answer(self, slot: ReplySlot) -> None:
         if self.host.is_unconfirmed():
             self._answer_later(slot)
         else:
-            super().answer(slot, asker)
+            super().answer(slot)
 
     def _handle(self, item: Any) -> Any:
         if self.slot is not None:

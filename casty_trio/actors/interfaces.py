@@ -15,8 +15,9 @@ from casty_trio.settings import ASK_TIMEOUT
 if TYPE_CHECKING:
     from collections import deque
 
-    from trio.lowlevel import Task, TrioToken
+    from contextvars import Context
 
+    from casty_trio.event_loop import EventLoop
     from casty_trio.actors.gate import HandlerGate
     from casty_trio.env import Env
     from casty_trio.errors import AskError
@@ -44,8 +45,8 @@ class DurableActorView(Protocol):
 class AttemptsView(Protocol):
     """The part of `Attempts` that the watchdog uses."""
 
-    def attempt_of(self, task: Task) -> object: ...
-    def record_blocking(self, attempt: Any, token: TrioToken) -> None: ...
+    def attempt_of(self, context: Context) -> object: ...
+    def record_blocking(self, attempt: Any) -> None: ...
 
 
 class PersistenceView(Protocol):
@@ -79,6 +80,7 @@ class RuntimeView(Protocol):
     gate: HandlerGate | None
     high_water_mask: int
     log: PrefixedLog
+    loop: EventLoop
     name: str
     repeat_log: RepeatLog
     services: Any  # the `LocalReceptionist`
@@ -135,7 +137,7 @@ class ActorView(Protocol):
     runtime: RuntimeView
     slot: Any  # the `ReplySlot` of the ask whose message is being handled, or None
     stops_escalation: ClassVar[bool]
-    task: Task | None
+    task: Any  # the `ActorTask` for its handlers; None before its start and after its end
 
     @property
     def context(self) -> ActorContext[Any]: ...
@@ -161,7 +163,7 @@ class ActorView(Protocol):
     def run(self) -> Coroutine[Any, Any, None]: ...
     def spawn(self, behavior: Behavior[Any], name: str | None, mailbox: Mailbox | None) -> ActorView: ...
     def ensure_children(self) -> Any: ...
-    def answer(self, slot: Any, asker: Any) -> None: ...
+    def answer(self, slot: Any) -> None: ...
     def wake(self) -> None: ...
     def signal(self, signal: object) -> None: ...
     def stop(self, grace: float) -> None: ...

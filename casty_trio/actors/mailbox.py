@@ -11,18 +11,18 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 import msgspec
-import trio
-from trio.lowlevel import Abort, checkpoint, current_task, reschedule, wait_task_rescheduled
+from anyio.lowlevel import checkpoint
 
+from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.message_size import MessageLoad
-from casty_trio.actors.refs import LocalRef, ReplySlot, outer_tasks
+from casty_trio.actors.refs import LocalRef, ReplySlot
 from casty_trio.errors import MailboxFullError, SelfAskError
 from casty_trio.held_calls import (
     held_calls,
 )
 from casty_trio.model.deadlines import Timer
 from casty_trio.serialization.type_names import message
-from casty_trio.transport.event_loops import delay_ctrl_c
+from casty_trio.event_loop import Parking, delay_ctrl_c
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import ActorView
@@ -137,7 +137,7 @@ class BoundedRef(LocalRef[M]):
         self._mailbox = mailbox
         self.load: MessageLoad = MessageLoad(mailbox.capacity, mailbox.max_bytes or math.inf)
         self._clean_at = 0.0
-        self._waiting: dict[trio.lowlevel.Task, object] = {}  # the messages of senders that wait for room, the oldest first
+        self._waiting: dict[Parking, object] = {}  # the messages of senders that wait for room, the oldest first
 
     def _make_room(self) -> bool:
         """Discard ended asks if the mailbox is full. Returns whether there is room and no sender waits for it."""
@@ -170,16 +170,11 @@ class BoundedRef(LocalRef[M]):
         if self._make_room() or self.cell.ended:
             self.accept(message)
             return
-        task = current_task()
-        if any(outer is self.cell.task for outer in outer_tasks(task)):
+        if self.cell.task is not None and running_task() is self.cell.task:
             raise SelfAskError(f"{self.path} waits for room in its own mailbox: tell() itself, or bound it less tightly")
-        self._waiting[task] = message
-
-        def give_up(_: object) -> Abort:
-            del self._waiting[task]
-            return Abort.SUCCEEDED
-
-        await wait_task_rescheduled(give_up)
+        parking = self.cell.runtime.loop.new_parking()
+        self._waiting[parking] = message
+        await parking.park(lambda: self._waiting.pop(parking))
 
     @delay_ctrl_c
     def release_place(self, item: object) -> None:
@@ -189,9 +184,9 @@ class BoundedRef(LocalRef[M]):
             self._accept_waiting()
 
     def _accept_waiting(self) -> None:
-        task = next(iter(self._waiting))
-        self.accept(self._waiting.pop(task))
-        reschedule(task)
+        parking = next(iter(self._waiting))
+        self.accept(self._waiting.pop(parking))
+        parking.unpark()
 
     def add_unstashed(self, items: Iterable[object]) -> None:
         """Count stashed messages that return to the mailbox."""

@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias, TypeVar
 
 import msgspec
-from trio.lowlevel import Task, checkpoint, current_task, in_trio_task
+from anyio.lowlevel import checkpoint
 
+from casty_trio.actors.actor_task import running_task
 from casty_trio.env import running_thread
 from casty_trio.errors import ActorStoppedError, AskError
 from casty_trio.held_calls import (
@@ -31,23 +32,6 @@ M = TypeVar("M", contravariant=True)
 LATE_REPLY: Final = "the ask is over: a late or second reply"
 ADAPTER: Final = "/$adapter"
 """The last part of an adapter's path, after the path of its actor."""
-
-
-def running_task(task: Task | None = None) -> Task:
-    """The task of the actor whose handler runs in a task, by default the current one.
-
-    The two differ while the handler runs in the task of an asker; see `ActorCell.answer`.
-    """
-    task = task or current_task()
-    called = task.custom_sleep_data
-    return called if isinstance(called, Task) else task
-
-
-def outer_tasks(task: Task | None) -> Iterator[Task]:
-    """A task, the task that has opened its nursery, and so on."""
-    while task is not None:
-        yield task
-        task = task.parent_nursery.parent_task if task.parent_nursery is not None else None
 
 
 AskId: TypeAlias = tuple[int, int, int]
@@ -142,7 +126,8 @@ class ReplySlot(ActorRef[Any]):
     @property
     def late(self) -> str:
         """The reason in the dead letter of a late reply. If the ask was answered, it names the actor that replies again."""
-        actor = self.asked or (running_task().name if in_trio_task() else "")
+        task = running_task()
+        actor = self.asked or ("" if task is None else task.name)
         return f"the ask of {actor} is over: a late or second reply" if actor.startswith("/") else LATE_REPLY
 
     @abstractmethod
@@ -368,7 +353,7 @@ class LocalRef(WatchableRef[M]):
             CircularAskError: it waits for the caller, or is the caller.
         """
         cell = self.cell
-        if cell.busy_since is not None or cell.task is running_task():
+        if cell.busy_since is not None or (cell.task is not None and cell.task is running_task()):
             cell.refuse_circular_ask()
 
 

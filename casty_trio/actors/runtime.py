@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 import trio
-from trio.lowlevel import checkpoint, checkpoint_if_cancelled, current_task, in_trio_task
+from anyio.lowlevel import checkpoint, checkpoint_if_cancelled
 
 from casty_trio.actors.ask import AskSlot, AskTurn, Deadlines, refuse_self_wait
 from casty_trio.actors.cell import ActorCell
@@ -39,7 +39,7 @@ from casty_trio.model.events import Event
 from casty_trio.model.ref import ActorRef, BroadcastRef
 from casty_trio.model.statistics import SystemStatistics
 from casty_trio.settings import ASK_TIMEOUT, ActorSettings, Settings, SettingsSection, merge_settings
-from casty_trio.transport.event_loops import is_task_cancelled
+from casty_trio.event_loop import EventLoop, running_loop
 from casty_trio.validation import check_instance, check_seconds, message_factory_error
 
 M = TypeVar("M")
@@ -64,11 +64,14 @@ class ActorRuntime:
         services: the actors of this system that offer services, and the subscriptions to them.
         asks: the open asks of this system.
         deadlines: all other entries with a deadline, such as timers.
+        loop: the event loop; unset before the block is entered.
         clock: returns the scheduler's time.
         thread: the thread that has entered the block, and no other, may use the system; 0 before that.
         gate: keeps busy actors from delaying heartbeats; None without a cluster, and in simulations.
         persistence: the durable actors; None without a store.
     """
+
+    loop: EventLoop
 
     def __init__(
         self,
@@ -127,19 +130,13 @@ class ActorRuntime:
         self.log.set_prefix(node_id)
 
     def check_can_open(self) -> None:
-        """Refuse a second block, and a block on another event loop.
+        """Refuse a second block.
 
         Raises:
             SystemClosedError: the block was entered before.
-            UsageError: the caller is not a task of Trio.
         """
         if self._was_entered:
             raise SystemClosedError(f"{self.name} was entered before: make a new system for a new block")
-        if not in_trio_task():
-            raise UsageError(
-                "an actor system runs on Trio: start the program with trio.run(main); a program on asyncio can reach the "
-                "nodes of a cluster with a ClusterClient"
-            )
 
     def check_running(self) -> None:
         """Refuse what only works inside the block.
@@ -160,7 +157,7 @@ class ActorRuntime:
     def check_thread(self) -> None:
         """Refuse a call from another thread. Each function that may wake a task calls this first.
 
-        If another thread wakes a task, Trio removes it from its waiting tasks and then raises, so it never runs again.
+        If another thread wakes a task, the task may never run again.
 
         Raises:
             SystemClosedError: the system has not started.
@@ -172,8 +169,8 @@ class ActorRuntime:
             self.check_running()
         raise UsageError(
             "a system and its refs belong to the thread in which the system runs: in another one write "
-            "trio.from_thread.run_sync(ref.tell, message), with trio_token=trio.lowlevel.current_trio_token(), taken where "
-            "the system runs, if Trio did not start the thread; a forked process has only copies of them, which do nothing: "
+            "anyio.from_thread.run_sync(ref.tell, message), with token=anyio.lowlevel.current_token(), taken where the "
+            "system runs, if anyio did not start the thread; a forked process has only copies of them, which do nothing: "
             "return the result to the parent process, and send the message there"
         )
 
@@ -194,7 +191,8 @@ class ActorRuntime:
         self.thread, self._was_entered = running_thread(), True
         entered.add(self)
         enable_loggers()
-        self.clock = trio.lowlevel.current_clock().current_time  # `trio.current_time` would look it up at each call
+        self.loop = running_loop()
+        self.clock = self.loop.clock
         self._ask_turn = AskTurn(self.clock)
         async with self._nursery.open():
             self.start_service(self.asks.run, "asks")
@@ -326,10 +324,11 @@ class ActorRuntime:
             self.check_thread()
         if type(timeout) is not float or not timeout >= 0.0:  # a fast check of the usual values
             check_seconds("timeout", timeout)
-        task, now = current_task(), self.clock()
-        if is_task_cancelled(task):
+        now, caller_deadline = self.clock(), self.loop.effective_deadline()
+        if caller_deadline == -math.inf:
             await checkpoint_if_cancelled()  # before the message is sent
         slot = AskSlot(self, ref, timeout, now, watch)
+        slot.caller_deadline = caller_deadline
         try:
             message = msg_factory(slot)
             if kind is LocalRef and (cell := target.cell).needs_wake and cell.runtime is self and not cell.ended:
@@ -346,11 +345,11 @@ class ActorRuntime:
             raise
         slot.may_call = False
         if slot.callee is not None:
-            slot.callee.answer(slot, task)
+            slot.callee.answer(slot)
         if not slot.closed:
             self.asks.add(slot)  # also without a time-out, because the end of the system closes it
             try:
-                await slot.park(task, message)
+                await slot.park(message)
             except BaseException:
                 slot.give_up()
                 raise

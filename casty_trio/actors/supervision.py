@@ -23,17 +23,17 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import msgspec
-import trio
-from trio.lowlevel import Task, current_task
+import anyio
 
-from casty_trio.actors.refs import outer_tasks
+from casty_trio.actors.actor_task import ActorTask
 from casty_trio.errors import NameInUseError, NotWatchableError, SystemClosedError
 from casty_trio.logs import family_of
 from casty_trio.model.address import check_name
 from casty_trio.model.behavior_runner import FailureDecision, decide
 from casty_trio.model.failures import flatten
 from casty_trio.model.restart_strategies import Directive, RestartWindow, SupervisionStrategy
-from casty_trio.transport.event_loops import catch_failures, delay_ctrl_c
+from casty_trio.event_loop import Nursery, current_time, delay_ctrl_c, open_nursery
+from casty_trio.failure_guards import catch_failures
 from casty_trio.validation import check_awaitable
 
 if TYPE_CHECKING:
@@ -144,13 +144,13 @@ class BackgroundTask(msgspec.Struct, eq=False):
         patience: for how many seconds a planned stop of the actor waits for this task; 0 if it does not.
         began: when the task was started, in scheduler time.
         scope: the cancel scope of the task.
-        task: the Trio task, once it runs.
+        task: the task, once it runs.
     """
 
     patience: float
     began: float = msgspec.field(default_factory=trio.current_time)
     scope: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
-    task: Task | None = None
+    task: ActorTask | None = None
 
 
 @dataclass(eq=False, repr=False, slots=True)
@@ -192,7 +192,7 @@ class Children:
                 if cell.children is not None:
                     remaining.append(cell.children)
 
-    def background_tasks(self) -> list[Task]:
+    def background_tasks(self) -> list[ActorTask]:
         """The tasks of `start_task` that run."""
         return [each.task for each in self._tasks if each.task is not None]
 
@@ -235,14 +235,16 @@ class Children:
         """The background tasks for which a planned stop still waits after ``waited`` seconds."""
         return [task for task in self._tasks if task.patience > waited]
 
-    def contain(self, task: Task | None) -> bool:
-        """Whether a task belongs to an actor below the parent."""
-        return self._nursery is not None and self._nursery.parent_task in outer_tasks(task)
+    def contain(self, task: ActorTask | None) -> bool:
+        """Whether a task is a background task of the parent, or belongs to an actor below the parent."""
+        group: Children | None = None if task is None else task.group
+        while group is not None and group is not self:
+            group = None if group._owner is None else group._owner.parent
+        return group is self
 
-    def does_open_work(self, task: Task) -> bool:
+    def does_open_work(self, task: ActorTask | None) -> bool:
         """Whether a task belongs to an actor below the parent, or to a background task for which a planned stop waits."""
-        outer = set(outer_tasks(task))  # not the tasks of all children: there may be thousands
-        own = next((each for each in self._tasks if each.task in outer), None)
+        own = None if task is None else next((each for each in self._tasks if each.task is task), None)
         return self.contain(task) if own is None else own.patience > 0
 
     @delay_ctrl_c
@@ -252,7 +254,7 @@ class Children:
             raise SystemClosedError(f"{self.path} is stopping: nothing can be started in it")
         task = BackgroundTask(patience)
         assert self._owner is not None  # only actors have background tasks
-        self._start(_guarded(self._owner, self._run_task), run, task, name=f"{self.path} ({name})")
+        self._start(_guarded(self._owner, self._run_task), run, name, task, name=f"{self.path} ({name})")
         self._tasks[task] = None
 
     def _start(self, run: Callable[..., Awaitable[object]], *args: object, name: str) -> None:
@@ -288,7 +290,7 @@ class Children:
 
     def start_beside(self, other: Children) -> None:
         """Start the supervisor task in the nursery of ``other``."""
-        other._start(self.supervise, name=f"{self.path} (supervisor)")
+        other._start(other._supervise_within, self, name=f"{self.path} (supervisor)")
 
     async def close(self, stop_at: float) -> None:
         """Stop all children and wait for their end. Their handlers are cancelled at ``stop_at``, in scheduler time."""
@@ -322,12 +324,14 @@ class Children:
             start(nursery)
         self._waiting.clear()
 
+    def _supervise_within(self, inner: Children) -> Awaitable[None]:
+        assert self._nursery is not None  # it starts the task
+        return inner.supervise(self._nursery)
+
     @delay_ctrl_c
-    async def supervise(self) -> None:
-        """The supervisor task: runs the children until `close`."""
+    async def supervise(self, outer: Nursery) -> None:
+        """The supervisor task: runs the children until `close`. ``outer`` is the nursery of this task."""
         raised: BaseException | None = None
-        outer = current_task().parent_nursery
-        assert outer is not None  # only Trio's first task has none
         try:
             async with trio.open_nursery() as nursery:
                 self._open(nursery)
@@ -338,7 +342,7 @@ class Children:
                         outer.cancel_scope.cancel()
                     raise
         except BaseExceptionGroup as group:
-            raised = flatten(group, trio.Cancelled)  # a group per level would be nested too deeply for Trio and Python
+            raised = flatten(group, trio.Cancelled)  # a group per level would be nested too deeply
         finally:
             self._nursery = None
             self._closing.set()  # also after a cancellation: a new child would never run
@@ -349,14 +353,20 @@ class Children:
             finally:
                 del raised  # a traceback refers to this frame: leave no cycle
 
-    async def _run_task(self, run: Callable[[], Awaitable[object]], task: BackgroundTask) -> None:
-        task.task = current_task()
+    async def _run_task(self, run: Callable[[], Awaitable[object]], name: str, task: BackgroundTask) -> None:
+        assert self._owner is not None  # only actors have background tasks
+        task.task = ActorTask(self._owner, self, name)
+        task.task.begin_step()
         try:
             with catch_failures(self._task_failed), task.scope:
                 result = run()
                 check_awaitable(f"the result of {task.task.name}", result)  # else the traceback would name no function
-                await result
+                try:
+                    await result
+                finally:
+                    self._owner.runtime.loop.uncancel()  # ``Task.cancel`` of asyncio is a failure of this task alone
         finally:
+            task.task.end()
             del self._tasks[task]
 
     def _task_failed(self, failure: Exception) -> None:

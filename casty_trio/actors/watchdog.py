@@ -14,14 +14,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from contextvars import Context
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Final
 
-import trio
-from trio.lowlevel import Task
+import anyio
 
-from casty_trio.actors.refs import outer_tasks, running_task
+from casty_trio.actors.actor_task import ActorTask, borrowed_context, task_in
+from casty_trio.event_loop import EventLoop
+from casty_trio.event_loop.interface import module_of
 from casty_trio.model.events import LoopBlocked
 
 if TYPE_CHECKING:
@@ -44,7 +46,6 @@ class Watchdog:
             limit = CLUSTERED_LIMIT if runtime.clustered else math.inf
         self._runtime = runtime
         self._limit = limit
-        self._token = trio.lowlevel.current_trio_token()
         self._answered = True
         self._asked_at = 0.0
         self._next_log = 0.0  # the duration after which the next warning is logged
@@ -64,13 +65,13 @@ class Watchdog:
 
     def _check(self, frame: Callable[[], FrameType | None]) -> bool:
         """One check of the thread. Returns whether the thread continues."""
+        if not self._answered:
+            self._find_actor(frame())
+            self._find_message(frame())
+            return True
         try:
-            if self._answered:
-                self._ask()
-            else:
-                self._find_actor(frame())
-                self._find_message(frame())
-        except trio.RunFinishedError:  # the system was not closed properly
+            self._ask()
+        except RuntimeError:  # the event loop has ended, and the system was not closed properly
             return False
         return True
 
@@ -78,10 +79,10 @@ class Watchdog:
         self._answered, self._attempt = False, None
         self._asked_at, self._next_log = self._runtime.env.now(), self._limit
         self._paths.clear()
-        self._token.run_sync_soon(self._answer)
+        self._runtime.loop.call_from_thread(self._answer)
 
     def _find_actor(self, frame: FrameType | None) -> None:
-        now, found = self._runtime.env.now(), find_running_actor(frame)
+        now, found = self._runtime.env.now(), find_running_actor(self._runtime.loop, frame)
         if found is not None:
             path, where = found
             self._paths.append(path)
@@ -94,12 +95,12 @@ class Watchdog:
         persistence = self._runtime.persistence
         if persistence is None:
             return
-        task = find_running_task(frame)
-        attempt = None if task is None else persistence.attempts.attempt_of(task)
+        context = find_running_context(self._runtime.loop, frame)
+        attempt = None if context is None else persistence.attempts.attempt_of(context)
         self._attempt_checks = self._attempt_checks + 1 if attempt is self._attempt else 1
         self._attempt = attempt
         if attempt is not None and self._attempt_checks == CHECKS_PER_LIMIT:
-            persistence.attempts.record_blocking(attempt, self._token)
+            persistence.attempts.record_blocking(attempt)
 
     def _log(self, seconds: float, where: str) -> None:
         # If the checks found several actors, each one took a part of the time, and the warning names none of them.
@@ -117,29 +118,29 @@ class Watchdog:
         self._answered = True
 
 
-def find_running_actor(frame: FrameType | None) -> tuple[str, str] | None:
+def find_running_actor(loop: EventLoop, frame: FrameType | None) -> tuple[str, str] | None:
     """Find the actor whose code a stack executes.
 
     Returns:
         The path of the actor, empty if there is none, and the innermost line of the program. None if the loop waits for
         events.
     """
-    if frame is None or (frame.f_code.co_name == "get_events" and module_of(frame).startswith("trio.")):
+    if frame is None or loop.is_idle(frame):
         return None
+    context = find_running_context(loop, frame)
+    task = None if context is None else task_in(context)
     frame = find_program_line(frame)
     where = f"{frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_qualname}"
-    names = (each.name for each in outer_tasks(find_running_task(frame)) if each.name.startswith("/"))
-    return next(names, "").partition(" ")[0], where
+    return "" if task is None else task.cell.path, where
 
 
-def find_running_task(frame: FrameType | None) -> Task | None:
-    """Find the task whose code a stack executes. For a handler in the task of an asker, it is the task of the actor."""
-    while frame is not None:
-        task = frame.f_locals.get("task") if module_of(frame) == "trio._core._run" else None
-        if isinstance(task, Task):
-            return running_task(task)
-        frame = frame.f_back
-    return None
+def find_running_context(loop: EventLoop, frame: FrameType | None) -> Context | None:
+    """Find the context variables of the code that a stack executes, also of a handler in the task of an asker."""
+    context = borrowed_context(frame)
+    if context is not None or frame is None:
+        return context
+    task = loop.task_of_stack(frame)
+    return None if task is None else loop.context_of(task)
 
 
 def find_program_line(frame: FrameType) -> FrameType:
@@ -149,15 +150,11 @@ def find_program_line(frame: FrameType) -> FrameType:
         found.f_code.co_filename == "<string>" or module_of(found).partition(".")[0] in {"importlib", "casty_trio"}
     ):
         found = found.f_back
-    return frame if found is None or module_of(found).startswith("trio.") else found  # else no code of the program runs
-
-
-def module_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__", ""))
+    return frame if found is None or module_of(found).partition(".")[0] in LIBRARIES else found
 
 
 MOST_NAMED: Final = 10
-LIBRARIES: Final = frozenset({"trio", "casty_trio", "anyio", "outcome", "contextlib"})
+LIBRARIES: Final = frozenset({"trio", "casty_trio", "anyio", "asyncio", "uvloop", "outcome", "contextlib"})
 
 
 async def log_busy_actors(runtime: RuntimeView, top_level: Children) -> None:
@@ -174,7 +171,7 @@ async def log_busy_actors(runtime: RuntimeView, top_level: Children) -> None:
         next_log = 2 * passed
 
 
-def busy_tasks(top_level: Children) -> Iterator[Task]:
+def busy_tasks(top_level: Children) -> Iterator[ActorTask]:
     """The tasks of stopping actors that do not end: those of handlers and hooks, and background tasks."""
     for cell in top_level.descendants():
         below: Children | None = cell.children
@@ -184,18 +181,14 @@ def busy_tasks(top_level: Children) -> Iterator[Task]:
             yield cell.task
 
 
-def waiting_place(task: Task) -> str:
+def waiting_place(task: ActorTask) -> str:
     """The outermost and the innermost line of the program in which a task waits, or that it waits for its store."""
     lines: list[str] = []
     otherwise = "at a line of casty_trio"
-    inner = [task]
-    while inner:  # a task in a nursery may run a function of a library, which the program has passed to `start_soon`
-        task = inner[0]
-        for frame, line in task.iter_await_frames():
-            module = module_of(frame)
-            if module.partition(".")[0] not in LIBRARIES:
-                lines[1:] = [f"{Path(frame.f_code.co_filename).name}:{line}"]
-            elif module.startswith("casty_trio.persistence."):
-                otherwise = "waits for its store"
-        inner = [child for nursery in task.child_nurseries for child in nursery.child_tasks]
+    for frame, line in task.cell.runtime.loop.waiting_frames(task.native):
+        module = module_of(frame)
+        if module.partition(".")[0] not in LIBRARIES:
+            lines[1:] = [f"{Path(frame.f_code.co_filename).name}:{line}"]
+        elif module.startswith("casty_trio.persistence."):
+            otherwise = "waits for its store"
     return f"at {', called from '.join(reversed(lines))}" if lines else otherwise

@@ -237,7 +237,7 @@ class ClientCell:
         self._task = 0  # the id of its task in anyio
         self._ask: MessageAsk = None  # the ask of the present message
         self._failure: str | None = None
-        self._parking: TaskParking = self.runtime.new_parking()
+        self._parking: Parking = self.runtime.loop.new_parking()
         self._scope = anyio.CancelScope()
         self._stopping = False
 

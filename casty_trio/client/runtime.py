@@ -42,6 +42,7 @@ from casty_trio.model.failures import TOO_OLD, may_be_repeated
 from casty_trio.model.ref import ActorRef, describe_recipient
 from casty_trio.model.restart_strategies import REPEAT_FOR, REPEATED_ASKS
 from casty_trio.serialization.codec import Codec
+from casty_trio.event_loop import EventLoop, task_context
 from casty_trio.settings import Settings
 from casty_trio.transport import messages
 from casty_trio.transport.connection import Connector, Link
@@ -73,11 +74,12 @@ class ClientRuntime:
         dropped: the number of messages that were dropped.
         direct: the addresses of the nodes to which the client has a direct stream.
         num_shards: the number of shards of each sharded type, from the cluster or from the program.
-        new_parking: creates a place where a task waits, for the event loop that runs.
+        loop: the event loop; set by `enter`.
         clock: returns the time of the event loop that runs.
     """
 
     identity: Identity  # set by `enter`
+    loop: EventLoop
 
     def __init__(
         self,
@@ -107,7 +109,6 @@ class ClientRuntime:
         self.direct: set[tuple[str, int]] = set()
         self.cluster: int = 0  # the id of the cluster of the last contact
         self.num_shards: dict[str, int] = {}
-        self.new_parking: Callable[[], TaskParking] = TrioParking
         self.clock: Callable[[], float] = anyio.current_time
         self._deadlines: DeadlineHeap[Expiring] = DeadlineHeap()
         self._sleep: anyio.CancelScope | None = None
@@ -127,8 +128,8 @@ class ClientRuntime:
         name, secret = f"client-{self.env.token(6).hex()}", self.env.token(32)
         self.identity = Identity(self.system_name, "client", name, uid_of(secret), *self._place, secret)
         self.asks.last_number = int.from_bytes(self.env.token(7), "big")
-        self.new_parking, self.clock = parking_class(), running_clock()
-        self._is_loop_running = running_loop_check()
+        self.loop = running_loop()
+        self.clock = self.loop.clock
         self.thread = running_thread()
         entered.add(self)
         enable_loggers()
@@ -169,7 +170,7 @@ class ClientRuntime:
 
     def check_loop(self) -> None:
         """Raise if another event loop of the thread calls: while that loop runs, the tasks of the client do not."""
-        if not self._is_loop_running():
+        if not self.loop.is_running:
             raise UsageError(
                 "the client's block was entered in another event loop: enter a client in this one, or run both in one loop "
                 "(pytest-asyncio: the same loop_scope for the fixture and the tests)"
@@ -211,7 +212,7 @@ class ClientRuntime:
     def start_soon(self, run: Callable[[], Coroutine[Any, Any, object]], name: str) -> None:
         """Run a task that is cancelled at the end of the block."""
         assert self._tasks is not None  # callers have checked that the block is open
-        self._tasks.create_task(run(), name=name, context=task_context())
+        self._tasks.create_task(run(), name=name, context=None if self.loop.current_task() else task_context())
 
     def call_later(self, delay: float, call: Callable[[], object]) -> ScheduledCall:
         """Call a function after some seconds; never if that is infinity, or if the result is closed before."""
@@ -312,7 +313,7 @@ class ClientAsk(ActorRef[Any]):
         self.target: ActorRef[Any] = target
         self.timeout: float = timeout
         self.watched: bool = watched
-        self.parking: TaskParking = asks.runtime.new_parking()
+        self.parking: Parking = asks.runtime.loop.new_parking()
         self.asked_at: float = asks.runtime.env.now()
 
     @property
@@ -416,7 +417,7 @@ class ClientAsks:
             check_seconds("timeout", timeout)
         self.last_number = number = self.last_number + 1
         ask = ClientAsk(self, number, ref, timeout, watch)
-        if ask.parking.is_cancelled():
+        if runtime.loop.effective_deadline() == -math.inf:
             await checkpoint_if_cancelled()  # before the message is sent
         self.open[number] = ask
         try:

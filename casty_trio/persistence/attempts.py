@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import ExitStack, asynccontextmanager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
@@ -147,13 +147,13 @@ class Attempts:
         if not actor.changes.is_lost:
             await self._calls.retry(partial(self._calls.store.record_attempts, actor.changes.claim, message_id, count))
 
-    def attempt_of(self, task: trio.lowlevel.Task) -> Attempt | None:
-        """The attempt for which a task works, if its actor belongs to this system."""
-        attempt = task.context.get(current_attempt)
+    def attempt_of(self, context: Context) -> Attempt | None:
+        """The attempt for which the task with this context works, if its actor belongs to this system."""
+        attempt = context.get(current_attempt)
         return attempt if attempt is not None and attempt[0].attempts is self else None
 
-    def record_blocking(self, attempt: Attempt, token: trio.lowlevel.TrioToken) -> None:
-        """Record an attempt that blocks the event loop of ``token``. The thread of the watchdog calls this."""
+    def record_blocking(self, attempt: Attempt) -> None:
+        """Record an attempt that blocks the event loop. The thread of the watchdog calls this."""
         actor, message_id = attempt[0], _id_of(attempt[1])
         self._ending.append((actor, message_id))
         try:
@@ -163,7 +163,7 @@ class Attempts:
         except Exception as error:  # noqa: BLE001 - the database has its own exceptions
             text = "the message that blocks the event loop cannot be recorded, so it may block other nodes, too: %s"
             self._runtime.log.warning(text, describe_error(error))
-        token.run_sync_soon(self._end_later, actor, message_id, lambda: False, ExitStack())
+        self._runtime.loop.call_from_thread(self._end_later, actor, message_id, lambda: False, ExitStack())
 
     async def _record_with(self, store: StateStore, claim: StateClaim, message_id: MessageId) -> None:
         try:

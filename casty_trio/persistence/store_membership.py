@@ -136,7 +136,7 @@ class StoreMembership:
                 while change is not None:
                     await self._write(change)
                     change = await self._read(increases=False)
-        except (StoreUnavailableError, trio.TooSlowError) as error:
+        except (StoreUnavailableError, TimeoutError) as error:
             self._watcher.restart_counts()
             self._note_problem(str(error) or f"it has not answered for {ROUND_TIMEOUT:g} s")
             return

@@ -763,7 +763,7 @@ class CircularAskDetector:
                 continue
             visited.add(actor)
             actors = (*actors, self._name(actor.path))
-            for inner in open_asks(actor.task) if actor.task is not None else ():
+            for inner in list(actor.task.asks.values()) if actor.task is not None else ():
                 if inner is first:
                     inner.fail(circular_ask_error(list(actors)))
                     return

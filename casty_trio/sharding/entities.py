@@ -813,8 +813,8 @@ class EntityChildren(Children):
         """Whether a stopping entity of a shard has open work, or waits for a reply or for room to send."""
         cells = self._shards.get(shard, {}).values()
         tasks = frozenset([cell.task for cell in cells]).union(*(cell.working_tasks for cell in cells))
-        waiting = [*(slot.asker for slot in self.node.runtime.asks), *self.node.senders]
-        return any(cell.waits_for_work for cell in cells) or is_any_within(waiting, tasks)
+        waiting = [*(slot.asker for slot in self.node.runtime.asks), *self.node.senders.values()]
+        return any(cell.waits_for_work for cell in cells) or any(task is not None and task in tasks for task in waiting)
 
     def end_work(self, shard: int) -> None:
         """Let the stopping entities of a shard give up their open work. They still get their stop message."""

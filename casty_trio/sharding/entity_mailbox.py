@@ -24,11 +24,10 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from trio.lowlevel import in_trio_task
 
 from casty_trio.actors.interfaces import ActorView
 from casty_trio.actors.mailbox import BoundedRef, MessagesWaiting
-from casty_trio.actors.refs import AskedMessage, ReplySlot, running_task
+from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.errors import MailboxFullError
 from casty_trio.model.context import Mailbox
 from casty_trio.sharding.held_messages import AcceptedMessage, mailbox_item
@@ -124,7 +123,7 @@ class EntityMailbox(BoundedRef[Any]):
 
     def _overflow(self, item: Any, put: Callable[[Any], None]) -> None:
         cell: Any = self.cell
-        is_own = cell.runs_current_task or (in_trio_task() and running_task() is cell.task)
+        is_own = cell.runs_current_task or (cell.task is not None and running_task() is cell.task)
         if (is_own or type(item) is MessagesWaiting or self._is_full_from_move()) and self._has_reserve:
             put(item)
         elif type(item) is AskedMessage and self._extra_asks and self._has_reserve:

@@ -78,7 +78,7 @@ class ShardMessageBuffer:
         capacity: the largest number of messages.
         now: the clock.
         discard: called with each message that is dropped, and the reason.
-        senders: contains the tasks in `wait_for_room`.
+        senders: has an entry for each call of `wait_for_room`, with the task of the actor that waits, if there is one.
 
     Attributes:
         count: the number of messages in the buffer.
@@ -90,7 +90,7 @@ class ShardMessageBuffer:
         capacity: int,
         now: Callable[[], float],
         discard: Callable[[EntityMessage, str], object],
-        senders: dict[trio.lowlevel.Task, None],
+        senders: dict[object, ActorTask | None],
     ) -> None:
         self.count: int = 0
         self.load: MessageLoad = MessageLoad(capacity, MAX_HELD_BYTES)
@@ -120,8 +120,8 @@ class ShardMessageBuffer:
 
     async def wait_for_room(self, is_routed: Callable[[], bool]) -> None:
         """Wait until there is room for a message, or until `is_routed` says that it need not wait here."""
-        me = trio.lowlevel.current_task()
-        self._senders[me] = None
+        me = object()
+        self._senders[me] = running_task()
         try:
             while not is_routed() and not self.has_room:  # noqa: ASYNC110 - the end of an ask is not announced
                 await trio.sleep(CLEAN_INTERVAL)

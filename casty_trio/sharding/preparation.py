@@ -143,7 +143,7 @@ class ShardPreparation:
         if trio.current_time() >= self._hurry_at:
             self._hurry_at = trio.current_time() + HURRY_INTERVAL
             tasks = [task for cell in self._working for task in (cell.task, *cell.working_tasks) if task is not None]
-            for slot in [slot for task in tasks for slot in open_asks(task)]:
+            for slot in [slot for task in tasks for slot in task.asks.values()]:
                 self._hurry(slot)
 
     def _end_pause(self) -> None:

@@ -134,7 +134,7 @@ class NodeContext:
         self.throttled_log: ThrottledLogger = cluster.node.throttled_log
         self.settings: ShardingSettings = cluster.runtime.all_settings.sharding
         self.members: dict[int, Member] = {}
-        self.senders: dict[trio.lowlevel.Task, None] = {}
+        self.senders: dict[object, ActorTask | None] = {}
         self.send_windows: SendWindows = SendWindows()
         self.sent_to_self: EffectQueue[tuple[str, RegionMessage]] = EffectQueue(
             lambda sent: receive(self.runtime.uid, *sent)

@@ -35,7 +35,6 @@ from casty_trio.actors.refs import (
     ReplySlot,
     WatchableRef,
     bound_to,
-    running_task,
 )
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.actors.supervision import RestartOrder
@@ -434,7 +433,7 @@ class SingletonManager:
     @property
     def runs_current_task(self) -> bool:
         """Whether the caller is the actor, or a task or actor in it."""
-        return trio.lowlevel.in_trio_task() and self.cell.ensure_children().does_open_work(running_task())
+        return (task := running_task()) is not None and self.cell.ensure_children().does_open_work(task)
 
     @property
     def is_empty(self) -> bool:

@@ -49,7 +49,7 @@ from casty_trio.model.failures import escaped, leaf_errors
 from casty_trio.model.restart_strategies import Backoff
 from casty_trio.settings import LinkSettings
 from casty_trio.tls import Config
-from casty_trio.transport.event_loops import TaskParking, parking_class, running_clock
+from casty_trio.event_loop import Parking, running_loop
 from casty_trio.transport.frames import (
     CONTROL_KINDS,
     HEADER_SIZE,
@@ -142,7 +142,7 @@ class _Waiter:
         self.chunks = chunks
         self.size = size
         self.queued = False
-        self.parking: TaskParking = parking_class()()
+        self.parking: Parking = running_loop().new_parking()
 
 
 class WriteQueue:
@@ -720,7 +720,8 @@ class Link(WriteQueue):
             self._put_control(answers)  # dropped if the peer reads nothing
 
     async def _write(self) -> None:
-        parking, clock = parking_class()(), running_clock()
+        loop = running_loop()
+        parking, clock = loop.new_parking(), loop.clock
         self._wake_writer = parking.unpark
         active_at = clock()
         while True:

@@ -8,7 +8,7 @@ import anyio
 import pytest
 from anyio.abc import TaskGroup
 
-from casty_trio.transport.event_loops import BlockTaskGroup
+from casty_trio.event_loop import BlockTaskGroup
 
 pytestmark = pytest.mark.anyio
 

@@ -1,0 +1,101 @@
+"""Answers the question "which actor does this code work for?" with a context variable.
+
+An actor has one `ActorTask` for its handlers, and one for each background task. A task that a handler starts, in a nursery
+or with ``asyncio.gather``, inherits the variable. It counts as a part of the handler until the handler returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import Context, ContextVar
+from types import FrameType
+from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, cast
+
+from casty_trio.event_loop import NativeTask
+
+if TYPE_CHECKING:
+    from casty_trio.actors.interfaces import ActorView
+
+R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
+
+_owner: ContextVar[tuple[ActorTask, int] | None] = ContextVar("casty_trio.actor_task", default=None)
+"""The `ActorTask` from which the running task descends, and the number of its step at that time."""
+
+
+class ActorTask:
+    """The task that runs the handlers of an actor, or one of its background tasks. Create it in that task.
+
+    Attributes:
+        cell: the actor.
+        group: the `Children` in whose nursery the task runs.
+        native: the task of the event loop.
+        context: the context variables of the task.
+        asks: the asks for which the task and the tasks in it wait, by their ids, because refs compare by address.
+    """
+
+    __slots__ = ("_is_borrowing", "_label", "_step", "asks", "cell", "context", "group", "native")
+
+    def __init__(self, cell: ActorView, group: Any, label: str = "") -> None:
+        self.cell: ActorView = cell
+        self.group: Any = group
+        self.native: NativeTask = cell.runtime.loop.current_task()
+        self.context: Context = cast("Context", cell.runtime.loop.context_of(self.native))
+        self.asks: dict[int, Any] = {}
+        self._label = label
+        self._is_borrowing = False
+        self._step = 1
+        _owner.set((self, 0))
+
+    @property
+    def name(self) -> str:
+        """The path of the actor. For a background task, the name of its function follows in brackets."""
+        return f"{self.cell.path} ({self._label})" if self._label else self.cell.path
+
+    def begin_step(self) -> None:
+        """Count the tasks that are started from now on as parts of this one, because it may wait for them."""
+        self._step += 1
+        _owner.set((self, self._step))
+
+    def end_step(self) -> None:
+        """Stop counting the tasks that were started so far: if they still run, this task does not wait for them."""
+        self._step += 1
+
+    def end(self) -> None:
+        """Leave no cycle of references. The task calls this last."""
+        self.end_step()
+        _owner.set(None)
+
+    def call(self, function: Callable[[*Ts], R], *args: *Ts) -> R:
+        """Call a function in the present task as if it ran in this one, which waits meanwhile."""
+        self._is_borrowing = True
+        try:
+            return self.context.run(function, *args)
+        finally:
+            self._is_borrowing = False
+
+    def includes_caller(self, step: int) -> bool:
+        """Whether the calling code, which has inherited the variable in a step of this task, is a part of it."""
+        loop = self.cell.runtime.loop
+        if self._is_borrowing or loop.current_task() is self.native:
+            return True
+        return step == self._step and loop.may_run_within(self.native)
+
+
+def running_task() -> ActorTask | None:
+    """The task of an actor for which the caller works; None if it works for no actor."""
+    owner = _owner.get()
+    return owner[0] if owner is not None and owner[0].includes_caller(owner[1]) else None
+
+
+def task_in(context: Context) -> ActorTask | None:
+    """The task of an actor from which the task with this context descends. Any thread may call this."""
+    owner = context.get(_owner)
+    return None if owner is None else owner[0]
+
+
+def borrowed_context(frame: FrameType | None) -> Context | None:
+    """The context of an `ActorTask.call` in a stack; None if there is no such call."""
+    while frame is not None and frame.f_code is not ActorTask.call.__code__:
+        frame = frame.f_back
+    return None if frame is None else cast("ActorTask", frame.f_locals["self"]).context

@@ -1,0 +1,209 @@
+"""The `EventLoop` for asyncio and uvloop. Cancel scopes and task groups come from anyio."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import sys
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager
+from contextvars import Context, copy_context
+from functools import partial
+from types import FrameType, TracebackType
+from typing import Any, Self, TypeVarTuple, cast
+
+import anyio
+from anyio.abc import TaskGroup
+from sniffio import current_async_library_cvar
+
+from casty_trio.event_loop.interface import EventLoop, Parking, WrappedCoroutine, module_of
+
+Ts = TypeVarTuple("Ts")
+
+
+class ParkedFuture(asyncio.Future[None]):
+    """A future that reports its cancellation at once, as ``wait_task_rescheduled`` of Trio does."""
+
+    on_cancel: Callable[[], object] | None = None
+
+    def cancel(self, msg: Any = None) -> bool:
+        is_cancelled = super().cancel(msg)
+        if is_cancelled and self.on_cancel is not None:
+            self.on_cancel()
+        return is_cancelled
+
+
+class AsyncioParking(Parking):
+    __slots__ = ("_future",)
+
+    def __init__(self) -> None:
+        self._future: ParkedFuture | None = None
+
+    @property
+    def is_parked(self) -> bool:
+        return self._future is not None
+
+    def park(self, on_cancel: Callable[[], object] | None = None) -> Awaitable[object]:
+        self._future = future = ParkedFuture()
+        future.on_cancel = partial(self._leave, on_cancel)
+        return future
+
+    def unpark(self) -> bool:
+        future = self._future
+        if future is None:
+            return False
+        future.set_result(None)
+        self._future = future.on_cancel = None
+        return True
+
+    def _leave(self, on_cancel: Callable[[], object] | None) -> None:
+        self._future = None
+        if on_cancel is not None:
+            on_cancel()
+
+
+class DelayedWakeUp(asyncio.Future[None]):
+    """The future of a task that was woken, but may not continue yet. For cancellations, it counts as done."""
+
+    def done(self) -> bool:
+        return True
+
+    def cancel(self, msg: Any = None) -> bool:
+        return False  # the task raises the cancellation when it continues
+
+
+class NurseryTask(WrappedCoroutine):
+    """The coroutine of a task in an `AsyncioNursery`. It records what Trio knows about each task, and asyncio does not.
+
+    Attributes:
+        context: the context variables with which each step runs. ``Task.get_context`` needs Python 3.12.
+        parent: the task that has opened the nursery.
+    """
+
+    __slots__ = ("_has_started", "context", "parent")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], parent: object) -> None:
+        super().__init__(coroutine)
+        self.context = copy_context()
+        self.parent = parent
+        self._has_started = False
+
+    def send(self, value: object, /) -> Any:
+        if not self._has_started:
+            self._has_started = True
+            task = cast("asyncio.Task[Any]", asyncio.current_task())
+            _nursery_tasks[task] = self
+            task.add_done_callback(_nursery_tasks.pop)
+        return self.context.run(self._coroutine.send, value)
+
+    def throw(self, *error: Any) -> Any:
+        try:
+            return self.context.run(self._coroutine.throw, *error)
+        finally:
+            del error  # its traceback refers to this frame: leave no cycle
+
+
+_nursery_tasks: dict[object, NurseryTask] = {}
+"""The running tasks of all nurseries."""
+
+
+def task_context() -> Context:
+    """A context in which anyio can start a task. In callbacks of asyncio, it does not recognize the library by itself."""
+    context = copy_context()
+    context.run(current_async_library_cvar.set, "asyncio")
+    return context
+
+
+class AsyncioNursery(AbstractAsyncContextManager["AsyncioNursery"]):
+    """A `Nursery` around a task group of anyio."""
+
+    def __init__(self) -> None:
+        self._group: TaskGroup = anyio.create_task_group()
+        self._parent: object = None
+        self.cancel_scope: anyio.CancelScope = self._group.cancel_scope
+
+    async def __aenter__(self) -> Self:
+        self._parent = asyncio.current_task()
+        await self._group.__aenter__()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool:
+        try:
+            return await self._group.__aexit__(kind, error, traceback)
+        finally:
+            del error, traceback  # the traceback refers to this frame: leave no cycle
+
+    def start_soon(self, run: Callable[[*Ts], Awaitable[object]], /, *args: *Ts, name: object = None) -> None:
+        coroutine = NurseryTask(cast("Coroutine[Any, Any, object]", run(*args)), self._parent)
+        context = task_context() if asyncio.current_task() is None else None
+        self._group.create_task(coroutine, name=name or getattr(run, "__qualname__", "task"), context=context)
+
+
+class AsyncioLoop(EventLoop):
+    __slots__ = ("_loop", "checkpoint", "clock", "new_parking")
+    name = "asyncio"
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.clock = self._loop.time
+        self.checkpoint = partial(asyncio.sleep, 0)
+        self.new_parking = AsyncioParking
+
+    @property
+    def is_running(self) -> bool:
+        return self._loop.is_running()
+
+    def call_from_thread(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
+        self._loop.call_soon_threadsafe(function, *args, context=task_context())
+
+    def suspend(self) -> tuple[object, Callable[[], object]]:
+        future = DelayedWakeUp()
+        return next(future.__await__()), partial(future.set_result, None)
+
+    def current_task(self) -> asyncio.Task[Any] | None:
+        try:
+            return asyncio.current_task()
+        except RuntimeError:  # another thread
+            return None
+
+    def effective_deadline(self) -> float:
+        return anyio.current_effective_deadline()
+
+    def is_cancelled(self) -> bool:
+        task = asyncio.current_task()
+        return task is not None and (task.cancelling() > 0 or self.effective_deadline() == -math.inf)
+
+    def uncancel(self) -> None:
+        task = asyncio.current_task()
+        while task is not None and task.cancelling() and self.effective_deadline() > -math.inf:
+            task.uncancel()
+
+    def may_run_within(self, outer: object) -> bool:
+        task: object = self.current_task()
+        if task not in _nursery_tasks:
+            return task is not None
+        while task is not outer and task in _nursery_tasks:
+            task = _nursery_tasks[task].parent
+        return task is outer
+
+    def context_of(self, task: asyncio.Task[Any]) -> Context | None:
+        if (known := _nursery_tasks.get(task)) is not None:
+            return known.context
+        if sys.version_info >= (3, 12):
+            return task.get_context()
+        return None
+
+    def waiting_frames(self, task: asyncio.Task[Any]) -> Iterator[tuple[FrameType, int]]:
+        awaited: Any = task.get_coro()
+        while (frame := getattr(awaited, "cr_frame", None) or getattr(awaited, "gi_frame", None)) is not None:
+            yield frame, frame.f_lineno
+            awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "gi_yieldfrom", None)
+
+    def task_of_stack(self, frame: FrameType) -> asyncio.Task[Any] | None:
+        return asyncio.current_task(self._loop)
+
+    def is_idle(self, frame: FrameType) -> bool:
+        is_in_loop = module_of(frame).partition(".")[0] in {"selectors", "asyncio", "uvloop"}
+        return is_in_loop and asyncio.current_task(self._loop) is None

@@ -1,0 +1,176 @@
+"""The operations of an event loop that the rest of the package needs besides anyio."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextvars import Context
+from types import FrameType
+from typing import Any, Literal, Protocol, Self, TypeAlias, TypeVarTuple
+
+Ts = TypeVarTuple("Ts")
+
+NativeTask: TypeAlias = Any
+"""A task of Trio or of asyncio. Code outside this package only compares it, and passes it to an `EventLoop`."""
+
+
+class Cancellable(Protocol):
+    """The cancel scope of a nursery."""
+
+    @property
+    def cancel_called(self) -> bool: ...
+    def cancel(self) -> None: ...
+
+
+class Nursery(Protocol):
+    """A nursery as in Trio. Callbacks of asyncio can start tasks in it, too."""
+
+    @property
+    def cancel_scope(self) -> Cancellable: ...
+
+    def start_soon(self, run: Callable[[*Ts], Awaitable[object]], /, *args: *Ts, name: object = None) -> None:
+        """Start a task with a copy of the caller's context variables.
+
+        Raises:
+            RuntimeError: the nursery has ended.
+        """
+
+
+class Parking(ABC):
+    """A place where one task waits until another task wakes it. anyio would need a new event for each wait.
+
+    A cancel scope does not interrupt a wait that `unpark` has ended. But ``Task.cancel`` of asyncio does, as long as the
+    task has not continued. So a task takes what it has waited for after it wakes: nothing is handed to it before.
+    """
+
+    __slots__ = ()
+
+    @property
+    @abstractmethod
+    def is_parked(self) -> bool:
+        """Whether a task waits here, and is neither woken nor cancelled."""
+
+    @abstractmethod
+    def park(self, on_cancel: Callable[[], object] | None = None) -> Awaitable[object]:
+        """Wait for the next call of `unpark`. Await the result at once.
+
+        Parameters:
+            on_cancel: called at the moment when the wait is cancelled, before the task continues. It must not raise.
+        """
+
+    @abstractmethod
+    def unpark(self) -> bool:
+        """Wake the waiting task. Returns False if there is none."""
+
+
+class EventLoop(ABC):
+    """One run of Trio or of asyncio.
+
+    Attributes:
+        name: the name of the library. uvloop counts as asyncio.
+        clock: returns the scheduler time in seconds.
+        checkpoint: lets other tasks run, and raises if the task is cancelled.
+        new_parking: creates a `Parking`.
+    """
+
+    __slots__ = ()
+    name: Literal["trio", "asyncio"]
+    clock: Callable[[], float]
+    checkpoint: Callable[[], Awaitable[None]]
+    new_parking: Callable[[], Parking]
+
+    @property
+    @abstractmethod
+    def is_running(self) -> bool:
+        """Whether the event loop runs. Read it only in the thread of the loop."""
+
+    @abstractmethod
+    def call_from_thread(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
+        """Let the event loop call a function soon. Any thread may call this.
+
+        Raises:
+            RuntimeError: the event loop has ended.
+        """
+
+    @abstractmethod
+    def suspend(self) -> tuple[object, Callable[[], object]]:
+        """Delay the present task, which was about to continue. It still counts as woken, so no cancellation overtakes.
+
+        Returns:
+            The value that the task's coroutine has to yield to the scheduler, and a function that continues the task.
+        """
+
+    # --- The present task ---------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def current_task(self) -> NativeTask | None:
+        """The running task; None in a callback or in another thread."""
+
+    @abstractmethod
+    def effective_deadline(self) -> float:
+        """The earliest deadline of the cancel scopes around the task; minus infinity if one of them is cancelled."""
+
+    @abstractmethod
+    def is_cancelled(self) -> bool:
+        """Whether a cancel scope or ``Task.cancel`` has cancelled the task."""
+
+    @abstractmethod
+    def uncancel(self) -> None:
+        """Forget all calls of ``Task.cancel``, unless a cancel scope has cancelled the task."""
+
+    @abstractmethod
+    def may_run_within(self, outer: NativeTask) -> bool:
+        """Whether the running task may be in a nursery that another task has opened, directly or not.
+
+        asyncio does not know who waits for a task of ``create_task`` or ``gather``. The answer for such a task is True.
+        """
+
+    # --- Other tasks --------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def context_of(self, task: NativeTask) -> Context | None:
+        """The context variables of a task. On asyncio with Python 3.11, only tasks of a `Nursery` reveal them."""
+
+    @abstractmethod
+    def waiting_frames(self, task: NativeTask) -> Iterator[tuple[FrameType, int]]:
+        """The frames and line numbers at which a task waits, the outermost first. On Trio, those of a child follow."""
+
+    @abstractmethod
+    def task_of_stack(self, frame: FrameType) -> NativeTask | None:
+        """The task that runs, given the innermost frame of the loop's thread. Another thread calls this."""
+
+    @abstractmethod
+    def is_idle(self, frame: FrameType) -> bool:
+        """Whether the loop waits for events, given the innermost frame of its thread. Another thread calls this."""
+
+
+class WrappedCoroutine(Coroutine[Any, Any, Any]):
+    """The base of coroutines that control each step of another one.
+
+    It is a class, because a generator around the coroutine would take more memory, and would hide its frames.
+    """
+
+    __slots__ = ("_coroutine",)
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        self._coroutine = coroutine
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Any:
+        return self
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        return self.send(None)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._coroutine, name)  # such as ``cr_frame``, for stack traces
+
+
+def module_of(frame: FrameType) -> str:
+    """The name of the module whose code a frame runs."""
+    return str(frame.f_globals.get("__name__", ""))

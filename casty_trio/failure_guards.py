@@ -1,0 +1,94 @@
+"""Separates failures of the program's code from cancellations, and from exceptions that end the process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import cast
+
+import anyio
+
+from casty_trio.event_loop import current_time, running_loop
+from casty_trio.logs import Log
+from casty_trio.model.failures import describe_error, ends_program, has_cancellation
+
+
+def is_cancelled() -> bool:
+    """Whether the running task is cancelled."""
+    with suppress(RuntimeError):  # `BehaviorTestKit` runs without an event loop
+        return running_loop().is_cancelled()
+    return False
+
+
+def as_failure(error: BaseException) -> Exception | None:
+    """Return an exception of the program's code as a failure, or None if it cancels its task or ends the process.
+
+    Libraries in Rust raise exceptions that are no ``Exception``: they would end the whole program. A task that is not
+    cancelled may raise the cancellation of another task, which it has awaited, or whose error it has kept. A nursery would
+    then cancel all its tasks, and ignore the error. This function converts both into failures.
+    """
+    if isinstance(error, Exception):
+        return error
+    if ends_program(error) or (is_cancelled() and has_cancellation(error, anyio.get_cancelled_exc_class())):
+        return None
+    failure = RuntimeError(f"neither an Exception nor a cancellation of this task: {describe_error(error)}")
+    failure.__cause__ = error
+    return failure
+
+
+def split_failure(error: BaseException) -> tuple[Exception | None, BaseException | None]:
+    """Return the failure in an exception, as `as_failure`, and the cancellations beside it.
+
+    A nursery that fails while it is cancelled raises both in a group. Without a failure, both results are None.
+    """
+    failure = as_failure(error)
+    if failure is None and isinstance(error, BaseExceptionGroup):
+        group = cast("BaseExceptionGroup[BaseException]", error)
+        cancellations, others = group.split(anyio.get_cancelled_exc_class())
+        failure = None if others is None else as_failure(others)
+        if failure is not None:
+            return failure, cancellations
+    return failure, None
+
+
+@contextmanager
+def catch_failures(handle: Callable[[Exception], object]) -> Generator[None]:
+    """Pass a failure of the block to a function. Cancellations leave the block, also those in a group with others."""
+    try:
+        yield
+    except BaseException as raised:
+        failure, cancellations = split_failure(raised)
+        if failure is None:
+            raise
+        handle(failure)
+        if cancellations is not None:
+            raise cancellations from None
+
+
+def limit_hooks(
+    what: str, timeout: float, log: Log, handle: Callable[[Exception], object], *, shield: bool = False
+) -> Callable[[], AbstractContextManager[None]]:
+    """Create the guard for several hooks that run one after the other. It handles failures as `catch_failures` does.
+
+    All hooks together have ``timeout`` seconds. Then the running hook is cancelled. The next ones still run, but are
+    cancelled as soon as they wait.
+
+    Parameters:
+        what: the name of the hooks, for the log.
+        timeout: seconds from now until the deadline.
+        log: gets an error for each hook that was cancelled at the deadline.
+        handle: called with each failure.
+        shield: whether the hooks continue when their task is cancelled.
+    """
+    deadline = current_time() + timeout
+
+    @contextmanager
+    def guard() -> Generator[None]:
+        with anyio.CancelScope(deadline=deadline, shield=shield) as scope, catch_failures(handle):
+            yield
+        if scope.cancelled_caught:
+            log.error("%s took more than %g s, and was cancelled", what, timeout)
+
+    return guard
+
+
