@@ -28,7 +28,8 @@ from functools import partial
 from types import NoneType
 from typing import Any, Final, Literal, TypeVar, cast
 
-import trio
+import anyio
+from anyio.lowlevel import checkpoint
 from msgspec.structs import astuple
 
 from casty_trio.actors.mailbox import MessagesWaiting, UnclearMessage
@@ -54,6 +55,7 @@ from casty_trio.errors import (
     UsageError,
     WaitTimeoutError,
 )
+from casty_trio.event_loop import current_time
 from casty_trio.model.address import ActorAddress, check_name
 from casty_trio.model.behavior import Broadcasted, Sharded, Singleton
 from casty_trio.model.context import Behavior, Mailbox
@@ -184,7 +186,7 @@ class ClusterRuntime:
         self._ended: MembershipEnded | None = None  # set if this node does not join again
         self._leave_requested = self._handed_over = self._refuses_clients = False
         self._nursery = ServiceNursery(runtime.name)
-        self._handing_over = trio.Lock()
+        self._handing_over = anyio.Lock()
         self.node.handlers[FrameKind.SUBSCRIBE] = self._on_subscribe
         # Earlier versions send these frames, and an unknown kind is an error.
         for kind in (FrameKind.REFRESH, FrameKind.KEEPING, FrameKind.BARRIER):
@@ -238,7 +240,7 @@ class ClusterRuntime:
         if self._required_quorum:
             await self.wait_for(self._required_quorum)
         elif not self.cluster.has_seeds:
-            with trio.move_on_after(JOIN_TIMEOUT):
+            with anyio.move_on_after(JOIN_TIMEOUT):
                 while self.cluster.looks_for_cluster:
                     await self.cluster.changed.wait()
 
@@ -271,8 +273,8 @@ class ClusterRuntime:
         check_count("n", n, 1)
         check_seconds("timeout", timeout)
         self.runtime.check_running()
-        await trio.lowlevel.checkpoint()
-        with trio.move_on_after(timeout):
+        await checkpoint()
+        with anyio.move_on_after(timeout):
             while True:
                 while not self._are_up(n):
                     if self._ended is not None:
@@ -304,7 +306,7 @@ class ClusterRuntime:
         check_seconds("timeout", timeout)
         ended = self.cluster.gossip.ended
         if ended is not None and not ended.moves:
-            await trio.lowlevel.checkpoint()
+            await checkpoint()
             raise self._end_error(ended)
         await self._barriers.wait(name, n, timeout)
 
@@ -318,7 +320,7 @@ class ClusterRuntime:
                 self._leave_requested = True
                 self._nursery.start_soon(self._leave, "leaving")
         await self._wait_ended()
-        await trio.lowlevel.checkpoint()
+        await checkpoint()
 
     async def _leave(self) -> None:
         self._leave_requested = True
@@ -349,15 +351,15 @@ class ClusterRuntime:
                 return
             if self.cluster.members:
                 self.node.cluster_log.info("leaving the cluster: shards, singletons and clients move to other nodes first")
-            until = trio.current_time() + self.runtime.all_settings.sharding.leave_timeout
+            until = current_time() + self.runtime.all_settings.sharding.leave_timeout
             self.sharding.stop_hosting(until)
             await self._singletons.hand_over()
             await self.sharding.hand_over(until)  # after the singletons: stopped entities must not start again
-            await self.data.hand_over(max(until - trio.current_time(), 1.0))
-            with trio.move_on_at(max(until, trio.current_time() + self.node.link_settings.close_timeout)):
+            await self.data.hand_over(max(until - current_time(), 1.0))
+            with anyio.CancelScope(deadline=max(until, current_time() + self.node.link_settings.close_timeout)):
                 await self.drain_clients()
             # Asks that moved with their shards are answered through this node, and other shards may be moving, too.
-            left = max(until - trio.current_time(), RELAY_TIMEOUT)
+            left = max(until - current_time(), RELAY_TIMEOUT)
             await _wait_until(lambda: not (self.sharding.holds_messages or self.node.peers.has_relayed_asks), left)
             released = set(self._barriers.releases)  # parties that may never continue if this node ends before they do
             await _wait_until(lambda: released.isdisjoint(self._barriers.releases), RELAY_TIMEOUT)
@@ -432,7 +434,7 @@ class ClusterRuntime:
 
     async def _fail(self, error: Exception) -> None:
         """End the block of the system with an error."""
-        await trio.lowlevel.checkpoint()
+        await checkpoint()
         self.runtime.stop_actors()
         raise error
 
@@ -628,6 +630,6 @@ class ClusterRuntime:
 
 async def _wait_until(is_true: Callable[[], bool], timeout: float) -> None:
     """Wait for a condition that causes no event when it becomes true, at most for ``timeout`` seconds."""
-    with trio.move_on_after(timeout):
+    with anyio.move_on_after(timeout):
         while not is_true():  # noqa: ASYNC110
-            await trio.sleep(POLL_INTERVAL)
+            await anyio.sleep(POLL_INTERVAL)

@@ -90,5 +90,3 @@ def limit_hooks(
             log.error("%s took more than %g s, and was cancelled", what, timeout)
 
     return guard
-
-

@@ -9,8 +9,9 @@ from os import PathLike
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
+import anyio
 import cattrs
-import trio
+from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.dead_letters import DeadLetterRef
 from casty_trio.actors.refs import LocalRef, ReplySlot
@@ -19,6 +20,7 @@ from casty_trio.actors.system_shutdown import Phase, ShutdownHook, SignalScope, 
 from casty_trio.cluster.downing import DowningStrategy
 from casty_trio.env import Env
 from casty_trio.errors import DecodeError, UnknownActorError
+from casty_trio.event_loop import delay_ctrl_c
 from casty_trio.model.address import ActorAddress, AddressMap, check_name
 from casty_trio.model.behavior import Broadcasted, Daemons
 from casty_trio.model.context import Behavior, Mailbox, System, typed_as
@@ -47,7 +49,6 @@ from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.settings import ASK_TIMEOUT, AccessSettings, LinkSettings, Settings, SettingsSection, merge_settings
 from casty_trio.tls import Config
-from casty_trio.transport.event_loops import delay_ctrl_c
 from casty_trio.validation import (
     check_count,
     check_event_classes,
@@ -140,7 +141,7 @@ class ActorSystem(System):
         Raises:
             BaseException: a failure of the system itself, if the body did not raise. A single failure is not in a group.
         """
-        return await exit_nursery(self._life, error, None, trio.Cancelled)
+        return await exit_nursery(self._life, error, None, anyio.get_cancelled_exc_class())
 
     @asynccontextmanager
     async def _live(self) -> AsyncGenerator[None]:
@@ -255,7 +256,7 @@ class ActorSystem(System):
 
     async def _find(self, key: ServiceKey[M]) -> Listing[M]:
         self._runtime.check_running()
-        await trio.lowlevel.checkpoint()
+        await checkpoint()
         return self._runtime.services.find(key)
 
     def entity_ref(self, shard_type: str, entity_id: str) -> ActorRef[Any]:
@@ -682,7 +683,7 @@ class ClusteredActorSystem(ActorSystem):
         """Leave the cluster, and wait until the other members have confirmed it. The system keeps running without a cluster.
 
         First, singletons, shards and clients move away. Then the node accepts no clients. The end of the block does the
-        same. While a member is unreachable and not declared down, the others cannot confirm. Use ``trio.move_on_after`` to
+        same. While a member is unreachable and not declared down, the others cannot confirm. Use ``anyio.move_on_after`` to
         limit the wait; the node still leaves.
 
         Raises:

@@ -12,16 +12,18 @@ Only asks that go to durable entities are retried, which means sent again after 
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import anyio
 from anyio.lowlevel import checkpoint
 
+from casty_trio.actors.actor_task import ActorTask, running_task
 from casty_trio.actors.refs import AskId, Carrier, LocalRef, ReplySlot, SentAsk
 from casty_trio.env import running_thread
 from casty_trio.errors import AskError, AskTimeoutError, ReplyNotSentError, UsageError
+from casty_trio.event_loop import Parking, current_time, delay_ctrl_c
 from casty_trio.held_calls import (
     HeldCall,
 )
@@ -29,7 +31,6 @@ from casty_trio.model.address import ActorAddress
 from casty_trio.model.deadlines import DeadlineHeap, Expiring, ScheduledCall
 from casty_trio.model.failures import circular_ask_error
 from casty_trio.model.ref import describe_recipient
-from casty_trio.event_loop import Parking, delay_ctrl_c
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import ActorView, RuntimeView
@@ -63,12 +64,12 @@ class AskSlot(ReplySlot):
     __slots__ = (
         "__weakref__",
         "_number",
-        "_runtime",
         "_parking",
-        "asker",
-        "caller_deadline",
+        "_runtime",
         "_timeout",
         "_value",
+        "asker",
+        "caller_deadline",
         "copy_reply",
         "error",
         "message",
@@ -255,7 +256,7 @@ class Deadlines(Generic[X]):
 
     def __init__(self) -> None:
         self._heap: DeadlineHeap[X] = DeadlineHeap()
-        self._scope: trio.CancelScope | None = None
+        self._scope: anyio.CancelScope | None = None
 
     def __len__(self) -> int:
         return self._heap.open
@@ -271,9 +272,9 @@ class Deadlines(Generic[X]):
     async def run(self) -> None:
         """Wait for deadlines until cancelled."""
         while True:
-            with trio.CancelScope(deadline=self._heap.earliest) as self._scope:
-                await trio.sleep_forever()
-            for entry in self._heap.due(trio.current_time()):
+            with anyio.CancelScope(deadline=self._heap.earliest) as self._scope:
+                await anyio.sleep_forever()
+            for entry in self._heap.due(current_time()):
                 entry.expire()
 
     def close(self) -> list[X]:

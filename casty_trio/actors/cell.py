@@ -29,8 +29,8 @@ from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeAlias, TypeVar, cast
 
-import msgspec
 import anyio
+import msgspec
 from anyio.lowlevel import checkpoint
 from outcome import Error, Outcome, Value
 
@@ -79,6 +79,8 @@ from casty_trio.errors import (
     SystemClosedError,
     UsageError,
 )
+from casty_trio.event_loop import Parking, allow_ctrl_c, current_time, delay_ctrl_c
+from casty_trio.failure_guards import as_failure, limit_hooks, split_failure
 from casty_trio.model import events
 from casty_trio.model.behavior import (
     NO_WRAPPERS,
@@ -107,8 +109,6 @@ from casty_trio.model.failures import (
 )
 from casty_trio.model.restart_strategies import Directive, RestartWindow, SupervisionStrategy
 from casty_trio.serialization.refs import EncodedMessage
-from casty_trio.event_loop import Parking, allow_ctrl_c, delay_ctrl_c
-from casty_trio.failure_guards import as_failure, limit_hooks, split_failure
 from casty_trio.validation import check_instance
 
 if TYPE_CHECKING:
@@ -143,10 +143,10 @@ class OptionalParts(msgspec.Struct, eq=False):
     first_adapter: int = 0
     adapters: dict[int, AdapterRef[Any]] = {}
     next_high_water: int = 0
-    backoff: trio.CancelScope | None = None
+    backoff: anyio.CancelScope | None = None
     durable: DurableActorView | None = None
     restart_windows: dict[SupervisionStrategy, RestartWindow] = {}
-    stopped: trio.Event | None = None
+    stopped: anyio.Event | None = None
     watchers: dict[Watcher, None] = {}
     watching: dict[ActorRef[Any], ActorRef[Any]] = {}
     instances: dict[LastingRef[Any], dict[ActorRef[Any], None]] = {}
@@ -277,7 +277,7 @@ class ActorCell(Generic[M]):
     _on_signal: Any = None
     _current: object = None
     _extras: OptionalParts | None = None
-    _scope: trio.CancelScope | None = None
+    _scope: anyio.CancelScope | None = None
     _signals: deque[object] | None = None
     _stop_at: float = math.inf
     _stop_requested: bool = False
@@ -330,7 +330,7 @@ class ActorCell(Generic[M]):
             return "stopping"
         if self.waits_to_restart:
             return "waiting to restart"
-        return "running" if self.busy_since is None else f"busy for {trio.current_time() - self.busy_since:.1f} s"
+        return "running" if self.busy_since is None else f"busy for {current_time() - self.busy_since:.1f} s"
 
     @property
     def handles_message(self) -> bool:
@@ -400,7 +400,7 @@ class ActorCell(Generic[M]):
                                     if pending is None:
                                         pending = self._work(self._begin_batch())
                                     if pending is not None:
-                                        self.busy_since = trio.current_time()
+                                        self.busy_since = current_time()
                                 else:
                                     self.runtime.slow_actors.begin_handler(self, self.handler_timeout)
                                     task.begin_step()
@@ -538,12 +538,12 @@ class ActorCell(Generic[M]):
         if is_lost and message is not None and not isinstance(message, events.Terminated):
             self.runtime.dead_letter(message, self.ref, f"its handler was cancelled: {why}")
 
-    def _open_scope(self) -> trio.CancelScope:
-        self.busy_since = trio.current_time()
+    def _open_scope(self) -> anyio.CancelScope:
+        self.busy_since = current_time()
         deadline = self._stop_at
         if any(map(self._ends_handler, self._signals or ())):
-            deadline = min(deadline, trio.current_time() + self.runtime.settings.grace)
-        return trio.CancelScope(deadline=deadline)
+            deadline = min(deadline, current_time() + self.runtime.settings.grace)
+        return anyio.CancelScope(deadline=deadline)
 
     def _finish_start(self, result: Any, action: NextAction) -> Pending:
         """Apply the first behaviour, and publish the start when the actor has its first handler."""
@@ -574,7 +574,7 @@ class ActorCell(Generic[M]):
             if self._handler is None:  # the last start has failed
                 self.extras.end_adapters(action.failure, since=self.extras.first_adapter)
             self._drop_signals()
-            self.extras.backoff = trio.CancelScope()
+            self.extras.backoff = anyio.CancelScope()
         self._handler = self._on_signal = None
 
     def _work(self, left: int) -> Pending:
@@ -808,8 +808,10 @@ class ActorCell(Generic[M]):
         await self._wait_stored()
         await self._end_instance()
         if not self.stopping:
-            with trio.move_on_after(action.delay) as self.extras.backoff:
-                await trio.sleep_forever()  # also without a delay: an actor that fails at each start must not block the loop
+            with anyio.move_on_after(action.delay) as self.extras.backoff:
+                await (
+                    anyio.sleep_forever()
+                )  # also without a delay: an actor that fails at each start must not block the loop
         self.extras.backoff = None
         if self.stopping:
             return STOPPED
@@ -827,7 +829,7 @@ class ActorCell(Generic[M]):
                 if isinstance(ref, LocalRef | AdapterRef) and ref.cell.parent is self.children:
                     self.unwatch(ref)  # also if the child has ended and its `Terminated` is in the mailbox
             self._fail_asks_of(self.children)
-            await self.children.close(trio.current_time() + self.runtime.settings.grace)
+            await self.children.close(current_time() + self.runtime.settings.grace)
             self.children = None
 
     def _apply_wrappers(self, behavior: Behavior[Any]) -> Behavior[Any] | Awaitable[Behavior[Any]]:
@@ -925,7 +927,7 @@ class ActorCell(Generic[M]):
         """Wait until the changes of a durable actor are stored or lost, for at most the grace time of actors."""
         durable = self._durable
         if durable is not None:
-            with trio.move_on_after(self.runtime.settings.grace):
+            with anyio.move_on_after(self.runtime.settings.grace):
                 await durable.wait_stored()
 
     async def _close(self, failure: Exception | None) -> Exception | None:
@@ -953,7 +955,7 @@ class ActorCell(Generic[M]):
             self._stop_requested = True
             if self._signals:
                 self._escalate_waiting()
-            self._stop_at = trio.current_time() + self.runtime.settings.grace
+            self._stop_at = current_time() + self.runtime.settings.grace
         if not self.has_next_instance:  # now, because a child may wait for an answer
             self._leave_all_messages(failure)
         if self.children is not None:
@@ -1005,7 +1007,7 @@ class ActorCell(Generic[M]):
 
     def stop(self, grace: float) -> None:
         """Request a stop after the current message. Its handler is cancelled after ``grace`` seconds."""
-        stop_at = trio.current_time() + grace
+        stop_at = current_time() + grace
         below = self.stop_by(stop_at)
         if below is not None:
             below.tell_stop(stop_at)
@@ -1047,7 +1049,7 @@ class ActorCell(Generic[M]):
             return
         if self._scope is not None and not self.needs_wake and self._ends_handler(signal):
             grace = self.runtime.settings.grace  # the current handler gets the same time as before a stop
-            self._scope.deadline = min(self._scope.deadline, trio.current_time() + grace)
+            self._scope.deadline = min(self._scope.deadline, current_time() + grace)
         if self._signals is None:
             self._signals = deque()
         self._signals.append(signal)
@@ -1075,7 +1077,7 @@ class ActorCell(Generic[M]):
             return
         extras = self.extras
         if extras.stopped is None:
-            extras.stopped = trio.Event()
+            extras.stopped = anyio.Event()
         await extras.stopped.wait()
 
     def discard(

@@ -12,8 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, cast
 
-import trio
-from trio.lowlevel import checkpoint
+from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.mailbox import MESSAGES_WAITING, PipedResult, StoredItem
 from casty_trio.actors.message_size import estimate_size
@@ -28,6 +27,8 @@ from casty_trio.actors.refs import (
     instance_of,
 )
 from casty_trio.errors import CastyError, NotWatchableError, StashFullError, UsageError
+from casty_trio.event_loop import current_time
+from casty_trio.failure_guards import as_failure
 from casty_trio.held_calls import (
     HeldTimer,
     held_calls,
@@ -41,7 +42,6 @@ from casty_trio.model.deadlines import NamedTimers, Timer
 from casty_trio.model.events import SpyEvent
 from casty_trio.model.failures import no_child_error
 from casty_trio.settings import ASK_TIMEOUT
-from casty_trio.transport.event_loops import as_failure
 from casty_trio.validation import check_awaitable, check_callable
 
 if TYPE_CHECKING:
@@ -306,7 +306,7 @@ def observed(cell: ActorView, handler: Callable[[Any, Any], Any]) -> Callable[[A
 
 def notify_observers(cell: ActorView, event: object) -> None:
     """Send a message or signal of an actor to its observers."""
-    spy_event = SpyEvent(cell.path, event, trio.current_time())
+    spy_event = SpyEvent(cell.path, event, current_time())
     for observer in cell.blueprint.observers:
         has_ended = isinstance(observer, AdapterRef | LocalRef) and observer.cell.ended
         if not has_ended and observer != cell.ref:  # an actor that observes itself would never stop

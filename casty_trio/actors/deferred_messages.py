@@ -29,10 +29,10 @@ from enum import Enum
 from typing import Any, Final, Protocol
 
 import msgspec
-import trio
 
 from casty_trio.actors.mailbox import MessagesWaiting, PipedResult, StopAfterQueue, WakeUp, WatchedActorEnded
 from casty_trio.actors.refs import AdaptedMessage, AskedMessage, ReplySlot
+from casty_trio.event_loop import current_time
 from casty_trio.model.deadlines import Timer
 
 ASK_RESERVE: Final = 2.5
@@ -138,8 +138,8 @@ class DeferredMessages:
             self._works_in_background = self._actor.work_began < math.inf
             self._work_began, self._closed_until = min(self._work_began, began), math.inf
         elif self._work_began < math.inf:
-            duration = trio.current_time() - self._work_began
-            self._work_began, self._closed_until = math.inf, trio.current_time() + duration
+            duration = current_time() - self._work_began
+            self._work_began, self._closed_until = math.inf, current_time() + duration
             self._has_worked_long = self._has_worked_long or duration >= LONG_WORK
 
     def defers(self, item: object) -> bool:
@@ -200,7 +200,7 @@ class DeferredMessages:
     @property
     def _is_open(self) -> bool:
         stays_closed = self._rules.is_short_of_time and self._has_worked_long
-        return self._rules.mode is Mode.SERVING and trio.current_time() >= self._closed_until and not stays_closed
+        return self._rules.mode is Mode.SERVING and current_time() >= self._closed_until and not stays_closed
 
     @property
     def _takes_tells(self) -> bool:
@@ -211,7 +211,7 @@ class DeferredMessages:
     def _takes_ask(self, slot: ReplySlot) -> bool:
         if self._rules.mode is not Mode.SERVING:
             return self._rules.mode is Mode.PAUSED and slot.is_urgent
-        is_late = not self._rules.is_short_of_time and slot.deadline - trio.current_time() <= ASK_RESERVE
+        is_late = not self._rules.is_short_of_time and slot.deadline - current_time() <= ASK_RESERVE
         is_nested = self._works_in_background and slot.is_nested
         return self._is_open or (not slot.closed and (is_late or is_nested or slot.is_urgent))
 

@@ -20,7 +20,7 @@ import math
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
-import trio
+import anyio
 
 from casty_trio.actors.actor_task import ActorTask, running_task
 from casty_trio.actors.cell import SLOW_PATH_TYPES, ActorCell, NextAction, NextStep
@@ -28,6 +28,7 @@ from casty_trio.actors.deferred_messages import DeferredMessages
 from casty_trio.actors.mailbox import UNCOUNTED, PipedResult, StopAfterQueue
 from casty_trio.actors.refs import AdaptedMessage, AskedMessage, ReplySlot
 from casty_trio.errors import ActorStoppedError
+from casty_trio.event_loop import current_time
 from casty_trio.model.behavior import STOPPED
 from casty_trio.model.deadlines import DeadlineHeap, ScheduledCall
 
@@ -306,7 +307,7 @@ class HostedCell(ActorCell[Any]):
                 return None
             self.told_to_stop = True
             if item.message is not None:
-                item.end_limit = ScheduledCall(trio.current_time() + item.timeout, self._on_ignored_stop)
+                item.end_limit = ScheduledCall(current_time() + item.timeout, self._on_ignored_stop)
                 self.runtime.watch_deadline(item.end_limit)
         return super()._handle_special(item)
 
@@ -321,16 +322,16 @@ class HostedCell(ActorCell[Any]):
             self.ref.put(request)
             return True
         if request.waits_since is None:
-            request.waits_since = trio.current_time()
+            request.waits_since = current_time()
         return self._look_at_work(request)
 
     def _look_at_work(self, request: StopAfterQueue) -> bool:
         """Whether there is open work; then also schedule the next check."""
         assert request.waits_since is not None  # the caller has set it
-        waited = trio.current_time() - request.waits_since
+        waited = current_time() - request.waits_since
         if not self.has_open_work(waited):
             return False
-        look_at = trio.current_time() + max(FIRST_LOOK, min(waited / 8, 1.0))
+        look_at = current_time() + max(FIRST_LOOK, min(waited / 8, 1.0))
         request.next_look = ScheduledCall(look_at, self.review_stop)
         self.runtime.watch_deadline(request.next_look)
         return True
@@ -367,7 +368,7 @@ class HostedCell(ActorCell[Any]):
     # --- The end ------------------------------------------------------------------------------------------------------
 
     async def _stop_children(self, failure: Exception | None) -> None:
-        is_cancelled = trio.current_effective_deadline() == -math.inf  # with the system, so no setting gives it more time
+        is_cancelled = anyio.current_effective_deadline() == -math.inf  # with the system, so no setting gives it more time
         if self.told_to_stop and failure is None and not is_cancelled:
             self._report_cancelled_work()
         await super()._stop_children(failure)

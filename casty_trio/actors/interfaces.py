@@ -14,13 +14,12 @@ from casty_trio.settings import ASK_TIMEOUT
 
 if TYPE_CHECKING:
     from collections import deque
-
     from contextvars import Context
 
-    from casty_trio.event_loop import EventLoop
     from casty_trio.actors.gate import HandlerGate
     from casty_trio.env import Env
     from casty_trio.errors import AskError
+    from casty_trio.event_loop import EventLoop
     from casty_trio.logs import PrefixedLog, RepeatLog
     from casty_trio.model.address import ActorAddress
     from casty_trio.model.behavior import Blueprint, Durable

@@ -17,12 +17,12 @@ from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.message_size import MessageLoad
 from casty_trio.actors.refs import LocalRef, ReplySlot
 from casty_trio.errors import MailboxFullError, SelfAskError
+from casty_trio.event_loop import Parking, delay_ctrl_c
 from casty_trio.held_calls import (
     held_calls,
 )
 from casty_trio.model.deadlines import Timer
 from casty_trio.serialization.type_names import message
-from casty_trio.event_loop import Parking, delay_ctrl_c
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import ActorView

@@ -14,7 +14,6 @@ from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
-import trio
 from anyio.lowlevel import checkpoint, checkpoint_if_cancelled
 
 from casty_trio.actors.ask import AskSlot, AskTurn, Deadlines, refuse_self_wait
@@ -31,6 +30,7 @@ from casty_trio.actors.system_shutdown import Shutdown
 from casty_trio.actors.watchdog import Watchdog, log_busy_actors
 from casty_trio.env import Env, default_env, entered, running_thread
 from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
+from casty_trio.event_loop import EventLoop, current_time, open_nursery, running_loop
 from casty_trio.logs import PrefixedLog, RepeatLog, ThrottledLogger, enable_loggers, library_logger
 from casty_trio.model.address import ActorAddress, check_name
 from casty_trio.model.context import Behavior, Mailbox, System
@@ -39,7 +39,6 @@ from casty_trio.model.events import Event
 from casty_trio.model.ref import ActorRef, BroadcastRef
 from casty_trio.model.statistics import SystemStatistics
 from casty_trio.settings import ASK_TIMEOUT, ActorSettings, Settings, SettingsSection, merge_settings
-from casty_trio.event_loop import EventLoop, running_loop
 from casty_trio.validation import check_instance, check_seconds, message_factory_error
 
 M = TypeVar("M")
@@ -97,7 +96,7 @@ class ActorRuntime:
         self.gate: HandlerGate | None = HandlerGate() if self.clustered and not self.env.has_virtual_time else None
         self._process = os.getpid()
         self.log: PrefixedLog = PrefixedLog(library_logger("actors"), "node", self.node_id)
-        self.repeat_log: RepeatLog = RepeatLog(self.log, trio.current_time, self._call_later)
+        self.repeat_log: RepeatLog = RepeatLog(self.log, current_time, self._call_later)
         self.slow_actors: SlowActors = SlowActors(self)
         self._dead_letters = DeadLetters(self)
         self.event_stream: SystemEventStream = SystemEventStream(self)
@@ -108,7 +107,7 @@ class ActorRuntime:
         self.deadlines: Deadlines[Expiring] = Deadlines()
         self.shutdown: Shutdown = Shutdown(self)
         self.shutdown.add_step("actors", self._stop_actors)
-        self.clock: Callable[[], float] = trio.current_time
+        self.clock: Callable[[], float] = current_time
         self._nursery = ServiceNursery(self.name)
         self._was_entered = self._closed = False
         self.thread: int = 0
@@ -220,7 +219,7 @@ class ActorRuntime:
     @asynccontextmanager
     async def run_actors(self) -> AsyncGenerator[None]:
         """Run the actors. The end of the block runs all phases of the shutdown, so enter it after all services."""
-        async with trio.open_nursery() as nursery:
+        async with open_nursery() as nursery:
             nursery.start_soon(self._root.supervise, name="/ (supervisor)")
             try:
                 yield
@@ -239,11 +238,11 @@ class ActorRuntime:
 
     def stop_actors(self) -> None:
         """Request all actors to stop, and do not wait for them."""
-        self._root.tell_stop(trio.current_time() + self.settings.grace)
+        self._root.tell_stop(current_time() + self.settings.grace)
 
     async def _stop_actors(self) -> None:
         self.start_service(partial(log_busy_actors, self, self._root), "log of busy actors")
-        await self._root.close(trio.current_time() + self.settings.grace)
+        await self._root.close(current_time() + self.settings.grace)
 
     # --- Actors -------------------------------------------------------------------------------------------------------
 

@@ -22,18 +22,18 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-import msgspec
 import anyio
+import msgspec
 
 from casty_trio.actors.actor_task import ActorTask
 from casty_trio.errors import NameInUseError, NotWatchableError, SystemClosedError
+from casty_trio.event_loop import Nursery, current_time, delay_ctrl_c, open_nursery
+from casty_trio.failure_guards import catch_failures
 from casty_trio.logs import family_of
 from casty_trio.model.address import check_name
 from casty_trio.model.behavior_runner import FailureDecision, decide
 from casty_trio.model.failures import flatten
 from casty_trio.model.restart_strategies import Directive, RestartWindow, SupervisionStrategy
-from casty_trio.event_loop import Nursery, current_time, delay_ctrl_c, open_nursery
-from casty_trio.failure_guards import catch_failures
 from casty_trio.validation import check_awaitable
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ def apply_strategies(cell: ActorView, failure: Exception, *, is_counted: bool = 
         others: list[ActorView] = []
         try:
             others = _others(cell, strategy)
-            directive, delay, reason = decide([strategy], failure, windows, trio.current_time(), runtime.env.rng)
+            directive, delay, reason = decide([strategy], failure, windows, current_time(), runtime.env.rng)
         except Exception as error:  # a method or function of the program
             if runtime.repeat_log.allows_failure(cell.path, error):
                 runtime.log.error("%s is stopped, because its strategy failed", cell.path, exc_info=error)
@@ -148,8 +148,8 @@ class BackgroundTask(msgspec.Struct, eq=False):
     """
 
     patience: float
-    began: float = msgspec.field(default_factory=trio.current_time)
-    scope: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
+    began: float = msgspec.field(default_factory=current_time)
+    scope: anyio.CancelScope = msgspec.field(default_factory=anyio.CancelScope)
     task: ActorTask | None = None
 
 
@@ -172,11 +172,11 @@ class Children:
         init=False, default_factory=lambda: WeakKeyDictionary()
     )
     _tasks: dict[BackgroundTask, None] = field(default_factory=lambda: {})
-    _waiting: list[Callable[[trio.Nursery], object]] = field(default_factory=lambda: [])
+    _waiting: list[Callable[[Nursery], object]] = field(default_factory=lambda: [])
     _unnamed: int = 0
-    _nursery: trio.Nursery | None = None
-    _closing: trio.Event = field(default_factory=trio.Event)
-    _done: trio.Event = field(default_factory=trio.Event)
+    _nursery: Nursery | None = None
+    _closing: anyio.Event = field(default_factory=anyio.Event)
+    _done: anyio.Event = field(default_factory=anyio.Event)
 
     @property
     def closing(self) -> bool:
@@ -261,7 +261,7 @@ class Children:
         """Run a task in the nursery, or queue it until the nursery is open."""
         context = copy_context() if self.context is None else self.context  # an empty one is false
 
-        def start(nursery: trio.Nursery) -> None:
+        def start(nursery: Nursery) -> None:
             context.run(partial(nursery.start_soon, run, *args, name=name))
 
         if self._nursery is None:
@@ -298,10 +298,10 @@ class Children:
         try:
             await self._done.wait()
         except KeyboardInterrupt:  # a second Ctrl-C; it cancels nothing by itself
-            self.tell_stop(trio.current_time())
+            self.tell_stop(current_time())
             raise
         finally:  # the children were cancelled as well, if their parent was
-            with trio.CancelScope(shield=True):
+            with anyio.CancelScope(shield=True):
                 await self._done.wait()
 
     def tell_stop(self, stop_at: float) -> None:
@@ -317,7 +317,7 @@ class Children:
                 if below is not None:
                     remaining.append(below)
 
-    def _open(self, nursery: trio.Nursery) -> None:
+    def _open(self, nursery: Nursery) -> None:
         # A separate function, because local variables of the supervisor task would keep the last child alive.
         self._nursery = nursery
         for start in self._waiting:
@@ -333,16 +333,16 @@ class Children:
         """The supervisor task: runs the children until `close`. ``outer`` is the nursery of this task."""
         raised: BaseException | None = None
         try:
-            async with trio.open_nursery() as nursery:
+            async with open_nursery() as nursery:
                 self._open(nursery)
                 try:
                     await self._closing.wait()
-                except trio.Cancelled:
+                except anyio.get_cancelled_exc_class():
                     if nursery.cancel_scope.cancel_called:  # a child ends the system: its siblings may take long to end
                         outer.cancel_scope.cancel()
                     raise
         except BaseExceptionGroup as group:
-            raised = flatten(group, trio.Cancelled)  # a group per level would be nested too deeply
+            raised = flatten(group, anyio.get_cancelled_exc_class())  # a group per level would be nested too deeply
         finally:
             self._nursery = None
             self._closing.set()  # also after a cancellation: a new child would never run

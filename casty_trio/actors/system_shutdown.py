@@ -18,13 +18,14 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self
 
-import trio
+import anyio
 
 from casty_trio.errors import SystemClosedError, UsageError
+from casty_trio.event_loop import open_nursery
+from casty_trio.failure_guards import catch_failures
 from casty_trio.model.events import ShutdownHookFailed
 from casty_trio.model.failures import combine_errors, flatten, leaf_errors
 from casty_trio.settings import ShutdownSettings
-from casty_trio.transport.event_loops import catch_failures
 from casty_trio.validation import check_choice, check_seconds, refuse
 
 if TYPE_CHECKING:
@@ -121,14 +122,14 @@ class Shutdown:
                     except BaseException as error:  # noqa: BLE001 - raised after all phases
                         raised.append(error)
             if raised:
-                raised = [flatten(BaseExceptionGroup("at the end", raised), trio.Cancelled)]
-                raise raised[0] if cause is None else combine_errors(cause, raised[0], trio.Cancelled)
+                raised = [flatten(BaseExceptionGroup("at the end", raised), anyio.get_cancelled_exc_class())]
+                raise raised[0] if cause is None else combine_errors(cause, raised[0], anyio.get_cancelled_exc_class())
         finally:
             del raised, cause  # a traceback refers to this frame: leave no cycle
 
     async def _run_limited(self, phase: Phase, name: str, step: Callable[[], Awaitable[object]]) -> None:
         limit = PHASES[phase](self._runtime.all_settings.shutdown)
-        with trio.move_on_after(limit) as scope:
+        with anyio.move_on_after(limit) as scope:
             await step()
         if scope.cancelled_caught:
             self._failed(phase, name, TimeoutError(f"it took more than {limit:g} s"))
@@ -136,14 +137,14 @@ class Shutdown:
     async def _run_hooks(self, phase: Phase, hooks: WaitingHooks) -> None:
         limit = PHASES[phase](self._runtime.all_settings.shutdown)
         name = f"{self._runtime.name} (shutdown)"
-        with trio.CancelScope(shield=True):  # each hook has its own deadline
-            async with trio.open_nursery() as nursery:
+        with anyio.CancelScope(shield=True):  # each hook has its own deadline
+            async with open_nursery() as nursery:
                 for hook, (run, timeout) in hooks.items():
                     hook_limit = limit if timeout is None else min(limit, timeout)
                     nursery.start_soon(self._run_hook, phase, hook, run, hook_limit, name=name)
 
     async def _run_hook(self, phase: Phase, hook: ShutdownHook, run: Hook, limit: float) -> None:
-        with trio.move_on_after(limit) as scope, catch_failures(partial(self._failed, phase, str(hook))):
+        with anyio.move_on_after(limit) as scope, catch_failures(partial(self._failed, phase, str(hook))):
             result = run()
             if inspect.isawaitable(result):
                 await result
@@ -157,7 +158,7 @@ class Shutdown:
 
 def _lets_hooks_run(error: BaseException) -> bool:
     """Whether hooks still run after this error. After `KeyboardInterrupt` they do not, so that the program ends quickly."""
-    return all(isinstance(each, Exception | trio.Cancelled) for each in leaf_errors(error))
+    return all(isinstance(each, Exception | anyio.get_cancelled_exc_class()) for each in leaf_errors(error))
 
 
 def termination_signals() -> tuple[signal.Signals, ...]:
@@ -183,7 +184,7 @@ class SignalScope:
         self.received: signal.Signals | None = None
         self._runtime = runtime
         self._numbers = numbers
-        self._body = trio.CancelScope()
+        self._body = anyio.CancelScope()
         self._receiver = ExitStack()
 
     async def __aenter__(self) -> Self:

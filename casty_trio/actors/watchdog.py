@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 import anyio
 
 from casty_trio.actors.actor_task import ActorTask, borrowed_context, task_in
-from casty_trio.event_loop import EventLoop
+from casty_trio.event_loop import EventLoop, current_time
 from casty_trio.event_loop.interface import module_of
 from casty_trio.model.events import LoopBlocked
 
@@ -159,10 +159,10 @@ LIBRARIES: Final = frozenset({"trio", "casty_trio", "anyio", "asyncio", "uvloop"
 
 async def log_busy_actors(runtime: RuntimeView, top_level: Children) -> None:
     """Log which actors are still busy 1, 2, 4, ... seconds after all actors of a system have begun to stop."""
-    began, next_log = trio.current_time(), 1.0
+    began, next_log = current_time(), 1.0
     while True:
-        await trio.sleep_until(began + next_log)
-        passed = trio.current_time() - began  # more than planned if a handler has blocked the loop
+        await anyio.sleep_until(began + next_log)
+        passed = current_time() - began  # more than planned if a handler has blocked the loop
         busy = list(busy_tasks(top_level))
         if busy:
             named = ", ".join(f"{task.name} {waiting_place(task)}" for task in busy[:MOST_NAMED])

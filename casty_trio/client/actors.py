@@ -34,6 +34,8 @@ from casty_trio.errors import (
     SystemClosedError,
     UsageError,
 )
+from casty_trio.event_loop import Parking
+from casty_trio.failure_guards import catch_failures, limit_hooks
 from casty_trio.logs import Log, PrefixedLog, library_logger
 from casty_trio.model import context
 from casty_trio.model.address import ActorAddress, check_name
@@ -62,7 +64,6 @@ from casty_trio.model.restart_strategies import Directive
 from casty_trio.settings import ASK_TIMEOUT, ActorSettings
 from casty_trio.transport import messages
 from casty_trio.transport.connection import Link
-from casty_trio.transport.event_loops import TaskParking, catch_failures, limit_hooks
 from casty_trio.transport.frames import FrameKind
 from casty_trio.validation import check_awaitable, check_instance, check_seconds
 

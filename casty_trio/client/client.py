@@ -37,6 +37,7 @@ from casty_trio.errors import (
     ShardCountError,
     SystemClosedError,
 )
+from casty_trio.event_loop import BlockTaskGroup, delay_ctrl_c
 from casty_trio.logs import Log, library_logger
 from casty_trio.model.address import ActorAddress, AddressMap, check_name
 from casty_trio.model.context import Asker, Behavior, Mailbox, typed_as
@@ -56,7 +57,6 @@ from casty_trio.settings import ASK_TIMEOUT, LinkSettings, Settings, SettingsSec
 from casty_trio.tls import Config
 from casty_trio.transport import messages
 from casty_trio.transport.connection import Connector, Link, LinkStatistics
-from casty_trio.transport.event_loops import BlockTaskGroup, delay_ctrl_c
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import MOST_SERVICES, PUBLISH, RECEPTIONIST, SEND, SEND_LOCALLY, SEND_TO_ALL
 from casty_trio.transport.session import Secrets, StoredSecret

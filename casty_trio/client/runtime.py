@@ -34,6 +34,7 @@ from casty_trio.errors import (
     SystemClosedError,
     UsageError,
 )
+from casty_trio.event_loop import EventLoop, Parking, running_loop, task_context
 from casty_trio.logs import Log, LossLog, RepeatLog, enable_loggers, library_logger
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.deadlines import DeadlineHeap, Expiring, ScheduledCall
@@ -42,18 +43,9 @@ from casty_trio.model.failures import TOO_OLD, may_be_repeated
 from casty_trio.model.ref import ActorRef, describe_recipient
 from casty_trio.model.restart_strategies import REPEAT_FOR, REPEATED_ASKS
 from casty_trio.serialization.codec import Codec
-from casty_trio.event_loop import EventLoop, task_context
 from casty_trio.settings import Settings
 from casty_trio.transport import messages
 from casty_trio.transport.connection import Connector, Link
-from casty_trio.transport.event_loops import (
-    TaskParking,
-    TrioParking,
-    parking_class,
-    running_clock,
-    running_loop_check,
-    task_context,
-)
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.session import Dial, Identity, Offer, uid_of
 from casty_trio.validation import check_given, check_seconds, message_factory_error

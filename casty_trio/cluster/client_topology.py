@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-import trio
+import anyio
 
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError
@@ -104,7 +104,7 @@ class ClientFeed:
                 if self._kind == FrameKind.STATE:  # a client cannot work without it
                     connection.link.close(f"the {self._content} is too large for you")
                     return
-                await trio.sleep(RESEND_INTERVAL)
+                await anyio.sleep(RESEND_INTERVAL)
             else:
                 if connection in self._versions:
                     self._versions[connection] = version

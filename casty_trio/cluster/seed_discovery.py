@@ -7,14 +7,15 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final, TypeVar
 
-import trio
+import anyio
 
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.messages import Address
 from casty_trio.cluster.service import ClusterService
 from casty_trio.discovery.lookups import Lookup, NodeDirectory, ask_once
+from casty_trio.event_loop import current_time
+from casty_trio.failure_guards import catch_failures
 from casty_trio.model.failures import describe_error
-from casty_trio.transport.event_loops import catch_failures
 
 T = TypeVar("T")
 
@@ -49,10 +50,10 @@ class SeedDiscovery:
         self._runtime = cluster.runtime
         self._find = find
         self._nursery = ServiceNursery(cluster.runtime.name)
-        self._scope = trio.CancelScope()
-        self._is_due = trio.Event()
+        self._scope = anyio.CancelScope()
+        self._is_due = anyio.Event()
         cluster.on_seeds_needed = lambda: self._is_due.set()
-        self._withdrawal = trio.Lock()  # `leave` and the shutdown may call `withdraw` at the same time
+        self._withdrawal = anyio.Lock()  # `leave` and the shutdown may call `withdraw` at the same time
         self._withdrawn = False  # whether it has made its only attempt
 
     @asynccontextmanager
@@ -68,7 +69,7 @@ class SeedDiscovery:
         found: tuple[Address, ...] = ()
         with self._scope:
             while True:
-                self._is_due = trio.Event()
+                self._is_due = anyio.Event()
                 errors: list[str] = []
                 await self._try("this node could not enter itself in the discovery", self._announce, errors)
                 seeds = await self._try("the lookup of the seeds failed", partial(ask_once, self._find), errors)
@@ -89,9 +90,9 @@ class SeedDiscovery:
         """
         members = len(self._cluster.members)
         interval = min(LOOKUP_INTERVAL * members, LONGEST_LOOKUP_INTERVAL)
-        until = trio.current_time() + interval
-        await trio.sleep(shortest)
-        with trio.move_on_at(until):
+        until = current_time() + interval
+        await anyio.sleep(shortest)
+        with anyio.CancelScope(deadline=until):
             await self._is_due.wait()
 
     async def withdraw(self) -> None:
@@ -111,7 +112,7 @@ class SeedDiscovery:
     ) -> T | None:
         """Call the discovery. If it fails, add the problem and its reason to the errors."""
         with catch_failures(lambda error: errors.append(f"{problem}: {describe_error(error)}")):
-            with trio.move_on_after(timeout):
+            with anyio.move_on_after(timeout):
                 return await call()
             errors.append(f"{problem}: no answer within {timeout:g} s")
         return None

@@ -23,7 +23,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
-import trio
+import anyio
 
 from casty_trio.actors.refs import WatchableRef
 from casty_trio.actors.runtime import ActorRuntime
@@ -63,6 +63,7 @@ from casty_trio.cluster.messages import (
 from casty_trio.cluster.state_machines import EffectQueue, WakeupTimer
 from casty_trio.cluster.table_watcher import INTERVAL, LATE_AFTER, Suspects
 from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError, ProtocolError
+from casty_trio.failure_guards import catch_failures
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.events import ClusterState
 from casty_trio.model.failures import describe_error
@@ -74,7 +75,6 @@ from casty_trio.remote.connection import PeerConnection
 from casty_trio.remote.node import Node
 from casty_trio.remote.peers import Peer
 from casty_trio.transport.connection import Link
-from casty_trio.transport.event_loops import catch_failures
 from casty_trio.transport.frames import FrameKind
 from casty_trio.validation import check_flag
 
@@ -166,7 +166,7 @@ class ClusterService:
         self.log: MemberLog = MemberLog(node.cluster_log, node.runtime.name, self.dial_error)
         self.state: ClusterState = ClusterState()
         self.by_uid: dict[int, Member] = {}
-        self.changed: trio.Event = trio.Event()
+        self.changed: anyio.Event = anyio.Event()
         self.on_seeds_needed: Callable[[], None] = lambda: None
         self.on_table_needed: Callable[[], None] = lambda: None
         self.downed: set[int] = set()
@@ -541,7 +541,7 @@ class ClusterService:
             "check its address and account: %s"
         )
         with catch_failures(lambda error: self.node.cluster_log.error(text, describe_error(error))):
-            with trio.move_on_after(LEASE_TIMEOUT):
+            with anyio.move_on_after(LEASE_TIMEOUT):
                 await lease.release(str(self.runtime.uid))  # no effect: this uid has never had it
                 return
             raise TimeoutError(f"no answer within {LEASE_TIMEOUT:g} s")
@@ -566,15 +566,15 @@ class ClusterService:
             still_unreachable = {member.uid for member in self.state.unreachable if member.status < MemberStatus.DOWN}
             return self.gossip is not gossip or not other_side <= still_unreachable
 
-        await trio.sleep(decision.delay)
-        with trio.move_on_after(LEASE_TIMEOUT):
+        await anyio.sleep(decision.delay)
+        with anyio.move_on_after(LEASE_TIMEOUT):
             while not is_obsolete():  # another node of this side may get the lease meanwhile
                 with catch_failures(on_failure):
                     answer = await ask_lease()
                     check_flag("the result of acquire()", answer)
                     granted, refusal = answer, "refused"
                     break
-                await trio.sleep(LEASE_RETRY)
+                await anyio.sleep(LEASE_RETRY)
         if granted:
             # If more members are unreachable by now, the next decision includes them, and requests the lease again.
             if self.gossip is gossip and self.state.unreachable == unreachable:
@@ -801,7 +801,7 @@ class ClusterService:
 
     def _notify(self) -> None:
         self.changed.set()
-        self.changed = trio.Event()
+        self.changed = anyio.Event()
 
     def _update_connections(self, state: ClusterState) -> None:
         """Keep a connection to every member and every seed."""

@@ -7,7 +7,9 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, Generic, TypeVar
 
-import trio
+import anyio
+
+from casty_trio.event_loop import current_time
 
 E = TypeVar("E")
 
@@ -72,20 +74,20 @@ class WakeupTimer:
         self._now = now
         self._due = due
         self._do = do
-        self._sleep = trio.CancelScope()
+        self._sleep = anyio.CancelScope()
         self.due_at: float = math.inf
 
     async def run(self) -> None:
         """Wait and call `do` until cancelled. Other tasks run between two calls."""
         while True:
-            with trio.CancelScope() as self._sleep:
+            with anyio.CancelScope() as self._sleep:
                 self._sleep.deadline = self._wakeup()
-                await trio.sleep_forever()
+                await anyio.sleep_forever()
             self._do()
 
     def wake(self) -> None:
         """Compute the next wake-up again."""
-        if self._sleep.deadline > trio.current_time():  # else the task is already waking up
+        if self._sleep.deadline > current_time():  # else the task is already waking up
             wakeup = self._wakeup()
             if wakeup < self._sleep.deadline:  # only then, because setting a deadline is slow
                 self._sleep.deadline = wakeup
@@ -94,4 +96,4 @@ class WakeupTimer:
         now = self._now()
         self.due_at = max(now, self._due())
         wait = self.due_at - now
-        return trio.current_time() + (max(MIN_SLEEP, wait) if wait > 0 else 0.0)
+        return current_time() + (max(MIN_SLEEP, wait) if wait > 0 else 0.0)

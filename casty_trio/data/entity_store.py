@@ -18,8 +18,8 @@ from functools import partial
 from itertools import filterfalse
 from typing import Final, NamedTuple
 
+import anyio
 import msgspec
-import trio
 from msgspec.structs import replace
 
 from casty_trio.actors.runtime import ActorRuntime
@@ -72,7 +72,7 @@ class DurableEntityStore(EntityStore):
         self._num_shards = num_shards
         self._owned: dict[int, tuple[ShardClaim, StateClaim]] = {}
         self._running = BatchedCalls(self._read_running, int)  # one call reads the whole type, so it serves many shards
-        self._turn = trio.Lock()  # one shard commits at a time, so that durable actors do not wait for all shards
+        self._turn = anyio.Lock()  # one shard commits at a time, so that durable actors do not wait for all shards
 
     async def claim(self, claim: ShardClaim) -> Collection[str]:
         await self._claim(claim)

@@ -14,8 +14,8 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-import trio
-from trio.lowlevel import ParkingLot
+import anyio
+from anyio.lowlevel import cancel_shielded_checkpoint, checkpoint, checkpoint_if_cancelled
 
 from casty_trio.actors.refs import Carrier, ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
@@ -36,6 +36,7 @@ from casty_trio.errors import (
     RequestRefusedError,
     SystemClosedError,
 )
+from casty_trio.event_loop import ParkingLot
 from casty_trio.model.member import MemberStatus
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.shared_data import (
@@ -114,7 +115,7 @@ class DataService(DataAccess):
         self._versions: dict[int, Versions] = {}  # what each of them has reported last
         self._is_used = False  # whether any node uses shared values; before that, nothing is sent
         self._may_answer = False  # whether this node has compared its data with all others, and may answer reads
-        self._initialized = trio.Event()  # set when this node may answer reads for the first time
+        self._initialized = anyio.Event()  # set when this node may answer reads for the first time
         self._unused: dict[int, float] = {}  # former members without entries, each with the time when this was noticed
         self._forget_at = self._now()
         self._last_met = self._now()  # when this node was in a cluster with others
@@ -126,7 +127,7 @@ class DataService(DataAccess):
         self._reads: dict[int, dict[int, VersionMap]] = {}  # the answers of other nodes, by number of the read
         self._last_read = 0
         self._answered = ParkingLot()  # calls that wait for other nodes
-        self._changes = WeakValueDictionary[Place, trio.Event]()  # see `follow`
+        self._changes = WeakValueDictionary[Place, anyio.Event]()  # see `follow`
         self._is_closed = False
         self._nursery = ServiceNursery(cluster.runtime.name)
         self._clients = ClientRequests(cluster.runtime, self._nursery, self, self._replica, codec)
@@ -198,7 +199,7 @@ class DataService(DataAccess):
         if self._is_closed:
             raise SystemClosedError(f"{self._runtime.name} stops")
         while not self._is_closed:
-            changed = self._changes.setdefault((key, field), trio.Event())
+            changed = self._changes.setdefault((key, field), anyio.Event())
             yield
             await changed.wait()
 
@@ -222,7 +223,7 @@ class DataService(DataAccess):
             SystemClosedError: this node has left the cluster.
         """
         self._check(write, timeout)
-        await trio.lowlevel.checkpoint_if_cancelled()
+        await checkpoint_if_cancelled()
         if self._cluster.has_left:
             raise SystemClosedError(f"{self._runtime.node_id} has left: change {change.key!r} in the phase 'before-leave'")
         size = len(change.payload)
@@ -241,7 +242,7 @@ class DataService(DataAccess):
         self._check_and_change(change, by_client=by_client)
         if write == "local":
             self.send_soon()
-            await trio.lowlevel.cancel_shielded_checkpoint()
+            await cancel_shielded_checkpoint()
         else:
             await self.wait_confirmed(write, deadline - self._now(), with_others=change.replaces)
 
@@ -308,7 +309,7 @@ class DataService(DataAccess):
         """
         self._check(level, timeout)
         if level == "local":
-            await trio.lowlevel.checkpoint()
+            await checkpoint()
         else:
             await self.catch_up(level, timeout)
 
@@ -401,13 +402,13 @@ class DataService(DataAccess):
         def reached() -> bool:
             return bool(self._cluster.members) and count() >= self._needed(level)  # a node in no cluster is no majority
 
-        await trio.lowlevel.checkpoint()
-        with trio.move_on_after(max(0.0, deadline - self._now())):
+        await checkpoint()
+        with anyio.move_on_after(max(0.0, deadline - self._now())):
             while not reached():
                 if self._is_closed or self._cluster.has_left:
                     raise SystemClosedError(f"{self._runtime.node_id} is in no cluster any more, and reaches no other node")
                 ask()
-                with trio.move_on_after(CONFIRM_INTERVAL):
+                with anyio.move_on_after(CONFIRM_INTERVAL):
                     while not reached():
                         await self._answered.park()
         if reached():
@@ -591,7 +592,7 @@ class DataService(DataAccess):
                 # While a caller waits in `send`, the connection refuses the messages that actors `tell`. So first wait until
                 # the queue is nearly empty. Actors may keep it full, so wait no longer than until the last part is written.
                 while link.pending_bytes > most_queued and link.statistics().bytes_out < end and not link.reason:  # noqa: ASYNC110
-                    await trio.sleep(ROOM_INTERVAL)
+                    await anyio.sleep(ROOM_INTERVAL)
                 await link.send(FrameKind.DATA, protocol.pack(message))
                 end = link.statistics().bytes_out + link.pending_bytes
         except LinkClosedError:
@@ -599,7 +600,7 @@ class DataService(DataAccess):
         except MessageTooLargeError as error:
             text = "some shared values cannot be sent to %s: %s"
             self._cluster.node.throttled_log.warning(("large", link.peer_name), text, link.peer_name, error)
-            await trio.sleep(30 * COMPARE_INTERVAL)  # the other node requests everything again at each comparison
+            await anyio.sleep(30 * COMPARE_INTERVAL)  # the other node requests everything again at each comparison
         finally:
             self._receivers.remove(link.peer.uid)
 
@@ -727,7 +728,7 @@ class ClientRequests:
         self._codec = StateCodec(codec.codec, lambda _: None, self._read_ref)
         # Often, many clients read or follow the same value. This has the arguments of `_encode_delta`, and its result.
         self._last_reply: tuple[tuple[str, str, Position | None, int], bytes] | None = None
-        self._replying = WeakValueDictionary[PeerConnection, trio.Lock]()  # held while a reply waits for room
+        self._replying = WeakValueDictionary[PeerConnection, anyio.Lock]()  # held while a reply waits for room
 
     def on_frame(self, connection: PeerConnection, body: memoryview) -> None:
         """Handle a request.
@@ -747,7 +748,7 @@ class ClientRequests:
                 self._data.start_sharing()
                 reading = await self._handle(request)
                 # Encode a reply only when it can be sent: many short requests for a large value would fill the memory.
-                async with self._replying.setdefault(slot.connection, trio.Lock()):
+                async with self._replying.setdefault(slot.connection, anyio.Lock()):
                     most = slot.connection.link.session.max_message // 2
                     await slot.send(reading and self._encode_delta(reading.key, reading.field, reading.known, most))
             except SystemClosedError:
@@ -775,7 +776,7 @@ class ClientRequests:
                 await self._data.prepare_read(level, timeout)
                 return request
             case messages.FollowValue(key, field, known):
-                with trio.move_on_after(messages.FOLLOW_TIME):
+                with anyio.move_on_after(messages.FOLLOW_TIME):
                     async with aclosing(self._data.follow(key, field)) as changes:
                         async for _ in changes:
                             if known != Position(self._replica.digest(key, field)):
@@ -820,7 +821,7 @@ class _RequestTask(Carrier):
     """Cancels the task of a request when its client gives up."""
 
     def __init__(self) -> None:
-        self.scope: trio.CancelScope = trio.CancelScope()
+        self.scope: anyio.CancelScope = anyio.CancelScope()
 
     def ask_ended(self, slot: ReplySlot) -> None:
         self.scope.cancel()

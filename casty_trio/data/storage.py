@@ -15,8 +15,9 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 from zlib import crc32
 
+import anyio
 import msgspec
-import trio
+from anyio.lowlevel import checkpoint
 
 from casty_trio.data.replica import Replica, StatePart, pack, unpack
 from casty_trio.errors import CastyError, ProtocolError, StoreUnavailableError, SystemClosedError
@@ -91,8 +92,8 @@ class DataStorage:
         self._keys: defaultdict[int, set[str]] = defaultdict(set)  # the names of the values in each row
         self._changed: set[int] = set()  # rows
         self._is_storing = self._has_claims = self._is_unreadable = False
-        self._wakeup = trio.Event()
-        self._writing = trio.Lock()
+        self._wakeup = anyio.Event()
+        self._writing = anyio.Lock()
 
     def on_changed(self, key: str) -> None:
         """A value has changed."""
@@ -113,10 +114,10 @@ class DataStorage:
         """Write changes while this is the storing node."""
         while True:
             await self._wakeup.wait()
-            self._wakeup = trio.Event()
+            self._wakeup = anyio.Event()
             if self._is_storing:
                 await self._write()
-                await trio.sleep(RETRY if self._is_unreadable else INTERVAL)
+                await anyio.sleep(RETRY if self._is_unreadable else INTERVAL)
 
     async def close(self) -> None:
         """Write the last changes."""
@@ -142,7 +143,7 @@ class DataStorage:
             contents: dict[int, bytes | None] = {ROWS: _encode(last)}
             for row in changed:
                 contents[row] = _encode_entries(row, entries[row])
-                await trio.lowlevel.checkpoint()
+                await checkpoint()
             self._has_claims = await self._rows.write(contents)
             if not self._has_claims:
                 self._wakeup.set()
@@ -157,7 +158,7 @@ class DataStorage:
                 part = decode_values(row, content) if content is not None else StatePart(0, row, ())
                 entries.update(part.entries)
                 versions, removed = part.versions or {}, part.removed  # of the last row
-                await trio.lowlevel.checkpoint()
+                await checkpoint()
         except SystemClosedError:
             raise
         except CastyError as error:
@@ -171,7 +172,7 @@ class DataStorage:
         for row in range(ROWS):
             if stored[row] != _encode_entries(row, self._entries(row)):
                 self._changed.add(row)
-            await trio.lowlevel.checkpoint()
+            await checkpoint()
         self._has_claims, self._is_unreadable = True, False
         self._on_loaded()
 

@@ -17,8 +17,8 @@ from anyio.lowlevel import checkpoint
 
 from casty_trio.env import Env, RealEnv
 from casty_trio.errors import DiscoveryError
+from casty_trio.failure_guards import split_failure
 from casty_trio.model.failures import describe_error
-from casty_trio.transport.event_loops import split_failure
 from casty_trio.validation import Interval, Port, Text, check_addresses, check_fields, check_instance, import_extra, refuse
 
 Lookup = Callable[[], Awaitable[Iterable[tuple[str, int]]]]

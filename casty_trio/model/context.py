@@ -469,7 +469,7 @@ class ActorContext(Asker, Generic[M]):
     def deadline(self) -> float:
         """The time at which the caller of the current message stops waiting; infinity if no caller waits.
 
-        It is a time of the scheduler's clock, such as `trio.current_time()`, in seconds: the timeout of the ask, or the
+        It is a time of the scheduler's clock, such as `current_time()`, in seconds: the timeout of the ask, or the
         deadline of the caller's own cancel scopes if that is earlier. For a caller on another node, the timeout counts from
         the arrival of the message. Read it in the handler, and pass the value to background tasks.
         """

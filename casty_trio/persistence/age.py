@@ -13,7 +13,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final, NoReturn
 
-import trio
+import anyio
+
+from casty_trio.event_loop import current_time
 
 AGE_COUNTER: Final = "coalesce((SELECT seconds FROM casty_age WHERE id = 1), 0)"
 """The present value of the counter, as an expression of SQL."""
@@ -33,9 +35,9 @@ async def count_age(advance: Callable[[int, int], Awaitable[int]], remove_old: C
         remove_old: removes the rows that have expired. It is called after each step.
     """
     seen, step = await advance(0, 0), FIRST_STEP
-    next_step_at = trio.current_time() + step
+    next_step_at = current_time() + step
     while True:
-        await trio.sleep_until(next_step_at)
+        await anyio.sleep_until(next_step_at)
         seen, step = await advance(seen, step), min(2 * step, AGE_STEP)
-        next_step_at = trio.current_time() + step
+        next_step_at = current_time() + step
         await remove_old()

@@ -21,6 +21,7 @@ from contextvars import Context, ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
+import anyio
 import trio
 
 from casty_trio.actors.refs import AskId, format_ask_id
@@ -70,7 +71,7 @@ class Attempts:
         self._runtime = runtime
         self._nursery = nursery
         self._calls = calls
-        self._turn = trio.Semaphore(1)  # another task may release it
+        self._turn = anyio.Semaphore(1)  # another task may release it
         self._ending: list[tuple[AttemptingActor, MessageId]] = []  # the records that this node is going to delete
 
     def is_ending(self, actor: AttemptingActor | None = None) -> bool:
@@ -133,10 +134,10 @@ class Attempts:
 
         async def end() -> None:
             with turn:
-                with trio.move_on_after(FOLLOW_UP):
-                    await trio.sleep(LOOK_INTERVAL)  # a system that is cancelled, as in a simulated crash, ends before
+                with anyio.move_on_after(FOLLOW_UP):
+                    await anyio.sleep(LOOK_INTERVAL)  # a system that is cancelled, as in a simulated crash, ends before
                     while goes_on():  # noqa: ASYNC110 - nothing reports the end of an ask, and this is rare
-                        await trio.sleep(LOOK_INTERVAL)
+                        await anyio.sleep(LOOK_INTERVAL)
                     await actor.wait_stored()
                 await self._record(actor, message_id, 0)
             self._ending.remove((actor, message_id))

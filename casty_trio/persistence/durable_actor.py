@@ -34,9 +34,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 import msgspec
-import trio
 from msgspec.structs import replace
-from trio.lowlevel import ParkingLot
 
 from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, StoredItem, UnclearMessage
 from casty_trio.actors.refs import AskedMessage, format_ask_id, repeat_or_fail
@@ -53,6 +51,8 @@ from casty_trio.errors import (
     UnknownTypeNameError,
     UsageError,
 )
+from casty_trio.event_loop import ParkingLot, current_time
+from casty_trio.failure_guards import as_failure
 from casty_trio.held_calls import (
     HeldCall,
     HeldMessage,
@@ -82,7 +82,6 @@ from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.pydantic_models import generic_origin
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import is_data, runtime_class
-from casty_trio.transport.event_loops import as_failure
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import ActorView
@@ -237,7 +236,7 @@ class DurableActor:
         self._loss: AskError | None = None  # why its changes are lost
         self._waiting = ParkingLot()  # tasks that wait until changes are stored
         self._claim_lifetime = kept_seconds(cell.runtime.all_settings) / 2  # while the row is empty; see `cleanup`
-        self._claim_expires = trio.current_time() + self._claim_lifetime
+        self._claim_expires = current_time() + self._claim_lifetime
 
     def __repr__(self) -> str:
         return f"<DurableActor {self.cell.path}>"
@@ -276,7 +275,7 @@ class DurableActor:
         claim, stored = replace(self.changes.claim, number=self._calls.new_number(), former=0), None
         with suppress(StaleOwnerError):
             stored = await self._calls.claim(self.cell.path, claim)
-        self._claim_expires = trio.current_time() + self._claim_lifetime
+        self._claim_expires = current_time() + self._claim_lifetime
         if stored is not None and stored.is_empty:
             self.changes.begin(claim, stored)
             self.state.load(None, stored.revision)
@@ -521,7 +520,7 @@ class DurableActor:
     def _add(self, change: Change) -> None:
         self.changes.add(change)
         if self.changes.is_empty:
-            self._claim_expires = trio.current_time() + self._claim_lifetime
+            self._claim_expires = current_time() + self._claim_lifetime
         self._on_changed(self)
 
     def _add_answer(self, slot: ReplySlot, ask_id: AskId | None, change: Change | None, calls: list[HeldCall]) -> None:
@@ -557,7 +556,7 @@ class DurableActor:
     @property
     def has_expired_claim(self) -> bool:
         """Whether its row may be gone. Then the actor claims it again before the next message."""
-        return self.changes.is_empty and trio.current_time() >= self._claim_expires
+        return self.changes.is_empty and current_time() >= self._claim_expires
 
     @property
     def is_storing(self) -> bool:

@@ -10,7 +10,8 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import Final, Self, TypeVar
 
-import trio
+import anyio
+from anyio.lowlevel import checkpoint
 
 from casty_trio.errors import DecodeError, StateVersionError, SystemClosedError
 from casty_trio.logs import ThrottledLogger
@@ -93,7 +94,7 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
         return self
 
     async def __anext__(self) -> PersistedEvent[T]:
-        await trio.lowlevel.checkpoint()
+        await checkpoint()
         while True:
             if not self._found:
                 await self._read_more()
@@ -114,7 +115,7 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
             except StateVersionError:  # must not end the node during a rolling deploy
                 self._log.warning(name, NEWER, name)
                 self._found.clear()
-                await trio.sleep(NEWER_INTERVAL)
+                await anyio.sleep(NEWER_INTERVAL)
                 continue
             except DecodeError as error:  # the next call fails again
                 actor = f"{stored.kind}/{stored.entity_id}"
@@ -137,7 +138,7 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
         if not self._found:
             if not self._follow:
                 raise StopAsyncIteration
-            await trio.sleep(INTERVAL)
+            await anyio.sleep(INTERVAL)
 
     async def _query(self, store: StateStore) -> None:
         last = 0 if self._tag is None else await store.last_position()

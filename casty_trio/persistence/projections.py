@@ -16,10 +16,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+import anyio
 import msgspec
-import trio
 
 from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError
+from casty_trio.event_loop import Nursery, current_time, open_nursery
 from casty_trio.model.behavior import Behaviors
 from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.projection import Projection, ProjectionStatus
@@ -119,8 +120,8 @@ class ProjectionRun:
             return
         failure: Exception | None = None
         try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._save_regularly, nursery.cancel_scope)
+            async with open_nursery() as nursery:
+                nursery.start_soon(self._save_regularly, nursery)
                 try:
                     await self._handle_events()
                 except Exception as error:  # noqa: BLE001 - raised below, where the nursery does not put it into a group
@@ -143,15 +144,15 @@ class ProjectionRun:
                 raise
             self._unhandled = None
 
-    async def _save_regularly(self, run: trio.CancelScope) -> None:
+    async def _save_regularly(self, run: Nursery) -> None:
         while True:
-            await trio.sleep(SAVE_INTERVAL)
+            await anyio.sleep(SAVE_INTERVAL)
             if not await self._calls.retry(self._save):
-                run.cancel()
+                run.cancel_scope.cancel()
 
     async def _save_at_end(self) -> None:
         if self.position != self._saved:
-            scope = trio.CancelScope(shield=True, deadline=trio.current_time() + LAST_SAVE_TIMEOUT)
+            scope = anyio.CancelScope(shield=True, deadline=current_time() + LAST_SAVE_TIMEOUT)
             with scope, suppress(StoreUnavailableError, SystemClosedError):  # the next run handles some events again
                 await self._calls.attempt("commit", self._save)
 

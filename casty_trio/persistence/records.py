@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+import anyio
 import msgspec
-import trio
 
 from casty_trio.errors import StaleOwnerError
 from casty_trio.persistence.store import StateClaim, StateCommit, StateStore, StoredState
@@ -49,5 +49,5 @@ async def update_record(store: StateStore, claim: StateClaim, cls: type[T], upda
         [row] = await store.claim([claim])
         if row is not None and all(await store.commit([record_commit(claim, row, update(decode_record(row, cls)))])):
             return
-        await trio.sleep(FIRST_PAUSE * 2**attempt * (claim.number % 1_001) / 1_001)  # the number is random
+        await anyio.sleep(FIRST_PAUSE * 2**attempt * (claim.number % 1_001) / 1_001)  # the number is random
     raise StaleOwnerError(f"the {claim.kind} {claim.entity_id!r} cannot be changed, because others keep changing it")

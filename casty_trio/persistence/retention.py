@@ -13,16 +13,16 @@ from collections import Counter, defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import trio
+import anyio
 
 from casty_trio.actors.service_nursery import ServiceNursery
+from casty_trio.failure_guards import catch_failures
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.failures import describe_error
 from casty_trio.persistence.projections import list_projections
 from casty_trio.persistence.records import DELETED_EVENTS, update_record
 from casty_trio.persistence.store import StateClaim
 from casty_trio.persistence.store_calls import BATCH, StoreCalls
-from casty_trio.transport.event_loops import catch_failures
 
 if TYPE_CHECKING:
     from casty_trio.actors.runtime import ActorRuntime
@@ -84,13 +84,13 @@ class EventRetention:
         while True:
             with catch_failures(failed):
                 await self._search()
-            await trio.sleep(min(LONGEST_PAUSE, 1.0 + self._shortest / 10))
+            await anyio.sleep(min(LONGEST_PAUSE, 1.0 + self._shortest / 10))
 
     async def _search(self) -> None:
         """Delete the old events of all actors with a retention."""
         store = self._calls.store
         last = await self._calls.retry(store.last_position)
-        await trio.sleep(GRACE)
+        await anyio.sleep(GRACE)
         for kind in list(self._types):
             after = "", ""
             while kind in self._types and (rows := await self._calls.retry(partial(store.states, kind, after, BATCH))):
@@ -112,7 +112,7 @@ class EventRetention:
                 self._log.warning(("retention", projection.name), HELD_BACK, projection.name, projection.lag)
         while ids:
             ids = await self._calls.retry(partial(self._delete_batch, kind, ids, now - seconds, last))
-        await trio.sleep(PAGE_PAUSE)
+        await anyio.sleep(PAGE_PAUSE)
 
     async def _delete_batch(self, kind: str, ids: list[str], at: float, last: int) -> list[str]:
         """Delete at most `BATCH` events. Returns the ids of the actors that may have further ones."""

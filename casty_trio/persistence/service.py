@@ -18,7 +18,8 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-import trio
+import anyio
+from anyio.lowlevel import checkpoint
 from msgspec.structs import replace
 
 from casty_trio.actors.hosted_cell import HostedCell
@@ -36,6 +37,7 @@ from casty_trio.errors import (
     UnknownActorError,
     UsageError,
 )
+from casty_trio.event_loop import current_time
 from casty_trio.logs import ThrottledLogger, family_of
 from casty_trio.model.behavior import Behaviors, Durable
 from casty_trio.model.context import Behavior
@@ -147,7 +149,7 @@ class PersistenceService:
         self._changed = BatchQueue[DurableActor](lambda actor: actor.key)  # actors with changes that are not stored yet
         self._ended_claims: dict[Key, StateClaim] = {}  # of stopped actors, until they are released
         self._unchecked: list[DurableActor] = []  # see `check_claims`
-        self._wakeup = trio.Event()
+        self._wakeup = anyio.Event()
         self._commits = self._stored = 0
         self._commit_time = 0.0
         runtime.shutdown.add_limited_step("actors", "storing the last changes", self._wait_stored)
@@ -215,7 +217,7 @@ class PersistenceService:
             while actor is not None and actor.cell.ended and actor.changes:
                 await actor.wait_stored()  # the last changes of the former actor
                 actor = self._actors.get(key)
-            began = trio.current_time()
+            began = current_time()
             state = DurableState(cell.path, behavior, self._codec, self._on_snapshot_failed)
             actor, stored = await self._claim(cell, state, claim)
             events = await self._recover(actor, stored)
@@ -230,7 +232,7 @@ class PersistenceService:
         cell.ref.add_watcher(actor)
         if behavior.entity_id is not None:
             self._retention.keep(*key, behavior.event_retention)
-        self._runtime.publish(StateRecovered, cell.ref, trio.current_time() - began, events)
+        self._runtime.publish(StateRecovered, cell.ref, current_time() - began, events)
         if stored.has_messages:
             await actor.inbox.read()
         return Behaviors.receive(actor.handle)
@@ -360,7 +362,7 @@ class PersistenceService:
 
     async def _release_regularly(self) -> None:
         while True:
-            await trio.sleep(RELEASE_INTERVAL)
+            await anyio.sleep(RELEASE_INTERVAL)
             await self._release_claims()
             await self._cleanup.forget_deleted()
 
@@ -431,7 +433,7 @@ class PersistenceService:
         Otherwise, these messages could hide the later ones. After the newest message, the searches begin with the oldest
         one again: once a minute, or earlier if this node has got another shard.
         """
-        last, restart_at, woken = None, trio.current_time() + FULL_SEARCH_INTERVAL, 0
+        last, restart_at, woken = None, current_time() + FULL_SEARCH_INTERVAL, 0
         while True:
             found = await self._calls.retry(partial(checked_list, self._store.waiting, last, BATCH, of=DueMessage))
             for message in found:
@@ -443,14 +445,14 @@ class PersistenceService:
                     woken += 1
             if len(found) == BATCH:
                 last = found[-1]
-            elif self._has_more_actors or trio.current_time() >= restart_at:
-                last, restart_at = None, trio.current_time() + FULL_SEARCH_INTERVAL
+            elif self._has_more_actors or current_time() >= restart_at:
+                last, restart_at = None, current_time() + FULL_SEARCH_INTERVAL
                 self._has_more_actors = False
                 self._woken.clear()
                 self._newer.clear()  # a database may use positions again after it has lost some messages
             if len(found) < BATCH or woken >= BATCH:
                 woken = 0
-                await trio.sleep(SEARCH_INTERVAL)
+                await anyio.sleep(SEARCH_INTERVAL)
 
     async def _advance_age(self, seen: int, seconds: int) -> int:
         advance = partial(self._store.advance_age, seen, seconds)
@@ -479,7 +481,7 @@ class PersistenceService:
 
     async def _call_store(self) -> None:
         """Call the store whenever something waits."""
-        await self._calls.retry(trio.lowlevel.checkpoint)  # opens the store
+        await self._calls.retry(checkpoint)  # opens the store
         while True:
             if self._changed:
                 await self._store_changes(self._changed.next_batch())
@@ -487,7 +489,7 @@ class PersistenceService:
                 await self._check_next_claims()
             if not (self._changed or self._unchecked):
                 await self._wakeup.wait()
-                self._wakeup = trio.Event()
+                self._wakeup = anyio.Event()
 
     async def _store_changes(self, actors: list[DurableActor]) -> None:
         """Make one call of the store for some actors: a commit, or renewed claims if a former commit has failed."""
@@ -517,7 +519,7 @@ class PersistenceService:
 
     async def _commit(self, actors: list[DurableActor], commits: list[StateCommit]) -> None:
         """Try one commit, and pass the results to the actors."""
-        began = trio.current_time()
+        began = current_time()
         try:
             accepted = await self._calls.attempt_commit(commits)
         except RefusalError:
@@ -526,7 +528,7 @@ class PersistenceService:
             raise
         self._changed.succeeded(actors)
         self._commits += 1
-        self._commit_time += trio.current_time() - began
+        self._commit_time += current_time() - began
         for actor, is_accepted in zip(actors, accepted, strict=True):
             if actor.changes.is_lost:  # it was abandoned during the call
                 continue
@@ -624,7 +626,7 @@ class PersistenceService:
         """While the store is unavailable, fail the asks whose deadline is near, and remove them from the mailboxes."""
         while True:
             await self._calls.wait_in_use()  # otherwise, a virtual clock would stop 20 times per second
-            now = trio.current_time()
+            now = current_time()
             if self._calls.problem:
                 error = StoreUnavailableError(self._calls.problem)
                 cells = [cell for cell in (*self._loading, *(actor.cell for actor in self._actors.values())) if cell.queue]
@@ -635,13 +637,13 @@ class PersistenceService:
                         slot.fail(error)
                 for cell in cells:
                     cell.discard_ended_asks(cell.queue)
-            await trio.sleep(max(DEADLINE_INTERVAL, 10 * (trio.current_time() - now)))  # full mailboxes take long
+            await anyio.sleep(max(DEADLINE_INTERVAL, 10 * (current_time() - now)))  # full mailboxes take long
 
     async def _wait_stored(self) -> None:
         """Wait until everything is stored, before the connections close. If the time is over before, log what is lost."""
         try:
             while self._changed or self.attempts.is_ending():  # noqa: ASYNC110 - only once
-                await trio.sleep(0.01)
+                await anyio.sleep(0.01)
             if not self._calls.problem:
                 await self._release_claims()
         finally:

@@ -16,18 +16,20 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
+import anyio
 import msgspec
-import trio
+from anyio.lowlevel import checkpoint, checkpoint_if_cancelled
 from outcome import Error, Outcome, Value
 
 from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError
+from casty_trio.event_loop import ParkingLot, current_time
+from casty_trio.failure_guards import catch_failures
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.events import StoreAvailable, StoreUnavailable
 from casty_trio.model.failures import describe_error
 from casty_trio.model.restart_strategies import Backoff
 from casty_trio.persistence.store import StateClaim, StateCommit, StateStore, StoredState
 from casty_trio.serialization.encoding_errors import name_of
-from casty_trio.transport.event_loops import catch_failures
 
 if TYPE_CHECKING:
     from casty_trio.actors.runtime import ActorRuntime
@@ -142,7 +144,7 @@ class _Request(msgspec.Struct, Generic[A, R], eq=False):
     """The argument of one caller of `BatchedCalls`, and its result. ``waiting`` ends when there is a result."""
 
     argument: A
-    waiting: trio.CancelScope
+    waiting: anyio.CancelScope
     result: Outcome[R] | None = None
 
     def finish(self, result: Outcome[R]) -> None:
@@ -166,7 +168,7 @@ class BatchedCalls(Generic[A, R]):
         self._call = call
         self._row_of = row_of
         self._waiting = BatchQueue[_Request[A, R]](lambda request: row_of(request.argument), largest)
-        self._turn = trio.Lock()
+        self._turn = anyio.Lock()
 
     async def get(self, argument: A) -> R:
         """Wait for the result of one argument.
@@ -174,7 +176,7 @@ class BatchedCalls(Generic[A, R]):
         Raises:
             StoreUnavailableError: the store keeps refusing this argument.
         """
-        request = _Request[A, R](argument, trio.CancelScope())
+        request = _Request[A, R](argument, anyio.CancelScope())
         self._waiting[request] = 0
         try:
             with request.waiting:
@@ -225,14 +227,14 @@ class StoreCalls:
         )
         self._failures = Counter[str]()  # of each method, since its last success
         self._connected = self._closed = False
-        self._connecting = trio.Lock()
+        self._connecting = anyio.Lock()
         self._problem = ""  # the reason of the last failure, until the store is reported as available again
         self._failed_at = 0.0  # the start of the first of several calls that have failed
         self._reported = ""  # the last reason in the log
         self._report_at = 0.0  # the earliest time for another one
         self._works_since = math.inf  # the time of the first success after the last failure; infinity before that
         self._calls: dict[object, float] = {}  # the present calls, each with the time of its start
-        self._call_started = trio.lowlevel.ParkingLot()
+        self._call_started = ParkingLot()
 
     async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
         """Make a call again and again until it succeeds. It must do no harm if it takes effect several times."""
@@ -251,14 +253,14 @@ class StoreCalls:
         """
         is_reported = False
         while True:
-            await self.retry(trio.lowlevel.checkpoint)  # connects
+            await self.retry(checkpoint)  # connects
             failures: list[Exception] = []
-            with catch_failures(failures.append), trio.move_on_after(CALL_TIMEOUT):
+            with catch_failures(failures.append), anyio.move_on_after(CALL_TIMEOUT):
                 return await call()
             if failures and self._connected and not is_reported:
                 is_reported = True
                 self._runtime.log.warning("%s: %s", problem, describe_error(failures[0]))
-            await trio.sleep(BACKGROUND_PAUSE)
+            await anyio.sleep(BACKGROUND_PAUSE)
 
     async def attempt(self, method: str, call: Callable[[], Awaitable[T]]) -> T:
         """Make a call once. If it fails, wait a moment before the error.
@@ -301,14 +303,14 @@ class StoreCalls:
             StoreUnavailableError: the call has failed. The text is the reason.
         """
         if self._closed:
-            await trio.lowlevel.checkpoint_if_cancelled()  # a cancelled task ends without an error
+            await checkpoint_if_cancelled()  # a cancelled task ends without an error
             raise SystemClosedError(f"{self._runtime.name} has stopped")
         failures: list[Exception] = []
         key = object()  # several tasks may make the same call
-        start = self._calls[key] = trio.current_time()
+        start = self._calls[key] = current_time()
         self._call_started.unpark_all()
         try:
-            with catch_failures(failures.append), trio.move_on_after(CALL_TIMEOUT):
+            with catch_failures(failures.append), anyio.move_on_after(CALL_TIMEOUT):
                 if not self._connected:
                     await self._connect()
                 result = await call()
@@ -340,7 +342,7 @@ class StoreCalls:
         if self._problem and self._is_quiet:
             self._problem = ""
         elif self._problem:
-            now = trio.current_time()
+            now = current_time()
             self._works_since = min(self._works_since, now)
             if now >= self._works_since + QUIET_TIME:
                 self._problem, duration = "", self._works_since - self._failed_at
@@ -354,7 +356,7 @@ class StoreCalls:
         is_first, self._problem = not self._problem, describe_error(error)
         if is_first:
             self._failed_at = start
-        now = trio.current_time()
+        now = current_time()
         if not self._is_quiet and (is_first or (now >= self._report_at and self._problem != self._reported)):
             self._reported, self._report_at = self._problem, now + max(QUIET_TIME, now - self._failed_at)
             self._runtime.log.error("%r is unavailable, so durable actors wait: %s", self.store, self._problem)
@@ -363,12 +365,12 @@ class StoreCalls:
 
     async def _pause(self, failures: int) -> None:
         """Wait before the next attempt, longer after several failures."""
-        await trio.sleep(RETRY.delay(failures, self._runtime.env.rng))
+        await anyio.sleep(RETRY.delay(failures, self._runtime.env.rng))
 
     @property
     def problem(self) -> str:
         """The reason why the store is unavailable, for the errors of asks; empty if the last calls were successful."""
-        now = trio.current_time()
+        now = current_time()
         if self._problem and (self._failures or self._works_since > now):
             return f"{self.store!r} has failed for {now - self._failed_at:.1f} s: {self._problem}"
         waiting = now - min(self._calls.values(), default=now)
@@ -413,5 +415,5 @@ class StoreCalls:
         def failed(error: Exception) -> None:
             self._runtime.log.warning("%r could not be closed: %s", self.store, describe_error(error))
 
-        with catch_failures(failed), trio.CancelScope(shield=True, deadline=trio.current_time() + CLOSE_TIMEOUT):
+        with catch_failures(failed), anyio.CancelScope(shield=True, deadline=current_time() + CLOSE_TIMEOUT):
             await self.store.close()

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final, TypeVar
 
-import trio
+import anyio
 
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.gossip import new_cluster_id
@@ -22,6 +22,7 @@ from casty_trio.cluster.messages import Address
 from casty_trio.cluster.service import ClusterService
 from casty_trio.cluster.table_watcher import INTERVAL, LATE_AFTER, TableWatcher
 from casty_trio.errors import StoreUnavailableError
+from casty_trio.event_loop import current_time
 from casty_trio.logs import LOG_PERIOD
 from casty_trio.model.member import MemberStatus
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
@@ -78,8 +79,8 @@ class StoreMembership:
         self._is_idle = is_idle
         self._on_late_removal = on_late_removal
         self._nursery = ServiceNursery(cluster.runtime.name)
-        self._scope = trio.CancelScope()
-        self._is_due = trio.Event()
+        self._scope = anyio.CancelScope()
+        self._is_due = anyio.Event()
         self._watcher = self._new_watcher()
         self._uid = 0  # of the membership that `_watcher` belongs to
         self._former_uids: set[int] = set()  # of this node, until their rows are deleted
@@ -117,21 +118,21 @@ class StoreMembership:
         next_increment = -math.inf
         with self._scope:
             while not (self._cluster.has_left and self._is_idle()):
-                self._is_due = trio.Event()
-                increases = trio.current_time() >= next_increment
+                self._is_due = anyio.Event()
+                increases = current_time() >= next_increment
                 if increases:
-                    next_increment = trio.current_time() + INTERVAL
+                    next_increment = current_time() + INTERVAL
                 await self._make_round(increases)
-                await trio.sleep(SHORTEST_PAUSE)
-                with trio.move_on_at(next_increment):
+                await anyio.sleep(SHORTEST_PAUSE)
+                with anyio.CancelScope(deadline=next_increment):
                     await self._is_due.wait()
             await self._remove_own_rows()
 
     async def _make_round(self, increases: bool) -> None:
         """Read the table, and change it until nothing is left to do."""
-        began = trio.current_time()
+        began = current_time()
         try:
-            with trio.fail_after(ROUND_TIMEOUT):
+            with anyio.fail_after(ROUND_TIMEOUT):
                 change = await self._read(increases)
                 while change is not None:
                     await self._write(change)
@@ -140,7 +141,7 @@ class StoreMembership:
             self._watcher.restart_counts()
             self._note_problem(str(error) or f"it has not answered for {ROUND_TIMEOUT:g} s")
             return
-        if (seconds := trio.current_time() - began) > LATE_AFTER:
+        if (seconds := current_time() - began) > LATE_AFTER:
             self._note_problem(f"its calls take {seconds:.1f} s, which is too slow")
         elif increases:
             self._bad_rounds = 0
@@ -183,7 +184,7 @@ class StoreMembership:
         cluster, is_member = self._cluster, bool(self._cluster.members)
         marked = [row for row in self.table.rows if row.uid in change.removed and row.joined]
         if not await self._call(partial(self._calls.store.change_members, self._runtime.name, change)):
-            await trio.sleep(self._runtime.env.rng.uniform(0, SHORTEST_PAUSE * len(self.table.rows)))  # nodes take turns
+            await anyio.sleep(self._runtime.env.rng.uniform(0, SHORTEST_PAUSE * len(self.table.rows)))  # nodes take turns
         elif is_member:
             members = [m for m in cluster.members if m.uid in change.removed and m.status < MemberStatus.EXITING]
             why = "their counters stand still" if change.counters else "a majority cannot reach them"
@@ -200,8 +201,8 @@ class StoreMembership:
         """Delete the rows of this node, so that the next node need not wait until their counters stand still."""
         self._scope.cancel()
         store, name, uids = self._calls.store, self._runtime.name, {self._uid, *self._former_uids}
-        deadline = trio.current_time() + REMOVAL_TIMEOUT
-        with suppress(StoreUnavailableError), trio.CancelScope(shield=True, deadline=deadline):
+        deadline = current_time() + REMOVAL_TIMEOUT
+        with suppress(StoreUnavailableError), anyio.CancelScope(shield=True, deadline=deadline):
             while self._uid and not self._calls.problem:
                 self._watcher.table = await self._call(partial(store.members, name))
                 change = self._watcher.removal(uids)

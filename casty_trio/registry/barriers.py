@@ -23,8 +23,9 @@ from collections.abc import AsyncGenerator, Collection
 from contextlib import asynccontextmanager
 from typing import Final, TypeAlias
 
+import anyio
 import msgspec
-import trio
+from anyio.lowlevel import checkpoint, checkpoint_if_cancelled
 
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.service import ClusterService
@@ -43,7 +44,7 @@ PartyId: TypeAlias = tuple[str, int]
 class BarrierCall(msgspec.Struct, eq=False):
     """A call of `ClusteredActorSystem.barrier` on this node. ``error`` is None if all parties have arrived."""
 
-    ended: trio.Event
+    ended: anyio.Event
     error: Exception | None = None
 
     def end(self, error: Exception | None) -> None:
@@ -62,7 +63,7 @@ class BarrierService:
         self._cluster = cluster
         self._registry = registry
         self._nursery = ServiceNursery(cluster.runtime.name)
-        self._changed = trio.Event()
+        self._changed = anyio.Event()
         self._calls: dict[RegistryEntry, BarrierCall] = {}  # by the entry of the party
         self._waiting: dict[PartyId, str] = {}  # the paths of all parties, in the order in which this node has seen them
         self._newest: dict[str, int] = {}  # the highest number of a party that was seen, by the uid of its node
@@ -85,9 +86,9 @@ class BarrierService:
             await self._changed.wait()
             while self._cluster.is_unconfirmed():  # other nodes may have removed this one, and count without it
                 await self._cluster.wait_confirmed()
-            self._changed = trio.Event()
+            self._changed = anyio.Event()
             self._review()
-            await trio.lowlevel.checkpoint()  # send the releases first: after its barrier, a program may block or crash
+            await checkpoint()  # send the releases first: after its barrier, a program may block or crash
             self._continue_released()
 
     def changed(self, keys: Collection[str] = (BARRIERS,)) -> None:
@@ -99,13 +100,13 @@ class BarrierService:
 
     async def wait(self, barrier: str, n: int, timeout: float) -> None:
         """Wait until ``n`` parties have arrived; see `ClusteredActorSystem.barrier`."""
-        await trio.lowlevel.checkpoint_if_cancelled()
+        await checkpoint_if_cancelled()
         entry = RegistryEntry(BARRIERS, f"{barrier}/{n}", self._cluster.runtime.next_incarnation())
         self._registry.add(entry)
-        call = self._calls[entry] = BarrierCall(trio.Event())
+        call = self._calls[entry] = BarrierCall(anyio.Event())
         self._changed.set()
         try:
-            with trio.move_on_after(timeout):
+            with anyio.move_on_after(timeout):
                 await call.ended.wait()
         finally:
             self._calls.pop(entry, None)

@@ -10,8 +10,8 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
-import trio
-from trio.lowlevel import checkpoint
+import anyio
+from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.refs import AskableRef, ExpectedInstance, LastingRef, WatchableRef
@@ -24,6 +24,7 @@ from casty_trio.errors import (
     SelfAskError,
     UsageError,
 )
+from casty_trio.event_loop import Nursery, open_nursery
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.behavior import Broadcasted
 from casty_trio.model.context import Mailbox
@@ -169,13 +170,13 @@ class AllMembersRef(BroadcastRef[Any], LastingRef[Any]):
 
 
 @asynccontextmanager
-async def _open_nursery() -> AsyncGenerator[trio.Nursery]:
+async def _open_nursery() -> AsyncGenerator[Nursery]:
     """Open a nursery of which the caller does not know: a single exception, or a cancellation, leaves it without a group."""
     try:
-        async with trio.open_nursery() as nursery:
+        async with open_nursery() as nursery:
             yield nursery
     except BaseExceptionGroup as group:
-        raise flatten(group, trio.Cancelled) from None
+        raise flatten(group, anyio.get_cancelled_exc_class()) from None
 
 
 async def _send(ref: ActorRef[Any], message: Any, errors: list[EncodeError]) -> None:

@@ -17,8 +17,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias, TypeVar
 
+import anyio
 import msgspec
-import trio
+from anyio.lowlevel import cancel_shielded_checkpoint, checkpoint_if_cancelled
 
 from casty_trio.actors.refs import AdapterRef, LastingRef, LocalRef, bound_to, registered_actor
 from casty_trio.actors.subscriptions import ActorEntries
@@ -104,7 +105,7 @@ class PendingConfirmation:
     def __init__(self) -> None:
         self.delivered: int = 0
         self.missing: Counter[PeerConnection] = Counter()
-        self.done: trio.Event = trio.Event()
+        self.done: anyio.Event = anyio.Event()
 
     def on_reply(self, connection: PeerConnection, delivered: int) -> None:
         if connection in self.missing:
@@ -333,7 +334,7 @@ class TopicService(PubSub):
         check_seconds("timeout", timeout)
         self.check_usable()
         name = _topic_key(topic)
-        await trio.lowlevel.checkpoint_if_cancelled()
+        await checkpoint_if_cancelled()
         recipients, copies = self._prepare(name, message)
         local, remote = _split(recipients)
         self._last_number = number = self._last_number + 1
@@ -343,8 +344,8 @@ class TopicService(PubSub):
             pending.delivered += sum(self._tell(ref, self.cluster.node.check.copy(message)) for ref in local)
             pending.delivered += self.followed.has_clients(name)
             pending.missing.update(self.followed.publish(name, message, number))
-            await trio.lowlevel.cancel_shielded_checkpoint()
-            with trio.move_on_after(timeout):
+            await cancel_shielded_checkpoint()
+            with anyio.move_on_after(timeout):
                 if pending.missing:
                     await pending.done.wait()
             return Delivery(copies, pending.delivered)

@@ -16,10 +16,11 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, cast
 
-import trio
+import anyio
 from anyio.abc import ByteStream, Listener, SocketAttribute
 
 from casty_trio.errors import HandshakeError, InsecureListenerError
+from casty_trio.event_loop import current_time
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.statistics import AccessStatistics
 from casty_trio.settings import AccessSettings
@@ -48,12 +49,12 @@ class RateLimiter:
     def __init__(self, rate: int, on_limited: Callable[[], None]) -> None:
         self._rate = rate
         self._level = 0.0
-        self._updated = trio.current_time()
+        self._updated = current_time()
         self._on_limited = on_limited
 
     def __call__(self, size: int) -> float:
         """Count received bytes. Returns the seconds to wait before receiving more."""
-        now = trio.current_time()
+        now = current_time()
         self._level = max(0.0, self._level - (now - self._updated) * self._rate) + size
         self._updated = now
         if self._level <= self._rate:
@@ -78,7 +79,7 @@ class PendingConnection:
         own_address = address_of(stream, SocketAttribute.local_address)
         self.from_outside: bool = self.address != own_address and not is_loopback(self.address)
         self.peer: Any = None
-        self.scope: trio.CancelScope = trio.CancelScope()
+        self.scope: anyio.CancelScope = anyio.CancelScope()
 
 
 class AdmissionControl:

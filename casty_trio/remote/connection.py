@@ -17,8 +17,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
-import trio
-from trio.lowlevel import checkpoint, current_task
+import anyio
+from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.ask import fail_unsent
 from casty_trio.actors.interfaces import ActorView
@@ -147,7 +147,7 @@ class RemoteReplyRef(ReplySlot):
             return
         try:
             body = self._encode(message)
-            with trio.move_on_at(self.deadline) as scope:
+            with anyio.CancelScope(deadline=self.deadline) as scope:
                 await connection.link.send(FrameKind.REPLY, body)
             if scope.cancelled_caught:
                 connection.runtime.dead_letter(message, self, self.late, late=True)

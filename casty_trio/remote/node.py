@@ -18,11 +18,10 @@ from typing import Any, Final
 
 import anyio
 import msgspec
-import trio
 from anyio.abc import ByteStream, Listener, SocketAttribute
-from trio.lowlevel import checkpoint
+from anyio.lowlevel import checkpoint
 
-from casty_trio.actors.ask import AskSlot, actor_running_in, blocking_actor, is_held, open_asks
+from casty_trio.actors.ask import AskSlot, actor_running_in, blocking_actor, is_held
 from casty_trio.actors.refs import AskableRef, ReplySlot, repeat_or_fail
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
@@ -40,6 +39,7 @@ from casty_trio.errors import (
     UnknownActorError,
     UsageError,
 )
+from casty_trio.event_loop import current_time
 from casty_trio.logs import LOG_PERIOD, PrefixedLog, ThrottledLogger, library_logger
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.failures import circular_ask_error, describe_error, escaped, leaf_errors, no_actor_error
@@ -147,8 +147,8 @@ class Node:
         self.nursery: ServiceNursery = ServiceNursery(runtime.name)
         self._addresses = addresses
         runtime.host, runtime.port = addresses.host, addresses.port
-        self._accepting = trio.CancelScope()
-        self._connection_ended = trio.Event()
+        self._accepting = anyio.CancelScope()
+        self._connection_ended = anyio.Event()
         self.circular_asks: CircularAskDetector = CircularAskDetector(runtime)
         self.clients: ClientGateway = ClientGateway(runtime)
         self.peers: Peers = Peers(
@@ -197,7 +197,7 @@ class Node:
             self.cluster_log.set_prefix(self.node_id)
             yield listener
         finally:
-            with trio.CancelScope(shield=True, deadline=trio.current_time()):
+            with anyio.CancelScope(shield=True, deadline=current_time()):
                 await listener.aclose()
 
     @asynccontextmanager
@@ -231,8 +231,8 @@ class Node:
         self._accepting.cancel()
         for connection in self.connections:
             connection.link.close(f"{self.node_id} leaves")
-        with trio.CancelScope(shield=True) as scope:
-            scope.deadline = trio.current_time() + self.link_settings.close_timeout + ACCEPT_PAUSE
+        with anyio.CancelScope(shield=True) as scope:
+            scope.deadline = current_time() + self.link_settings.close_timeout + ACCEPT_PAUSE
             while self.connections:
                 await self._connection_ended.wait()
         for connection in self.connections:  # not closed in time: they would end after the last event was published
@@ -254,7 +254,7 @@ class Node:
                                 next_log = now + LOG_PERIOD
                                 causes = "; ".join(describe_error(each.__cause__ or each) for each in leaf_errors(errors))
                                 self.cluster_log.error("cannot accept connections: %s", causes)
-                        await trio.sleep(ACCEPT_PAUSE)
+                        await anyio.sleep(ACCEPT_PAUSE)
 
     async def _welcome(self, stream: ByteStream) -> None:
         """Handle one connection that another node or a client has opened, from the handshake to its end."""
@@ -347,7 +347,7 @@ class Node:
             if connection.peer is not None:
                 connection.peer.detach(connection, link.reason)
             self._connection_ended.set()
-            self._connection_ended = trio.Event()
+            self._connection_ended = anyio.Event()
 
     # --- Frames ------------------------------------------------------------------------------------------------------
 
@@ -604,12 +604,12 @@ class Dialer:
         forget_after = node.link_settings.dead_after + node.link_settings.gone_after
         while not node.peers.leaving:
             if peer.needs_dial:
-                gone_at = trio.current_time() + node.link_settings.gone_after
+                gone_at = current_time() + node.link_settings.gone_after
                 self._deadline = min(self._deadline, gone_at) if peer.has_waiting and not peer.member else math.inf
                 await self._wait_and_dial()
             else:
                 self._deadline = math.inf
-                with trio.move_on_after(forget_after if peer.connection is None else math.inf) as scope:
+                with anyio.move_on_after(forget_after if peer.connection is None else math.inf) as scope:
                     await peer.changed.wait()
                 if scope.cancelled_caught and peer.connection is None and not (peer.wanted or peer.has_waiting):
                     node.peers.forget(peer)
@@ -618,21 +618,21 @@ class Dialer:
     async def _wait_and_dial(self) -> None:
         """Dial once, when the pause is over."""
         peer, node = self._peer, self._node
-        if trio.current_time() > self._pause_until + RETRY.maximum:
+        if current_time() > self._pause_until + RETRY.maximum:
             self._failures = 0
-        with trio.CancelScope(deadline=min(self._pause_until, self._deadline)):
+        with anyio.CancelScope(deadline=min(self._pause_until, self._deadline)):
             while peer.needs_dial and not node.peers.leaving:
                 await peer.changed.wait()
         if node.peers.leaving or not peer.needs_dial:
             return
-        if trio.current_time() >= self._deadline:
+        if current_time() >= self._deadline:
             self._give_up("it could not be reached in time")
             return
         attempt, uid = peer.next_dial(), node.runtime.uid
         link: Link | None = None
         is_gone = False
         try:
-            with trio.CancelScope(deadline=self._deadline):
+            with anyio.CancelScope(deadline=self._deadline):
                 link = await node.connector.dial(node.identity, peer.host, peer.port, peer.admit_dialled, attempt)
         except (OSError, HandshakeError) as error:
             is_gone = isinstance(error, HandshakeError) and error.code == "gone"
@@ -681,7 +681,7 @@ class Dialer:
 
     def _pause(self) -> None:
         self._failures += 1
-        now = trio.current_time()
+        now = current_time()
         self._pause_until = now + RETRY.delay(self._failures, self._node.runtime.env.rng, self._deadline - now)
 
     def _give_up(self, reason: str) -> None:
@@ -713,7 +713,7 @@ class CircularAskDetector:
         before: dict[int, AskSlot] = {}
         seen: dict[int, AskSlot] = {}
         while True:
-            await trio.sleep(CIRCULAR_ASK_INTERVAL)
+            await anyio.sleep(CIRCULAR_ASK_INTERVAL)
             self._visited.clear()
             slow = [slot for key, slot in seen.items() if key not in before and not slot.closed]
             before, seen = seen, {id(slot): slot for slot in self._runtime.asks if not is_held(slot)}
@@ -764,7 +764,7 @@ class CircularAskDetector:
             visited.add(actor)
             actors = (*actors, self._name(actor.path))
             for inner in list(actor.task.asks.values()) if actor.task is not None else ():
-                if inner is first:
+                if first is not None and inner is first:
                     inner.fail(circular_ask_error(list(actors)))
                     return
                 todo.append((inner, actors))

@@ -28,8 +28,8 @@ from typing import Any, Final, Protocol
 from urllib.parse import unquote
 from weakref import WeakValueDictionary
 
-import trio
-from trio.lowlevel import cancel_shielded_checkpoint, checkpoint, checkpoint_if_cancelled
+import anyio
+from anyio.lowlevel import cancel_shielded_checkpoint, checkpoint, checkpoint_if_cancelled
 
 from casty_trio.actors.ask import AskSlot, fail_unsent
 from casty_trio.actors.refs import (
@@ -233,7 +233,7 @@ class Peer:
         self.held: MessageBuffer = MessageBuffer(limits.queue, largest=limits.max_message)
         self.asks: dict[int, ReplySlot] = {}
         self.watches: RemoteWatches = RemoteWatches(peers.find_watched)
-        self.changed: trio.Event = trio.Event()
+        self.changed: anyio.Event = anyio.Event()
         self.dials: int = 0
         self.crossing_dials: CrossingDials = CrossingDials()
         self.problem: str = ""
@@ -265,7 +265,7 @@ class Peer:
         """Wake all tasks that wait for a change."""
         self._peers.use(self)
         self.changed.set()
-        self.changed = trio.Event()
+        self.changed = anyio.Event()
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 
@@ -833,7 +833,7 @@ class Peers:
     async def _remove_after_goodbye(self, member: Member, reason: str, connection: PeerConnection) -> None:
         """Remove a member when its connection has ended, or when the time is over in which its actors have to stop."""
         settings, peer = self.runtime.all_settings, connection.peer
-        with trio.move_on_after(settings.shutdown.actors + settings.actors.grace + settings.actors.hook_timeout):
+        with anyio.move_on_after(settings.shutdown.actors + settings.actors.grace + settings.actors.hook_timeout):
             while peer.connection is connection:
                 await peer.changed.wait()
         if member.uid not in self.quarantined:  # another start of the node may have replaced it already

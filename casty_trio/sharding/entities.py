@@ -26,10 +26,10 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar, Final, TypeAlias, cast
 
-import trio
+import anyio
+from anyio.lowlevel import checkpoint
 from msgspec.structs import replace
 
-from casty_trio.actors.ask import is_any_within
 from casty_trio.actors.cell import ActorCell, NextAction, Pending
 from casty_trio.actors.context import Context
 from casty_trio.actors.deferred_messages import Mode
@@ -47,6 +47,7 @@ from casty_trio.errors import (
     SystemClosedError,
     UnknownActorError,
 )
+from casty_trio.event_loop import current_time
 from casty_trio.held_calls import (
     hold,
 )
@@ -194,7 +195,7 @@ class EntityCell(HostedCell):
         After them, the time limits for other work begin again.
         """
         is_optional = self.paused is not None and self.paused.can_continue and not self.paused.requested
-        now = trio.current_time()
+        now = current_time()
         if is_optional and self.has_unfinished_messages():
             self.in_use_at = now
             return True
@@ -676,11 +677,11 @@ class EntityChildren(Children):
         """
         unchanged: dict[EntityCell, tuple[int, int]] = {}  # number of messages, and for how many checks it has been the same
         while self.targets:
-            await trio.sleep(max(self._idle_time / CHECKS, MIN_INTERVAL))
+            await anyio.sleep(max(self._idle_time / CHECKS, MIN_INTERVAL))
             before, unchanged = unchanged, {}
             for position, cell in enumerate(self._cells):
                 if position % CHECKED_TOGETHER == 0:
-                    await trio.lowlevel.checkpoint()
+                    await checkpoint()
                 if cell.ended or cell.paused is not None:
                     continue
                 last_count, checks = before.get(cell, (-1, 0))

@@ -24,7 +24,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
-
+from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.interfaces import ActorView
 from casty_trio.actors.mailbox import BoundedRef, MessagesWaiting
 from casty_trio.actors.refs import AskedMessage, ReplySlot

@@ -14,10 +14,11 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+import anyio
 import msgspec
-import trio
 from msgspec.structs import replace
 
+from casty_trio.actors.actor_task import ActorTask, running_task
 from casty_trio.actors.mailbox import CLEAN_INTERVAL
 from casty_trio.actors.message_size import MessageLoad
 from casty_trio.actors.refs import AskedMessage, ReplySlot
@@ -124,7 +125,7 @@ class ShardMessageBuffer:
         self._senders[me] = running_task()
         try:
             while not is_routed() and not self.has_room:  # noqa: ASYNC110 - the end of an ask is not announced
-                await trio.sleep(CLEAN_INTERVAL)
+                await anyio.sleep(CLEAN_INTERVAL)
         finally:
             del self._senders[me]
 

@@ -28,12 +28,10 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Final
 
-import trio
-
-from casty_trio.actors.ask import open_asks
 from casty_trio.actors.deferred_messages import DeferredMessages, Mode, ShardRules
 from casty_trio.actors.hosted_cell import HostedCell
 from casty_trio.actors.refs import ReplySlot
+from casty_trio.event_loop import current_time
 
 FIRST_PAUSE: Final = 0.25
 """Seconds of the first pause. Each further one takes twice as long."""
@@ -72,7 +70,7 @@ class ShardPreparation:
         self._working = list(self._cells)  # the next step waits for these
         self._hurry_at = -math.inf
         self._pause = FIRST_PAUSE
-        self._pause_ends = self._scan_at = trio.current_time() + FIRST_PAUSE
+        self._pause_ends = self._scan_at = current_time() + FIRST_PAUSE
 
     def add(self, cell: HostedCell) -> None:
         """An entity starts. The work of its start delays no pause, because there may always be an entity that starts."""
@@ -127,10 +125,10 @@ class ShardPreparation:
     def _begin_pause(self, longest: float) -> None:
         self.rules.mode = Mode.PAUSED
         self._pause = min(2 * self._pause, longest)
-        self._pause_ends = trio.current_time() + self._pause
+        self._pause_ends = current_time() + self._pause
 
     def _check_pause(self) -> None:
-        is_over = trio.current_time() >= self._pause_ends
+        is_over = current_time() >= self._pause_ends
         if is_over or not self._working:  # urgent asks may have given work to others
             self._working = [cell for cell in self._cells if cell not in self._starting and self._works(cell)]
         if not self._working:
@@ -140,8 +138,8 @@ class ShardPreparation:
 
     def _hurry_asks(self) -> None:
         """Mark the asks for which the remaining work waits."""
-        if trio.current_time() >= self._hurry_at:
-            self._hurry_at = trio.current_time() + HURRY_INTERVAL
+        if current_time() >= self._hurry_at:
+            self._hurry_at = current_time() + HURRY_INTERVAL
             tasks = [task for cell in self._working for task in (cell.task, *cell.working_tasks) if task is not None]
             for slot in [slot for task in tasks for slot in task.asks.values()]:
                 self._hurry(slot)
@@ -155,8 +153,8 @@ class ShardPreparation:
 
     def _review_watched(self) -> None:
         watched = list(self._watched)
-        if trio.current_time() >= self._scan_at:
-            self._scan_at = trio.current_time() + SCAN_INTERVAL
+        if current_time() >= self._scan_at:
+            self._scan_at = current_time() + SCAN_INTERVAL
             watched = list(self._cells)
         self._watched = {}
         for cell in watched:

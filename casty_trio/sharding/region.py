@@ -28,8 +28,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final, TypeVar, cast
 
-import trio
-from trio.lowlevel import checkpoint
+import anyio
+from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.deferred_messages import Mode
@@ -37,6 +37,7 @@ from casty_trio.actors.message_size import estimate_size
 from casty_trio.actors.refs import AskableRef, LastingRef, LocalRef, ReplySlot, WatchableRef
 from casty_trio.cluster.state_machines import EffectQueue
 from casty_trio.errors import ActorStoppedError, AskError, CircularAskError, OutcomeUnknownError, ShardCountError, UsageError
+from casty_trio.event_loop import current_time
 from casty_trio.held_calls import (
     HeldCall,
     HeldMessage,
@@ -196,9 +197,9 @@ class RegionCell(ActorCell[Any]):
     async def _close(self, failure: Exception | None) -> Exception | None:
         region = self._region
         try:
-            with trio.CancelScope(deadline=self._stop_at) as self._scope:  # `stop_by` changes its deadline
+            with anyio.CancelScope(deadline=self._stop_at) as self._scope:  # `stop_by` changes its deadline
                 was_told = self._stop_at < math.inf
-                await region.hand_off(self._stop_at if was_told else trio.current_time() + self.runtime.settings.grace)
+                await region.hand_off(self._stop_at if was_told else current_time() + self.runtime.settings.grace)
         finally:
             failure = await super()._close(failure)
         await region.wait_handed_off()
@@ -663,7 +664,7 @@ class Region:
 
         Their entities have half of the time for their open work.
         """
-        left = until - trio.current_time()
+        left = until - current_time()
         self.stop_hosting(work_for=left / 2, cancel_after=left)
         await wait_shards_moved(self.node, [self], _part_way(0.75, until))
         await self.finish(until)
@@ -700,9 +701,9 @@ class Region:
 
         So messages that they send after the type was stopped do not come here any more.
         """
-        await wait_shards_moved(self.node, [self], trio.current_time() + TYPE_END_TIMEOUT)
+        await wait_shards_moved(self.node, [self], current_time() + TYPE_END_TIMEOUT)
         self.close()
-        await self.node.wait_until(lambda: self.router.assignments.is_reported, trio.current_time() + TYPE_END_TIMEOUT)
+        await self.node.wait_until(lambda: self.router.assignments.is_reported, current_time() + TYPE_END_TIMEOUT)
 
     def close(self) -> None:
         """The type has ended here: refuse held messages, and later ones of other nodes."""
@@ -761,7 +762,7 @@ async def wait_shards_moved(node: NodeContext, regions: Sequence[Region], until:
 
 def _part_way(part: float, until: float) -> float:
     """The point in time after a part of the time between now and `until`."""
-    now = trio.current_time()
+    now = current_time()
     return now + (until - now) * part
 
 

@@ -24,11 +24,12 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Final
 
+import anyio
 import msgspec
-import trio
 
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError, UsageError
+from casty_trio.event_loop import current_time
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.entity import EntityStore, ShardClaim, daemon_id
 from casty_trio.model.failures import describe_error
@@ -57,14 +58,14 @@ class DelayedRestarts:
 
     def failed(self, entity_id: str) -> None:
         """An entity has failed."""
-        times = self._failures.happened(trio.current_time(), entity_id)
+        times = self._failures.happened(current_time(), entity_id)
         self.start_later(entity_id, self._backoff.delay(times, self._runtime.env.rng))
 
     def start_later(self, entity_id: str, delay: float) -> None:
         """Start an entity after some seconds; infinity means never. This replaces an earlier delay."""
         self._cancel(entity_id)
         if delay < math.inf:
-            due = self._waiting[entity_id] = ScheduledCall(trio.current_time() + delay, lambda: self._begin(entity_id))
+            due = self._waiting[entity_id] = ScheduledCall(current_time() + delay, lambda: self._begin(entity_id))
             self._runtime.watch_deadline(due)
 
     def forget(self, entity_id: str) -> None:
@@ -224,7 +225,7 @@ class RememberedEntities:
         pause = 1.0 / self._runtime.all_settings.entities.revive_rate
         while self._to_start:
             has_started = self.revive(self._to_start.popleft())
-            await trio.sleep(pause if has_started else 0.0)
+            await anyio.sleep(pause if has_started else 0.0)
         self._is_starting = False
 
     # --- The store ----------------------------------------------------------------------------------------------------

@@ -19,9 +19,10 @@ from collections.abc import Awaitable, Callable, Iterable, Set as AbstractSet
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
+import anyio
 import msgspec
-import trio
 
+from casty_trio.actors.actor_task import ActorTask
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.service import ClusterService
@@ -40,6 +41,7 @@ from casty_trio.errors import (
     StaleOwnerError,
     UnknownActorError,
 )
+from casty_trio.event_loop import current_time
 from casty_trio.logs import PrefixedLog, ThrottledLogger
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.entity import shard_of
@@ -145,7 +147,7 @@ class NodeContext:
         self._on_durable_type = on_durable_type
         self.nursery: ServiceNursery = ServiceNursery(cluster.runtime.name)
         self.timer: WakeupTimer = WakeupTimer(self.now, due, tick)
-        self._changed = trio.Event()
+        self._changed = anyio.Event()
 
     def now(self) -> float:
         """The time of the node's clock, by which deadlines of sharding are set."""
@@ -199,7 +201,7 @@ class NodeContext:
     def notify(self) -> None:
         """Wake the tasks in `wait_changed`, handle messages of this node to itself, and look when the next tick is due."""
         self._changed.set()
-        self._changed = trio.Event()
+        self._changed = anyio.Event()
         self.sent_to_self.run()
         self.timer.wake()
 
@@ -209,7 +211,7 @@ class NodeContext:
 
     async def wait_until(self, is_done: Callable[[], bool], until: float = math.inf) -> None:
         """Wait until something is done, or until a point in scheduler time. It looks again after each change."""
-        with trio.move_on_at(until):
+        with anyio.CancelScope(deadline=until):
             while not is_done():
                 await self.wait_changed()
 
@@ -399,7 +401,7 @@ class ShardRouter:
         def is_over() -> bool:
             return not self.assignments.accepts(shard) or self.assignments.fencing_token(shard) != token
 
-        await self.node.wait_until(is_over, trio.current_time() + TOKEN_TIMEOUT)
+        await self.node.wait_until(is_over, current_time() + TOKEN_TIMEOUT)
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 

@@ -22,12 +22,13 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final
 
-import trio
+import anyio
 
 from casty_trio.actors.mailbox import MESSAGES_WAITING
 from casty_trio.actors.supervision import Children
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import UnknownActorError, UsageError
+from casty_trio.event_loop import current_time, open_nursery
 from casty_trio.model.allocation import AllocationStrategy, LeastShards
 from casty_trio.model.behavior import Behaviors, Daemons, Sharded
 from casty_trio.model.context import Mailbox
@@ -418,7 +419,7 @@ class ShardingService:
 
     def stop_hosting(self, until: float) -> None:
         """Have the shards of this node move to others, as far as there are any, before a point in scheduler time."""
-        left = until - trio.current_time()
+        left = until - current_time()
         reserve = _reserve(left)
         for region in self._running:
             region.stop_hosting(work_for=left - reserve, cancel_after=left - reserve / 2)
@@ -426,9 +427,9 @@ class ShardingService:
     async def hand_over(self, until: float) -> None:
         """Wait until the shards of this node have moved, or until a point in scheduler time, and stop all entities."""
         self.stop_hosting(until)
-        began = trio.current_time()
+        began = current_time()
         await wait_shards_moved(self._node, self._running, until)
-        async with trio.open_nursery() as nursery:
+        async with open_nursery() as nursery:
             nursery.start_soon(self._fail_abandoned_asks)
             await self._wait_for_tasks(began, until - _reserve(until - began))
             await self._finish_entities()
@@ -437,21 +438,21 @@ class ShardingService:
 
     async def _wait_for_tasks(self, began: float, until: float) -> None:
         """Let entities that no other member takes finish the tasks that they have begun before a point in time."""
-        with trio.move_on_at(until):
+        with anyio.CancelScope(deadline=until):
             while any(region.entities.has_tasks(began) for region in self._running):  # noqa: ASYNC110 - no end is announced
-                await trio.sleep(ABANDONED_INTERVAL)
+                await anyio.sleep(ABANDONED_INTERVAL)
 
     async def _fail_abandoned_asks(self) -> None:
         """Fail asks that no node can answer, because this node waits for the handlers that have sent them."""
         while True:
             for region in self._running:
                 region.router.fail_abandoned_asks()
-            await trio.sleep(ABANDONED_INTERVAL)
+            await anyio.sleep(ABANDONED_INTERVAL)
 
     async def _finish_entities(self) -> None:
         """Let entities that no other member takes finish, and handle their stop message."""
-        until = trio.current_time() + self._node.settings.drain_timeout
-        async with trio.open_nursery() as nursery:
+        until = current_time() + self._node.settings.drain_timeout
+        async with open_nursery() as nursery:
             for region in self._running:
                 if not region.must_hand_off:
                     nursery.start_soon(region.finish, until)

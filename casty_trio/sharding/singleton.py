@@ -22,8 +22,10 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, ClassVar, Final, TypeVar, cast
 
-import trio
+import anyio
+from anyio.lowlevel import checkpoint
 
+from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.context import Context
 from casty_trio.actors.hosted_cell import DOWNED_GRACE, HostedCell
@@ -49,6 +51,8 @@ from casty_trio.errors import (
     MailboxFullError,
     UsageError,
 )
+from casty_trio.event_loop import current_time, open_nursery
+from casty_trio.failure_guards import catch_failures
 from casty_trio.model.behavior import Behaviors, Durable, Singleton, check_initial_behavior, collect_wrappers
 from casty_trio.model.context import Mailbox
 from casty_trio.model.deadlines import ScheduledCall
@@ -72,7 +76,6 @@ from casty_trio.sharding.singleton_placement import (
 )
 from casty_trio.transport import messages as wire
 from casty_trio.transport.connection import BufferedMessage
-from casty_trio.transport.event_loops import catch_failures
 from casty_trio.transport.frames import FrameKind
 from casty_trio.validation import check_flag, check_instance
 
@@ -125,7 +128,7 @@ class SingletonRef(LocalRef[M], LastingRef[M]):
         self.manager.deliver(message, slot)
 
     async def send(self, message: M) -> None:
-        await trio.lowlevel.checkpoint()
+        await checkpoint()
         await self.manager.send(message)
 
 
@@ -139,7 +142,7 @@ class SingletonCell(ActorCell[Any]):
     async def _close(self, failure: Exception | None) -> Exception | None:
         try:
             self.ref.manager.retire()
-            with trio.CancelScope(deadline=self._stop_at) as self._scope:  # `stop_by` may set an earlier deadline
+            with anyio.CancelScope(deadline=self._stop_at) as self._scope:  # `stop_by` may set an earlier deadline
                 await self.ref.manager.wait_released()
         finally:
             failure = await super()._close(failure)
@@ -235,10 +238,10 @@ async def stop_in_steps(cell: SingletonInstanceCell, patience: float) -> None:
         cell: the actor.
         patience: the seconds for the queued messages.
     """
-    with trio.move_on_after(patience):
+    with anyio.move_on_after(patience):
         await cell.wait_stopped()
     cell.hurry_stop()
-    with trio.move_on_after(cell.runtime.settings.grace):
+    with anyio.move_on_after(cell.runtime.settings.grace):
         await cell.wait_stopped()
     if not cell.has_to_stop:
         cell.stop(0.0)  # the current message has had the grace period already
@@ -281,7 +284,7 @@ class LeaseHolder:
         self._is_lost = False
         self._deadline = ScheduledCall(math.inf, self._close)  # of the lease, or of its release
         self.closed: bool = False
-        self._released = trio.Event()  # set by `release`
+        self._released = anyio.Event()  # set by `release`
         nursery.start_soon(self._run, f"lease of {name}")
 
     @property
@@ -296,14 +299,14 @@ class LeaseHolder:
         """
         if not self._released.is_set():
             self._held_until = -math.inf
-            self._set_deadline(trio.current_time() + self._settings.lease_timeout, self._close)
+            self._set_deadline(current_time() + self._settings.lease_timeout, self._close)
             self._released.set()
 
     async def _run(self) -> None:
         try:
             while not self._released.is_set():
                 await self._acquire()
-                with trio.move_on_after(self._settings.lease_interval):
+                with anyio.move_on_after(self._settings.lease_interval):
                     await self._released.wait()
             await self._call("released", partial(self._lease.release, self._holder))
         finally:
@@ -326,7 +329,7 @@ class LeaseHolder:
         elif left > 0:
             self._held_until = until
             reason = f"it was not confirmed for {self._settings.lease_lost_after:g} s"
-            self._set_deadline(trio.current_time() + left, partial(self._lose, reason))
+            self._set_deadline(current_time() + left, partial(self._lose, reason))
             if is_first:
                 self._runtime.publish(LeaseAcquired, self._name, self._holder)
                 self._on_changed()
@@ -337,7 +340,7 @@ class LeaseHolder:
         ``done`` is the participle for the log: "acquired" for `Lease.acquire`, "released" for `Lease.release`.
         """
         with catch_failures(lambda error: self._report(done, f"it could not be {done}: {describe_error(error)}")):
-            with trio.move_on_after(self._settings.lease_timeout):
+            with anyio.move_on_after(self._settings.lease_timeout):
                 result = await function()
                 if done == "acquired":
                     check_flag("the result of acquire()", result)
@@ -402,7 +405,7 @@ class SingletonManager:
         self._node = service.cluster.node
         self._state = self._new_state()
         self._alarm = ScheduledCall(math.inf, self._on_alarm)
-        self._changed = trio.Event()
+        self._changed = anyio.Event()
         self._needs_store = False
 
         self._instance: SingletonInstanceCell | None = None
@@ -428,7 +431,7 @@ class SingletonManager:
 
     def _new_buffer(self, capacity: int) -> ShardMessageBuffer:
         """A buffer for messages, which has only one shard here."""
-        return ShardMessageBuffer(capacity, trio.current_time, lambda each, reason: self._refuse(*each[1:], reason), {})
+        return ShardMessageBuffer(capacity, current_time, lambda each, reason: self._refuse(*each[1:], reason), {})
 
     @property
     def runs_current_task(self) -> bool:
@@ -458,7 +461,7 @@ class SingletonManager:
 
     def retire(self) -> None:
         """This node must not run the actor any more."""
-        self._perform(self._state.retire(trio.current_time()))
+        self._perform(self._state.retire(current_time()))
 
     @property
     def _is_released(self) -> bool:
@@ -474,7 +477,7 @@ class SingletonManager:
         self.retire()
         while not self.is_empty:
             await self._changed.wait()
-        with trio.move_on_after(FORWARD_TIMEOUT):
+        with anyio.move_on_after(FORWARD_TIMEOUT):
             while not self._is_released or self._lease is not None or (self._state.has_others and self._is_holding()):
                 await self._changed.wait()
 
@@ -483,7 +486,7 @@ class SingletonManager:
         if self._runtime.uid != self._state.me:
             self._state = self._new_state()
         self._review_store()
-        self._perform(self._state.set_members(trio.current_time(), members, unreachable, margin))
+        self._perform(self._state.set_members(current_time(), members, unreachable, margin))
 
     def require_store(self) -> None:
         """The actor uses the store, so it moves if this node loses the store."""
@@ -495,21 +498,21 @@ class SingletonManager:
         return self._needs_store and self.cluster.has_lost_store(self._behavior.role or "")
 
     def _review_store(self) -> None:
-        self._perform(self._state.set_lacks_store(trio.current_time(), lacks_store=self._lacks_store))
+        self._perform(self._state.set_lacks_store(current_time(), lacks_store=self._lacks_store))
 
     def receive(self, sender: int, message: SingletonMessage) -> None:
         """Handle a message of another node."""
-        self._perform(self._state.receive(trio.current_time(), sender, message))
+        self._perform(self._state.receive(current_time(), sender, message))
 
     def node_removed(self, reason: str | None = None) -> None:
         """This node is no member any more. With a reason, it will not be one again, and all messages are refused."""
         if reason is not None:
             self._refuse_all(reason)
-        self._perform(self._state.set_members(trio.current_time(), ()))
+        self._perform(self._state.set_members(current_time(), ()))
 
     def _on_alarm(self) -> None:
         if self._runtime.running:
-            self._perform(self._state.tick(trio.current_time()))
+            self._perform(self._state.tick(current_time()))
             self._warn_if_waiting()
             self._discard_ended_asks()  # after the warning, which is due when asks with the default timeout end
 
@@ -682,7 +685,7 @@ class SingletonManager:
 
     def _warn_if_waiting(self) -> None:
         waits_since = min(self._remaining.waits_since, self._held.waits_since)
-        if self._host or self._lease is not None or trio.current_time() < waits_since + WARN_AFTER:
+        if self._host or self._lease is not None or current_time() < waits_since + WARN_AFTER:
             return
         why = "no node runs it. Is it spawned on every node, or on each with its role, and is its lease free?"
         if self._state.awaited:
@@ -724,7 +727,7 @@ class SingletonManager:
                 expected, self._expected = self._expected, None
                 expected.found([instance])
         self._changed.set()
-        self._changed = trio.Event()
+        self._changed = anyio.Event()
 
     # --- The actor ----------------------------------------------------------------------------------------------------
 
@@ -746,7 +749,7 @@ class SingletonManager:
         self._instance = instance
         children.add(instance)
         self._node.cluster_log.info("the singleton %r starts on this node", self.name)
-        self._perform(self._state.started(trio.current_time()))
+        self._perform(self._state.started(current_time()))
 
     def _stop(self, instance: SingletonInstanceCell) -> None:
         """Let the actor finish its work, and keep the messages that it leaves. If this node was removed, stop it at once."""
@@ -771,7 +774,7 @@ class SingletonManager:
             self._remaining.put(0, message)
         successor = self._state.successor
         if not successor or self._send_all(successor, f"{self._path}/{REMAINING}", self._remaining):
-            self._perform(self._state.stopped(trio.current_time()))
+            self._perform(self._state.stopped(current_time()))
 
     def instance(self) -> WatchableRef[Any]:
         """The running actor, or the singleton's ref on the node that runs it. While messages are held, a watch waits."""
@@ -831,7 +834,7 @@ class SingletonManager:
         assert self._instance is not None  # the lease was lost while it ran
         if not self._instance.has_to_stop:  # else it ends by itself, or the singleton moves already
             self._instance.keeps_messages = True
-            self._perform(self._state.give_up(trio.current_time()))
+            self._perform(self._state.give_up(current_time()))
         self._instance.stop(min(DOWNED_GRACE, self._runtime.settings.grace))
 
 
@@ -913,15 +916,15 @@ class SingletonService:
         return all(manager.is_empty for manager in self._managers.values())
 
     async def hand_over(self) -> None:
-        async with trio.open_nursery() as nursery:
+        async with open_nursery() as nursery:
             for manager in self._managers.values():
                 nursery.start_soon(manager.hand_over)
 
     async def release_leases(self) -> None:
         """Release the leases of this node, also if its block is cancelled. Other nodes wait for them."""
         timeout = self.cluster.runtime.all_settings.singletons.lease_timeout
-        with trio.CancelScope(shield=True, deadline=trio.current_time() + timeout):
-            async with trio.open_nursery() as nursery:
+        with anyio.CancelScope(shield=True, deadline=current_time() + timeout):
+            async with open_nursery() as nursery:
                 for manager in self._managers.values():
                     nursery.start_soon(manager.release_lease)
 

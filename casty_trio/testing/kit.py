@@ -54,7 +54,6 @@ from casty_trio.settings import ASK_TIMEOUT, ActorSettings
 from casty_trio.testing import effects
 from casty_trio.testing.failures import LivelockError, StateChangedError, WouldWaitError
 from casty_trio.testing.probe import describe, listing, matches
-from casty_trio.transport.event_loops import catch_failures
 from casty_trio.validation import check_awaitable, check_callable, check_instance
 
 M = TypeVar("M")

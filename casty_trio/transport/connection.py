@@ -44,12 +44,12 @@ from casty_trio.errors import (
     MessageTooLargeError,
     ProtocolError,
 )
+from casty_trio.event_loop import Parking, running_loop
 from casty_trio.model.address import AddressMap, checked_address_map
 from casty_trio.model.failures import escaped, leaf_errors
 from casty_trio.model.restart_strategies import Backoff
 from casty_trio.settings import LinkSettings
 from casty_trio.tls import Config
-from casty_trio.event_loop import Parking, running_loop
 from casty_trio.transport.frames import (
     CONTROL_KINDS,
     HEADER_SIZE,

@@ -9,7 +9,6 @@ from typing import Any
 
 import anyio
 import pytest
-import trio
 from trio.testing import MockClock
 
 from casty_trio import (
@@ -25,7 +24,6 @@ from casty_trio import (
     UnknownActorError,
     UsageError,
 )
-from casty_trio.actors.ask import deadline_of
 from casty_trio.errors import RequestRefusedError, SelfAskError, SystemClosedError
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import (
@@ -547,15 +545,3 @@ async def test_handler_sees_that_its_caller_was_cancelled(autojump_clock: MockCl
         recorder.gate.set()
         await wait_all_tasks_blocked()
         assert recorder.deadlines == [ended + 4, ended]
-
-
-async def test_deadline_of_a_task_equals_the_effective_deadline_of_trio(autojump_clock: MockClock) -> None:
-    """`deadline_of` reads private attributes of Trio, because Trio only reports the deadline of the current task."""
-    task = trio.lowlevel.current_task()
-    now = anyio.current_time()
-    outer, inner = anyio.CancelScope(deadline=now + 3), anyio.CancelScope(deadline=now + 7)
-    with outer, anyio.CancelScope(shield=True), inner:
-        await anyio.lowlevel.checkpoint()
-        assert deadline_of(task) == anyio.current_effective_deadline() == anyio.current_time() + 7
-    assert deadline_of(task) == anyio.current_effective_deadline()
-    assert deadline_of(object()) == math.inf  # type: ignore[arg-type] # stands for a version of Trio with other attributes

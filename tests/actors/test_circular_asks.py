@@ -7,10 +7,8 @@ import anyio
 import pytest
 
 from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behaviors
-from casty_trio.actors import ask
 from casty_trio.errors import CircularAskError, SelfAskError
 from casty_trio.testing import wait_all_tasks_blocked
-from tests.actors.helpers import Get
 
 pytestmark = pytest.mark.anyio
 
@@ -204,24 +202,3 @@ async def test_stashed_ask_is_part_of_a_circle() -> None:
         await wait_all_tasks_blocked()
         with pytest.raises(ActorFailedError, match="asks in a circle"):
             await system.ask(second, lambda r: Ask(r, first), timeout=1000.0)
-
-
-async def test_ask_from_outside_the_actors_searches_no_circle(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The search takes long if the handler of the asked actor waits for many asks."""
-
-    def search(task: Any) -> Any:
-        raise AssertionError("the caller is no actor")
-
-    async def wait(ctx: Ctx, message: Any) -> None:
-        await gate.wait()
-        message.reply_to.tell("reply")
-
-    gate = anyio.Event()
-    async with ActorSystem() as system, anyio.create_task_group() as nursery:
-        busy = system.spawn(Behaviors.receive(wait))
-        busy.tell(Get(system.dead_letters))
-        await wait_all_tasks_blocked()
-        monkeypatch.setattr(ask, "open_asks", search)
-        nursery.start_soon(system.ask, busy, Get)
-        await wait_all_tasks_blocked()
-        gate.set()

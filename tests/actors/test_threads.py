@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from functools import partial
 from inspect import CORO_CLOSED, getcoroutinestate
@@ -32,7 +31,7 @@ from tests.internals import actors_of
 
 pytestmark = pytest.mark.anyio
 
-ERROR_TEXT = "write trio.from_thread.run_sync"
+ERROR_TEXT = "write anyio.from_thread.run_sync"
 
 
 def adding_actor(total: int = 0) -> Behavior[int | ActorRef[int]]:
@@ -291,13 +290,3 @@ async def test_durable_actor_of_another_thread_cannot_send_to_an_entity() -> Non
 
 def adding_entity(entity_id: str) -> Behavior[int | ActorRef[int]]:
     return adding_actor()
-
-
-@pytest.mark.parametrize("make", [ActorSystem, lambda: ClusteredActorSystem("shop", "127.0.0.1", 0, "n1")])
-def test_system_refuses_to_run_on_asyncio(make: Callable[[], ActorSystem]) -> None:
-    async def main() -> None:
-        async with make():
-            raise AssertionError("the block was entered")
-
-    with pytest.raises(UsageError, match=r"^an actor system runs on Trio: .* with a ClusterClient$"):
-        asyncio.run(main())
