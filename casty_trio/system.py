@@ -125,7 +125,6 @@ class ActorSystem(System):
 
         Raises:
             SystemClosedError: the system was started before. Create a new one.
-            UsageError: the caller does not run on Trio.
         """
         life = self._live()
         await life.__aenter__()

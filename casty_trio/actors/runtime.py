@@ -220,7 +220,7 @@ class ActorRuntime:
     async def run_actors(self) -> AsyncGenerator[None]:
         """Run the actors. The end of the block runs all phases of the shutdown, so enter it after all services."""
         async with open_nursery() as nursery:
-            nursery.start_soon(self._root.supervise, name="/ (supervisor)")
+            nursery.start_soon(self._root.supervise, nursery, name="/ (supervisor)")
             try:
                 yield
             except BaseException as error:

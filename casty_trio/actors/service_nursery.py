@@ -13,7 +13,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 import anyio
-from trio import Nursery, open_nursery
+
+from casty_trio.event_loop import Nursery, open_nursery
 
 
 class ServiceNursery:

@@ -27,7 +27,7 @@ import msgspec
 
 from casty_trio.actors.actor_task import ActorTask
 from casty_trio.errors import NameInUseError, NotWatchableError, SystemClosedError
-from casty_trio.event_loop import Nursery, current_time, delay_ctrl_c, open_nursery
+from casty_trio.event_loop import Nursery, StopScope, current_time, delay_ctrl_c, open_nursery
 from casty_trio.failure_guards import catch_failures
 from casty_trio.logs import family_of
 from casty_trio.model.address import check_name
@@ -149,7 +149,7 @@ class BackgroundTask(msgspec.Struct, eq=False):
 
     patience: float
     began: float = msgspec.field(default_factory=current_time)
-    scope: anyio.CancelScope = msgspec.field(default_factory=anyio.CancelScope)
+    scope: StopScope = msgspec.field(default_factory=StopScope)
     task: ActorTask | None = None
 
 

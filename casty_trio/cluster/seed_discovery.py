@@ -13,7 +13,7 @@ from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.messages import Address
 from casty_trio.cluster.service import ClusterService
 from casty_trio.discovery.lookups import Lookup, NodeDirectory, ask_once
-from casty_trio.event_loop import current_time
+from casty_trio.event_loop import StopScope, current_time
 from casty_trio.failure_guards import catch_failures
 from casty_trio.model.failures import describe_error
 
@@ -50,7 +50,7 @@ class SeedDiscovery:
         self._runtime = cluster.runtime
         self._find = find
         self._nursery = ServiceNursery(cluster.runtime.name)
-        self._scope = anyio.CancelScope()
+        self._scope = StopScope()
         self._is_due = anyio.Event()
         cluster.on_seeds_needed = lambda: self._is_due.set()
         self._withdrawal = anyio.Lock()  # `leave` and the shutdown may call `withdraw` at the same time

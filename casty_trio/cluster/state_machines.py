@@ -74,7 +74,7 @@ class WakeupTimer:
         self._now = now
         self._due = due
         self._do = do
-        self._sleep = anyio.CancelScope()
+        self._sleep: anyio.CancelScope | None = None
         self.due_at: float = math.inf
 
     async def run(self) -> None:
@@ -87,7 +87,7 @@ class WakeupTimer:
 
     def wake(self) -> None:
         """Compute the next wake-up again."""
-        if self._sleep.deadline > current_time():  # else the task is already waking up
+        if self._sleep is not None and self._sleep.deadline > current_time():  # else the task is already waking up
             wakeup = self._wakeup()
             if wakeup < self._sleep.deadline:  # only then, because setting a deadline is slow
                 self._sleep.deadline = wakeup

@@ -22,7 +22,7 @@ from casty_trio.cluster.messages import Address
 from casty_trio.cluster.service import ClusterService
 from casty_trio.cluster.table_watcher import INTERVAL, LATE_AFTER, TableWatcher
 from casty_trio.errors import StoreUnavailableError
-from casty_trio.event_loop import current_time
+from casty_trio.event_loop import StopScope, current_time
 from casty_trio.logs import LOG_PERIOD
 from casty_trio.model.member import MemberStatus
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
@@ -79,7 +79,7 @@ class StoreMembership:
         self._is_idle = is_idle
         self._on_late_removal = on_late_removal
         self._nursery = ServiceNursery(cluster.runtime.name)
-        self._scope = anyio.CancelScope()
+        self._scope = StopScope()
         self._is_due = anyio.Event()
         self._watcher = self._new_watcher()
         self._uid = 0  # of the membership that `_watcher` belongs to

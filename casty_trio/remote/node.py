@@ -39,7 +39,7 @@ from casty_trio.errors import (
     UnknownActorError,
     UsageError,
 )
-from casty_trio.event_loop import current_time
+from casty_trio.event_loop import StopScope, current_time
 from casty_trio.logs import LOG_PERIOD, PrefixedLog, ThrottledLogger, library_logger
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.failures import circular_ask_error, describe_error, escaped, leaf_errors, no_actor_error
@@ -147,7 +147,7 @@ class Node:
         self.nursery: ServiceNursery = ServiceNursery(runtime.name)
         self._addresses = addresses
         runtime.host, runtime.port = addresses.host, addresses.port
-        self._accepting = anyio.CancelScope()
+        self._accepting = StopScope()
         self._connection_ended = anyio.Event()
         self.circular_asks: CircularAskDetector = CircularAskDetector(runtime)
         self.clients: ClientGateway = ClientGateway(runtime)

@@ -29,6 +29,7 @@ from casty_trio.errors import (
     StashFullError,
     UsageError,
 )
+from casty_trio.failure_guards import catch_failures
 from casty_trio.held_calls import (
     HeldTimer,
     held_timer,

@@ -19,14 +19,14 @@ import trio
 import trio.testing
 
 from casty_trio import ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Settings
-from casty_trio.actors.watchdog import Watchdog, find_running_actor
+from casty_trio.actors.watchdog import find_running_actor
 from casty_trio.env import RealEnv
+from casty_trio.event_loop import running_loop
 from casty_trio.events import LoopBlocked
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, silent
 from tests.actors.supervised_actors import collect_events
-from tests.internals import runtime_of
 
 pytestmark = pytest.mark.anyio
 
@@ -205,7 +205,8 @@ async def test_watchdog_thread_ends_if_its_loop_has_ended() -> None:
             checks.append(check)
 
     async def main() -> None:
-        Watchdog(runtime_of(ActorSystem(env=RecordingEnv(), settings=ActorSettings(blocked_after=1.0))))
+        async with ActorSystem(env=RecordingEnv(), settings=ActorSettings(blocked_after=1.0)):
+            pass
 
     await anyio.to_thread.run_sync(trio.run, main)
     assert checks[0](lambda: None) is False
@@ -215,7 +216,8 @@ async def test_code_that_creates_an_actor_belongs_to_its_parent(monkeypatch: pyt
     """The watchdog may inspect the stack while the constructor runs, when the new actor has no path yet."""
     found: list[tuple[str, str] | None] = []
     monkeypatch.setattr(
-        "casty_trio.actors.cell.check_initial_behavior", lambda *_: found.append(find_running_actor(sys._getframe()))
+        "casty_trio.actors.cell.check_initial_behavior",
+        lambda *_: found.append(find_running_actor(running_loop(), sys._getframe())),
     )
 
     def setup(ctx: Ctx) -> Behavior[Any]:
@@ -228,12 +230,12 @@ async def test_code_that_creates_an_actor_belongs_to_its_parent(monkeypatch: pyt
     assert [path for path, _ in filter(None, found)] == ["", "/parent"]
 
 
-def test_blocking_import_is_reported_with_the_line_that_imports(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_blocking_import_is_reported_with_the_line_that_imports(monkeypatch: pytest.MonkeyPatch) -> None:
     found: list[tuple[str, str] | None] = []
 
     class Finder:
         def find_spec(self, name: str, *_: object) -> None:
-            found.append(find_running_actor(sys._getframe(1)))  # a line of importlib
+            found.append(find_running_actor(running_loop(), sys._getframe(1)))  # a line of importlib
 
     monkeypatch.setattr(sys, "meta_path", [Finder()])
     with pytest.raises(ImportError):
@@ -246,7 +248,8 @@ async def test_line_that_spawns_actors_is_reported_instead_of_a_line_of_casty_tr
     """L14: a handler may spawn thousands."""
     found: list[tuple[str, str] | None] = []
     monkeypatch.setattr(
-        "casty_trio.actors.cell.check_initial_behavior", lambda *_: found.append(find_running_actor(sys._getframe(1)))
+        "casty_trio.actors.cell.check_initial_behavior",
+        lambda *_: found.append(find_running_actor(running_loop(), sys._getframe(1))),
     )
     async with ActorSystem() as system:
         system.spawn(silent())
@@ -254,5 +257,5 @@ async def test_line_that_spawns_actors_is_reported_instead_of_a_line_of_casty_tr
     assert where.startswith(f"{__file__}:")
 
 
-def test_no_running_actor_is_found_without_a_stack() -> None:
-    assert find_running_actor(None) is None
+async def test_no_running_actor_is_found_without_a_stack() -> None:
+    assert find_running_actor(running_loop(), None) is None

@@ -111,7 +111,7 @@ MUTANTS = [
         (
             "ActorCell._end_instance",
             "await self.children.close(...)",
-            "self.children.tell_stop(trio.current_time() + self.runtime.settings.grace)",
+            "self.children.tell_stop(current_time() + self.runtime.settings.grace)",
         ),
     ),
     _mutant(
@@ -238,7 +238,7 @@ MUTANTS = [
         "D9-alone",
         "repeated attempts run at the same time, so a crash counts against all of them",
         "persistence/test_poison_messages.py::test_ask_of_a_client_that_ends_its_node_fails_after_three_crashes",
-        ("Attempts.__init__", "trio.Semaphore(1)", "trio.Semaphore(1000)"),
+        ("Attempts.__init__", "anyio.Semaphore(1)", "anyio.Semaphore(1000)"),
     ),
     _mutant(
         "D9-blocking",
