@@ -11,7 +11,6 @@ import pytest
 import trio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, message
-from casty_trio.actors.ask import blocking_actor
 from casty_trio.errors import CircularAskError
 from casty_trio.remote import node as remote_node
 from casty_trio.testing import Simulation
@@ -241,11 +240,11 @@ def test_search_for_a_circle_visits_each_actor_once(size: int, monkeypatch: pyte
     """L5: there are 1024 paths to each actor of the last level."""
     visits: Counter[Any] = Counter()
 
-    def visit(slot: Any) -> Any:
-        visits[getattr(slot, "asker", None)] += 1
-        return blocking_actor(slot)
+    def visit(node: Any, path: str) -> str:
+        visits[id(node), path] += 1
+        return f"{path} on {id(node)}"
 
-    monkeypatch.setattr(remote_node, "blocking_actor", visit)
+    monkeypatch.setattr(remote_node.Node, "_name", visit)  # each visit adds the name of the actor to the query
 
     async def program(nodes: Cluster) -> None:
         system = nodes.systems["n1"]
@@ -256,8 +255,7 @@ def test_search_for_a_circle_visits_each_actor_once(size: int, monkeypatch: pyte
         with trio.move_on_after(2):
             _: str = await system.ask(levels[0][0], lambda r: FanOut(levels[1:], r), timeout=1000.0)
         asks = 2 * sum(map(len, levels))
-        del visits[None]  # asks that have come from another node
-        assert 10 < max(visits.values()) <= 2 * asks  # each visit of an actor follows its two asks
+        assert 10 < max(visits.values()) <= asks
 
     in_cluster(program, size)
 
