@@ -13,7 +13,6 @@ __all__ = [
     "ActorStoppedError",
     "AskError",
     "AskTimeoutError",
-    "BarrierCountError",
     "BroadcastAskError",
     "BroadcastAskTimeoutError",
     "CastyError",
@@ -26,8 +25,6 @@ __all__ = [
     "HandlerTimeoutError",
     "HandshakeError",
     "HandshakeTimeoutError",
-    "InsecureListenerError",
-    "InvalidNameError",
     "LinkClosedError",
     "LinkError",
     "LinkFullError",
@@ -58,7 +55,6 @@ __all__ = [
     "StoreUnavailableError",
     "SystemClosedError",
     "UnknownActorError",
-    "UnknownMessageTypeError",
     "UnknownTypeNameError",
     "UnsupportedTypeError",
     "UsageError",
@@ -77,10 +73,6 @@ class UsageError(CastyError):
     """The program used the library wrongly. The text says how to do it right."""
 
 
-class InvalidNameError(UsageError, ValueError):
-    """The name of an actor, node or system contains characters that are not allowed."""
-
-
 class NameInUseError(UsageError, ValueError):
     """A running actor has the same name. Stop it first, or leave out the name."""
 
@@ -94,15 +86,11 @@ class NotSupportedOnClientError(UsageError, RuntimeError):
 
 
 class SettingsError(UsageError, ValueError):
-    """A setting or an argument has the wrong type, or its value is not allowed. The text names it and the allowed values."""
+    """A setting or an argument has the wrong type, or its value is not allowed. The text names it and the allowed values.
 
-
-class InsecureListenerError(UsageError, ValueError):
-    """A node would accept connections from other machines without authentication, and ``insecure=True`` was not set."""
-
-
-class UnknownMessageTypeError(UsageError, TypeError):
-    """No message types were found for a behaviour that needs them, or the type of a message is not registered."""
+    This includes an invalid name of an actor, node or system, and a node that would accept connections from other machines
+    without authentication.
+    """
 
 
 class EncodeError(UsageError, ValueError):
@@ -110,7 +98,10 @@ class EncodeError(UsageError, ValueError):
 
 
 class UnsupportedTypeError(EncodeError, TypeError):
-    """A message type has a field that cannot be sent. Raised when the type is registered or first sent."""
+    """A message type has a field that cannot be sent, or a behaviour needs its message types and no annotation names them.
+
+    Raised when the type is registered or first sent.
+    """
 
 
 class MessageTooLargeError(EncodeError):
@@ -119,10 +110,6 @@ class MessageTooLargeError(EncodeError):
 
 class ShardCountError(UsageError, ValueError):
     """A sharded type was used with two different numbers of shards. They must be the same everywhere."""
-
-
-class BarrierCountError(UsageError, ValueError):
-    """Callers of one barrier expect different numbers of parties. The later ones get this error, the others still wait."""
 
 
 class NotWatchableError(UsageError):

@@ -220,11 +220,9 @@ class ClusterSettings(SettingsSection):
 
     Attributes:
         gossip_interval: time between two gossip messages of a node.
-        gossip_interval_changing: the same while the membership changes, and for ``changing_for`` after that.
-        changing_for: see ``gossip_interval_changing``.
+        gossip_interval_changing: the same while the membership changes, and for 5 s after that.
         weakly_up_after: time without agreement of all members after which joining nodes become *weakly up* and may serve
             clients; ``math.inf`` disables it.
-        exit_after: time that the leader waits for a leaving member to confirm its exit.
         stable_after: time without changes after which the downing strategy decides about unreachable members. ``"auto"``
             depends on the size of the cluster: 3 s up to 10 members, 5 s up to 20, 8 s up to 50, 12 s up to 100, 20 s above.
         removal_margin: time until a member that is down is removed, so that it can stop its own actors first. ``"auto"`` is
@@ -234,9 +232,7 @@ class ClusterSettings(SettingsSection):
 
     gossip_interval: Interval = 1.0
     gossip_interval_changing: Interval = 0.2
-    changing_for: FiniteSeconds = 5.0
     weakly_up_after: Seconds = 7.0
-    exit_after: Interval = 3.0
     stable_after: float | Literal["auto"] = "auto"
     removal_margin: float | Literal["auto"] = "auto"
     contact_interval: Interval = 2.0
@@ -261,26 +257,19 @@ class DetectorSettings(SettingsSection):
         threshold: phi, the suspicion level. A silence counts if its probability is below 10 ** -threshold, judged by the
             earlier intervals between answers.
         pause: additional time that an answer may take, for garbage collections and short pauses.
-        deviation: minimum standard deviation of the intervals. It prevents false suspicions after very regular answers.
-        samples: number of intervals that are kept for each monitored node.
         probes: number of other nodes that are asked to ping a silent node before it is suspected; 0 for none.
         probe_timeout: time that these nodes wait for an answer. The requesting node waits twice as long for them.
         late_after: delay of a node's own heartbeats after which it suspects no other node until it has caught up;
             ``math.inf`` disables the check and is for tests only.
-        health_most: maximum factor for ``pause`` and ``probe_timeout`` on a node that has reasons to distrust its own
-            observations; 1 disables it.
     """
 
     heartbeat: Interval = 1.0
     monitored: PositiveInt = 5
     threshold: float = 8.0
     pause: FiniteSeconds = 3.0
-    deviation: Interval = 0.1
-    samples: PositiveInt = 200
     probes: NonNegativeInt = 3
     probe_timeout: Interval = 0.5
     late_after: PositiveSeconds = 0.5
-    health_most: PositiveInt = 8
 
     def __post_init__(self) -> None:
         check_fields(self)

@@ -163,10 +163,10 @@ class ActorSystem(System):
 
         Raises:
             NameInUseError: a running actor has the same name.
-            InvalidNameError: the name cannot be part of a path.
             SystemClosedError: the system is not running, or is stopping.
             UsageError: ``behavior`` is not a behaviour, or needs another kind of system.
-            SettingsError: the handler is not a function, or ``mailbox`` is not a `Mailbox`.
+            SettingsError: the name cannot be part of a path, the handler is not a function, or ``mailbox`` is not a
+                `Mailbox`.
         """
         if isinstance(behavior, Projection):
             behavior = self._runtime.require_persistence().projection_actor(name, behavior)
@@ -608,8 +608,8 @@ class ClusteredActorSystem(ActorSystem):
         See `ActorSystem.spawn`. Actors of the whole cluster need a name, the same on every node.
 
         Raises:
-            UnknownMessageTypeError: the message types of actors of the whole cluster are not known. Annotate the function.
-            UnsupportedTypeError: a message type cannot be sent.
+            UnsupportedTypeError: a message type cannot be sent, or the message types of actors of the whole cluster are not
+                known. Then annotate the function.
         """
         return self._cluster.spawn(behavior, name, mailbox=mailbox)
 
@@ -631,7 +631,7 @@ class ClusteredActorSystem(ActorSystem):
                 the actor that runs at the path when a message arrives. With them, it reaches this one actor only.
 
         Raises:
-            InvalidNameError: the text is not an actor address.
+            SettingsError: the text is not an actor address.
             UsageError: the address belongs to a system with another name.
 
         Examples:
@@ -718,12 +718,11 @@ class ClusteredActorSystem(ActorSystem):
 
         Raises:
             WaitTimeoutError: fewer parties have arrived in time.
-            BarrierCountError: other parties wait there for a different number.
             UsageError: this node has 20 000 parties, subscriptions and registrations already.
             NodeDownedError: this node was declared down.
             SystemClosedError: the node has left the cluster, or the system is not running.
-            SettingsError: ``n`` is not a whole number from 1, or the timeout is negative or not a number.
-            InvalidNameError: the name is not allowed.
+            SettingsError: other parties wait there for a different number, ``n`` is not a whole number from 1, the timeout
+                is negative or not a number, or the name is not allowed.
 
         Examples:
             >>> await system.barrier("loaded", 3)  # on each of three nodes: none continues before all have loaded

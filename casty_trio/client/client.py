@@ -272,8 +272,7 @@ class ClusterClient(Asker):
         Raises:
             ShardCountError: the cluster has another number of shards, or an earlier call gave another one for a type that
                 the cluster does not have yet.
-            SettingsError: ``num_shards`` is not between 1 and 65 536.
-            InvalidNameError: a sharded type cannot have this name.
+            SettingsError: ``num_shards`` is not between 1 and 65 536, or a sharded type cannot have this name.
             UnknownActorError: ``num_shards`` is left out, and the cluster has no such type yet.
             UsageError: the entity id is not a text, or is empty.
             SystemClosedError: the client is used outside its block.
@@ -486,7 +485,7 @@ class ClusterClient(Asker):
             NotSupportedOnClientError: the behaviour needs a node.
             UsageError: it is no behaviour.
             NameInUseError: a living actor has the name.
-            InvalidNameError: a path cannot carry the name.
+            SettingsError: a path cannot carry the name.
             SystemClosedError: the client is used outside its block.
 
         Examples:

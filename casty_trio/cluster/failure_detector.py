@@ -47,6 +47,15 @@ from casty_trio.settings import DetectorSettings
 ASSUMED_SAMPLES: Final = 10
 """The detector starts with this many samples of the expected interval, so that a few irregular answers change little."""
 
+MOST_SAMPLES: Final = 200
+"""The number of intervals that are kept for each monitored member."""
+
+LEAST_SPREAD: Final = 0.1
+"""The smallest standard deviation of the intervals, in seconds. It prevents false suspicions after very regular answers."""
+
+WORST_HEALTH: Final = 7
+"""The highest health score. A node with this score waits eight times ``pause`` and ``probe_timeout``."""
+
 
 class PhiDetector:
     """Computes when a member has been silent for too long, from the times of its earlier answers.
@@ -55,11 +64,11 @@ class PhiDetector:
     are assumed to have a normal distribution.
 
     Parameters:
-        settings: the expected interval, the greatest phi, and how many intervals are remembered.
+        settings: the expected interval and the greatest phi.
 
     Attributes:
         mean: the mean interval in seconds.
-        spread: the standard deviation of the intervals in seconds, but at least the configured minimum.
+        spread: the standard deviation of the intervals in seconds, but at least `LEAST_SPREAD`.
 
     Examples:
         >>> detector = PhiDetector(DetectorSettings())
@@ -68,18 +77,17 @@ class PhiDetector:
         4.56
     """
 
-    __slots__ = ("_last", "_min_spread", "_samples", "_silent_since", "_tolerance", "mean", "spread")
+    __slots__ = ("_last", "_samples", "_silent_since", "_tolerance", "mean", "spread")
 
     def __init__(self, settings: DetectorSettings) -> None:
         from statistics import NormalDist  # takes 3 ms, and local systems do not need it
 
-        self._min_spread = settings.deviation
         self._tolerance = -NormalDist().inv_cdf(max(10.0**-settings.threshold, sys.float_info.min))
-        self._samples = deque[float]([settings.heartbeat] * ASSUMED_SAMPLES, maxlen=settings.samples)
+        self._samples = deque[float]([settings.heartbeat] * ASSUMED_SAMPLES, maxlen=MOST_SAMPLES)
         self._silent_since = math.inf
         self._last: float | None = None  # the latest answer; None if the present interval is not typical
         self.mean: float = settings.heartbeat
-        self.spread: float = settings.deviation
+        self.spread: float = LEAST_SPREAD
 
     def on_answer(self, now: float) -> None:
         # An interval that only `pause` has made acceptable is not remembered: it would slow down the detector for long.
@@ -87,7 +95,7 @@ class PhiDetector:
             self._samples.append(now - self._last)
             count = len(self._samples)
             self.mean = math.fsum(self._samples) / count
-            self.spread = max(self._min_spread, math.dist(self._samples, [self.mean] * count) / math.sqrt(count))
+            self.spread = max(LEAST_SPREAD, math.dist(self._samples, [self.mean] * count) / math.sqrt(count))
         self._last = self._silent_since = now
 
     def restart_silence(self, now: float) -> None:
@@ -254,7 +262,7 @@ class FailureDetector:
         self._next_beat = math.inf
         self._last_ping = 0
         self._last_probe = 0
-        self._health_score = 0  # the score of Lifeguard: 0 is healthy, `health_most` - 1 is the worst
+        self._health_score = 0  # the score of Lifeguard: 0 is healthy, `WORST_HEALTH` is the worst
         self._isolated = False  # no monitored member answers
         self._is_extra_beat = False  # whether the next pings come before the members had time to answer the last ones
         self._counts = dict.fromkeys(_COUNTED, 0)
@@ -438,7 +446,7 @@ class FailureDetector:
         return 1 if self._isolated else self._health_score + 1
 
     def _change_health_score(self, change: int) -> None:
-        self._health_score = min(max(self._health_score + change, 0), self._settings.health_most - 1)
+        self._health_score = min(max(self._health_score + change, 0), WORST_HEALTH)
 
     # --- Heartbeats ---------------------------------------------------------------------------------------------------
 

@@ -56,6 +56,9 @@ MOVE_TIMEOUT: Final = 15.0
 """Seconds, in addition to ``contact_interval``, for which a node founds no cluster after its own has yielded. If the other
 cluster has none of its seeds, the node has to wait until that cluster dials it again."""
 
+CHANGING_FOR: Final = 5.0
+"""Seconds after a change for which a node gossips at ``gossip_interval_changing``."""
+
 NEWS_DELAY: Final = 0.02
 """Seconds before a change is gossiped, so that changes at the same time travel together."""
 
@@ -490,7 +493,7 @@ class Gossip:
 
     def _gossip(self, now: float, view: MembershipView) -> list[GossipEffect]:
         settings = self._settings
-        changing = now - self._changed_at < settings.changing_for
+        changing = now - self._changed_at < CHANGING_FOR
         self._next_gossip = now + (settings.gossip_interval_changing if changing else settings.gossip_interval)
         target = self._pick_target(view)
         return [send_to(target, GossipStatus(view.cluster, membership_view.fingerprint(view)))] if target is not None else []

@@ -42,6 +42,9 @@ MAX_MEMBERS: Final = 1_000
 MAX_REMOVED: Final = 1_000
 """How many removed members a view remembers; see `MembershipView.removed`."""
 
+EXIT_AFTER: Final = 3.0
+"""Seconds that the leader waits for a leaving member to confirm its exit."""
+
 MUST_AGREE: Final = (MemberStatus.UP, MemberStatus.LEAVING)
 """Members with these statuses must have seen a view before the leader acts on it."""
 
@@ -374,7 +377,7 @@ class LeaderActions:
             return False
         if member.status == MemberStatus.EXITING:
             knows = member.uid in informed_uids(view)
-            return knows or member.uid in unreachable_uids(view) or seconds >= self._settings.exit_after
+            return knows or member.uid in unreachable_uids(view) or seconds >= EXIT_AFTER
         # A down member needs time to stop its shards and singletons, unless another process has its address.
         replaced = any(each.address == member.address and each.uid != member.uid for each in view.members)
         margin = removal_margin(self._settings, len(view.members))

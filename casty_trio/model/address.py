@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from casty_trio.connection_strings import safe_repr
-from casty_trio.errors import InvalidNameError
+from casty_trio.errors import SettingsError
 from casty_trio.validation import refuse
 
 AddressMap = Callable[[str, int], tuple[str, int]]
@@ -34,12 +34,12 @@ def check_name(name: str, what: str = "actor") -> str:
         what: the kind of thing that has the name, for the error text.
 
     Raises:
-        InvalidNameError: the name is empty, longer than 255 characters, ``.`` or ``..``, or it contains a slash, a space or
+        SettingsError: the name is empty, longer than 255 characters, ``.`` or ``..``, or it contains a slash, a space or
             a control character.
     """
     if not isinstance(name, str) or not _NAME.fullmatch(name) or name in (".", ".."):
         allowed = "1 to 255 of A-Z a-z 0-9 _.~:@$+=,;!*'()&%-"
-        raise InvalidNameError(f"{safe_repr(name)} is not a valid {what} name: use {allowed}")
+        raise SettingsError(f"{safe_repr(name)} is not a valid {what} name: use {allowed}")
     return name
 
 
@@ -92,11 +92,11 @@ class ActorAddress(msgspec.Struct, frozen=True, order=True):
         """Parse the text of `uri`, optionally followed by ``#uid.incarnation``.
 
         Raises:
-            InvalidNameError: the text is not an actor address.
+            SettingsError: the text is not an actor address.
         """
         match = _URI.fullmatch(uri)
         if match is None:
-            raise InvalidNameError(
+            raise SettingsError(
                 f"{uri!r} is not an actor address: write casty://system@host:port/path or casty://system/path"
             )
         host, port = match["host"], match["port"]

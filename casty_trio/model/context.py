@@ -389,7 +389,7 @@ class ActorContext(Asker, Generic[M]):
 
         Raises:
             NameInUseError: a running child has the same name.
-            InvalidNameError: the name cannot be part of a path.
+            SettingsError: the name cannot be part of a path.
             SystemClosedError: this actor is stopping.
 
         Examples:

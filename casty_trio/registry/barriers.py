@@ -29,7 +29,7 @@ from anyio.lowlevel import checkpoint, checkpoint_if_cancelled
 
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.service import ClusterService
-from casty_trio.errors import BarrierCountError, SystemClosedError, UsageError, WaitTimeoutError
+from casty_trio.errors import SettingsError, SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.model.member import MemberStatus
 from casty_trio.registry.receptionist import RegistryService
 from casty_trio.registry.registry import RegistryEntry
@@ -199,7 +199,7 @@ class BarrierService:
                 self._cluster.node.throttled_log.warning(("barriers",), "no party can continue after its barrier: %s", error)
 
 
-def _refusal(path: str, expected: str) -> BarrierCountError:
+def _refusal(path: str, expected: str) -> SettingsError:
     """The error for a party that waits for another number than earlier ones."""
     (name, n), (_, others) = path.split("/"), expected.split("/")
-    return BarrierCountError(f"others wait at {name!r} for {others} parties, not for {n}")
+    return SettingsError(f"others wait at {name!r} for {others} parties, not for {n}")

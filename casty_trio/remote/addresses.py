@@ -31,8 +31,7 @@ class NodeAddresses:
         servers: returns the hosts of its database; see `StateStore.servers`.
 
     Raises:
-        SettingsError: an address is not valid.
-        InvalidNameError: the id is not valid.
+        SettingsError: an address or the id is not valid.
     """
 
     def __init__(

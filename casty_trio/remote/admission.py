@@ -19,7 +19,7 @@ from typing import Any, Final, cast
 import anyio
 from anyio.abc import ByteStream, Listener, SocketAttribute
 
-from casty_trio.errors import HandshakeError, InsecureListenerError
+from casty_trio.errors import HandshakeError, SettingsError
 from casty_trio.event_loop import current_time
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.statistics import AccessStatistics
@@ -179,10 +179,10 @@ def check_listener(host: str, *, authenticated: bool, insecure: bool) -> None:
     """Check that a node without authentication listens on a loopback address only.
 
     Raises:
-        InsecureListenerError: anybody in the network could connect.
+        SettingsError: anybody in the network could connect.
     """
     if not (authenticated or insecure or is_loopback(host)):
-        raise InsecureListenerError(
+        raise SettingsError(
             f"listening on {host or 'every address'} would let anybody in who can reach it: give the node tls= or secret=, "
             "listen on a loopback address, or write insecure=True if the network itself is trusted"
         )

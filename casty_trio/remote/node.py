@@ -30,12 +30,12 @@ from casty_trio.errors import (
     DecodeError,
     EncodeError,
     HandshakeError,
-    InvalidNameError,
     LinkClosedError,
     LinkFullError,
     MailboxFullError,
     MessageTooLargeError,
     ProtocolError,
+    SettingsError,
     UnknownActorError,
     UsageError,
 )
@@ -531,7 +531,7 @@ class Node:
         try:
             refs.pack_address(address)  # a watch is sent later, when nobody could handle the error
         except (UnicodeEncodeError, OverflowError) as error:
-            raise InvalidNameError(f"{address!r} is not an actor address: {error}") from error
+            raise SettingsError(f"{address!r} is not an actor address: {error}") from error
         return self.resolve_address(address, dial=True)
 
     def resolve_sent(self, address: ActorAddress, connection: PeerConnection) -> ActorRef[Any]:

@@ -21,7 +21,6 @@ from casty_trio.errors import (
     DecodeError,
     EncodeError,
     SettingsError,
-    UnknownMessageTypeError,
     UnknownTypeNameError,
     UnsupportedTypeError,
 )
@@ -176,12 +175,11 @@ class Codec:
             example: an annotation that would be enough, for the error.
 
         Raises:
-            UnknownMessageTypeError: there are no types, and no other type was given to the codec.
-            UnsupportedTypeError: see `register`.
+            UnsupportedTypeError: there are no types, and no other type was given to the codec; see also `register`.
         """
         types = tuple(types)
         if not types and not self._has_own_types:
-            raise UnknownMessageTypeError(
+            raise UnsupportedTypeError(
                 f"{owner} does not tell which messages it handles: annotate {example}, "
                 "or give the system the types of its messages (messages=[...]); if it is annotated, import its types at run "
                 "time, not only under TYPE_CHECKING"

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from msgspec.msgpack import Ext
 
-from casty_trio.errors import DecodeError, InvalidNameError
+from casty_trio.errors import DecodeError, SettingsError
 from casty_trio.model.address import ActorAddress, check_name
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
@@ -130,7 +130,7 @@ def unpack_broadcast(payload: memoryview) -> str:
     """
     try:
         return check_name(str(payload, "utf-8"), "broadcast")
-    except (UnicodeDecodeError, InvalidNameError) as error:
+    except (UnicodeDecodeError, SettingsError) as error:
         raise DecodeError(f"a broadcast ref is malformed: {error}") from error
 
 

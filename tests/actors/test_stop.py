@@ -19,7 +19,7 @@ from casty_trio import (
     MailboxFullError,
     UsageError,
 )
-from casty_trio.errors import InvalidNameError, NameInUseError, SystemClosedError
+from casty_trio.errors import NameInUseError, SettingsError, SystemClosedError
 from casty_trio.events import ActorFailed, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Gated, Get, Ref, ask_into, assert_no_message_lost, counter, hung, recorder, silent
@@ -358,10 +358,10 @@ async def test_names_that_start_with_a_dollar_are_reserved() -> None:
 async def test_spawn_refuses_invalid_names(name: Any) -> None:
     """L9."""
     async with ActorSystem() as system:
-        with pytest.raises(InvalidNameError):
+        with pytest.raises(SettingsError):
             system.spawn(counter(), name)
         assert system.statistics().actors == 0
-    with pytest.raises(InvalidNameError):
+    with pytest.raises(SettingsError):
         ActorSystem(name)
 
 

@@ -35,7 +35,6 @@ from casty_trio import (
 )
 from casty_trio.client.refs import ClientRef
 from casty_trio.errors import (
-    InvalidNameError,
     NameInUseError,
     NotSupportedOnClientError,
     RequestRefusedError,
@@ -940,7 +939,7 @@ def test_local_actor_refuses_features_that_need_a_node() -> None:
         ref.tell("go")
         with pytest.raises(NameInUseError):
             client.spawn(Behaviors.ignore(), "x")
-        with pytest.raises(InvalidNameError):
+        with pytest.raises(SettingsError):
             client.spawn(Behaviors.ignore(), "a/b")
         with pytest.raises(UsageError, match="made up"):
             client.spawn(Behaviors.ignore(), "$1")

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient, ClusteredActorSystem, ConnectError, ShardEnvelope, UnknownActorError, UsageError
-from casty_trio.errors import HandshakeError, InvalidNameError, SettingsError, ShardCountError, SystemClosedError
+from casty_trio.errors import HandshakeError, SettingsError, ShardCountError, SystemClosedError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.client.fake_nodes import fake_node, serve, silent_node
@@ -322,8 +322,8 @@ def test_client_can_be_entered_again_after_a_failure() -> None:
         ({"advertised_host": "[fe80::1]"}, SettingsError),
         ({"connect_timeout": 0}, SettingsError),
         ({"connect_timeout": math.nan}, SettingsError),
-        ({"system_name": "a b"}, InvalidNameError),
-        ({"system_name": ""}, InvalidNameError),
+        ({"system_name": "a b"}, SettingsError),
+        ({"system_name": ""}, SettingsError),
     ],
 )
 def test_invalid_arguments_are_refused(arguments: dict[str, Any], error: type[Exception]) -> None:
@@ -441,7 +441,7 @@ def test_entity_ref_refuses_a_different_number_of_shards() -> None:
         for bad in (0, -1, 65_537, "10"):
             with pytest.raises(ValueError, match="num_shards"):
                 client.entity_ref("other", num_shards=bad)
-        with pytest.raises(InvalidNameError):
+        with pytest.raises(SettingsError):
             client.entity_ref("a/b", num_shards=10)
 
     run_node_and_client(scenario)

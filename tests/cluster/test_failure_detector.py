@@ -203,11 +203,11 @@ def test_infinite_late_after_disables_the_check_for_delays() -> None:
 
 
 def test_health_score_is_limited() -> None:
-    detector = make_detector(2, health_most=3)
-    for _ in range(9):
+    detector = make_detector(2)
+    for _ in range(20):
         detector.on_refuted(0.0, 1)
-    assert detector.statistics.health == 2
-    for step in range(9):
+    assert detector.statistics.health == 7
+    for step in range(14):
         tick_and_answer(detector, float(step), 2)
     assert detector.statistics.health == 0
 
@@ -274,7 +274,7 @@ def test_settings_are_checked(name: str, bad: object) -> None:
 
 @pytest.mark.parametrize(
     ("name", "bad"),
-    [("threshold", 1001), ("threshold", 0), ("pause", math.inf), ("health_most", 0), ("monitored", 0), ("heartbeat", 0)],
+    [("threshold", 1001), ("threshold", 0), ("pause", math.inf), ("monitored", 0), ("heartbeat", 0)],
 )
 def test_settings_out_of_range_are_refused(name: str, bad: float) -> None:
     """L14: the error contains the name."""

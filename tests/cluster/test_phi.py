@@ -5,9 +5,9 @@ import random
 import statistics
 
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import example, given, strategies as st
 
-from casty_trio.cluster.failure_detector import ASSUMED_SAMPLES, PhiDetector
+from casty_trio.cluster.failure_detector import ASSUMED_SAMPLES, MOST_SAMPLES, PhiDetector
 from casty_trio.settings import DetectorSettings
 
 INTERVALS = st.lists(st.floats(0.0, 3.0), max_size=40)
@@ -85,29 +85,29 @@ def test_first_uneven_answers_hardly_delay_the_suspicion() -> None:
     assert detector.overdue_at(PAUSE) - last < 5.1
 
 
-@pytest.mark.parametrize("size", [1, 3, ASSUMED_SAMPLES, 50])
-def test_mean_and_deviation_are_those_of_the_window(size: int) -> None:
+def test_mean_and_deviation_are_those_of_the_window() -> None:
     """The sums are exact, so they do not drift in 10 000 answers."""
-    rng = random.Random(size)
+    rng = random.Random(1)
     intervals = [rng.choice([0.9, 1.1, 1.2]) + rng.random() / 10 for _ in range(10_000)]
-    detector, now = PhiDetector(DetectorSettings(threshold=1000, deviation=0.05, samples=size)), 0.0
+    detector, now = PhiDetector(DetectorSettings(threshold=1000)), 0.0
     detector.on_answer(now)
     for interval in intervals:
         now += interval
         detector.on_answer(now)
-    window = intervals[-size:]
+    window = intervals[-MOST_SAMPLES:]
     assert detector.mean == pytest.approx(statistics.fmean(window), rel=1e-6)
-    assert detector.spread == pytest.approx(max(0.05, statistics.pstdev(window)), rel=1e-6)
+    assert detector.spread == pytest.approx(statistics.pstdev(window), rel=1e-6)
 
 
-@given(intervals=st.lists(st.floats(0.9, 1.1), min_size=1, max_size=300), size=st.integers(1, 200))
-def test_window_contains_only_the_newest_samples(intervals: list[float], size: int) -> None:
-    detector = PhiDetector(DetectorSettings(samples=size))
+@given(intervals=st.lists(st.floats(0.9, 1.1), min_size=1, max_size=300))
+@example(intervals=[0.9] * 50 + [1.1] * MOST_SAMPLES)
+def test_window_contains_only_the_newest_samples(intervals: list[float]) -> None:
+    detector = PhiDetector(DetectorSettings())
     detector.on_answer(0.0)
     now, kept = 0.0, [1.0] * ASSUMED_SAMPLES
     for interval in intervals:
         detector.on_answer(now + interval)
         kept.append((now + interval) - now)
         now += interval
-    assert detector.mean == pytest.approx(statistics.fmean(kept[-size:]), rel=1e-8)
-    assert detector.spread == pytest.approx(max(0.1, statistics.pstdev(kept[-size:])), rel=1e-6)
+    assert detector.mean == pytest.approx(statistics.fmean(kept[-MOST_SAMPLES:]), rel=1e-8)
+    assert detector.spread == pytest.approx(max(0.1, statistics.pstdev(kept[-MOST_SAMPLES:])), rel=1e-6)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from casty_trio import ActorAddress
-from casty_trio.errors import InvalidNameError
+from casty_trio.errors import SettingsError
 from casty_trio.model.address import check_name, checked_address_map, quote_name
 
 NAME = st.from_regex(r"[A-Za-z0-9_.~:@$+=,;!*'()&%-]{1,40}", fullmatch=True).filter(lambda name: name not in (".", ".."))
@@ -49,7 +49,7 @@ def test_uri_has_the_documented_format() -> None:
 )
 def test_parse_refuses_invalid_addresses(text: str) -> None:
     """The error shows the right format."""
-    with pytest.raises(InvalidNameError, match="casty://system"):
+    with pytest.raises(SettingsError, match="casty://system"):
         ActorAddress.parse(text)
 
 
@@ -72,7 +72,7 @@ def test_quote_name_makes_any_text_a_valid_name(text: str) -> None:
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", " ", "a\x00", "a\n", "é", "a#b", "a?b", "x" * 256, None, 3, b"a"])
 def test_check_name_refuses_invalid_names(name: object) -> None:
     """L9: with a `ValueError` that shows the name."""
-    with pytest.raises(InvalidNameError, match="is not a valid node name") as caught:
+    with pytest.raises(SettingsError, match="is not a valid node name") as caught:
         check_name(name, "node")  # type: ignore[arg-type] # untyped callers can pass anything
     assert isinstance(caught.value, ValueError)
     assert repr(name) in str(caught.value)

@@ -13,7 +13,7 @@ import trio
 from casty_trio import Behaviors, ClusteredActorSystem, NodeDownedError, UsageError
 from casty_trio.cluster.service import ClusterService
 from casty_trio.cluster_runtime import POLL_INTERVAL
-from casty_trio.errors import BarrierCountError, InvalidNameError, SettingsError, SystemClosedError, WaitTimeoutError
+from casty_trio.errors import SettingsError, SystemClosedError, WaitTimeoutError
 from casty_trio.testing import Conditions, Simulation, TestProbe
 from casty_trio.transport.frames import FrameKind
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster, run
@@ -41,7 +41,7 @@ class Parties:
         with scope:
             try:
                 await self._nodes.systems[node].barrier(barrier, n, timeout=timeout)
-            except (WaitTimeoutError, BarrierCountError, NodeDownedError, SystemClosedError) as error:
+            except (WaitTimeoutError, SettingsError, NodeDownedError, SystemClosedError) as error:
                 self.ended.append((node, type(error).__name__))
             else:
                 self.ended.append((node, "released"))
@@ -240,9 +240,9 @@ def test_later_party_with_another_count_is_refused() -> None:
         async with formed(sim, *THREE) as (nodes, parties):
             parties.arrive("n2", n=3)
             await trio.sleep(1.0)
-            with pytest.raises(BarrierCountError, match="others wait at 'b' for 3 parties, not for 4"):
+            with pytest.raises(SettingsError, match="others wait at 'b' for 3 parties, not for 4"):
                 await nodes.systems["n3"].barrier("b", 4)
-            with pytest.raises(BarrierCountError, match="for 3 parties, not for 2"):
+            with pytest.raises(SettingsError, match="for 3 parties, not for 2"):
                 await nodes.systems["n2"].barrier("b", 2)
             parties.arrive("n1", n=3)
             parties.arrive("n3", n=3)
@@ -653,7 +653,7 @@ def test_invalid_arguments_and_closed_systems_are_refused() -> None:
             with pytest.raises(SettingsError):
                 await system.barrier("b", 1, timeout=-1)
             for name in ("", "a/b"):
-                with pytest.raises(InvalidNameError):
+                with pytest.raises(SettingsError):
                     await system.barrier(name, 1)
 
     run(scenario)

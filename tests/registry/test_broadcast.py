@@ -35,7 +35,7 @@ from casty_trio.errors import (
     NameInUseError,
     SelfAskError,
     SettingsError,
-    UnknownMessageTypeError,
+    UnsupportedTypeError,
 )
 from casty_trio.events import DeadLetter
 from casty_trio.serialization import refs
@@ -488,7 +488,7 @@ def test_broadcasted_behaviour_needs_message_types_and_a_unique_name() -> None:
 
     async def scenario(sim: Simulation) -> None:
         def start(system: ClusteredActorSystem) -> None:
-            with pytest.raises(UnknownMessageTypeError, match=r"annotate its handler .*messages="):
+            with pytest.raises(UnsupportedTypeError, match=r"annotate its handler .*messages="):
                 system.spawn(Behaviors.broadcasted(unannotated()), "unannotated")
             with pytest.raises(UsageError, match="needs a name"):
                 system.spawn(Behaviors.broadcasted(listener()))

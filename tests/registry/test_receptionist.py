@@ -22,7 +22,7 @@ from casty_trio import (
     Subscribe,
     UsageError,
 )
-from casty_trio.errors import ProtocolError, UnknownMessageTypeError
+from casty_trio.errors import ProtocolError, UnsupportedTypeError
 from casty_trio.events import DeadLetter
 from casty_trio.registry import receptionist, registry as buckets
 from casty_trio.registry.registry import FullBucket, RegistryEntry
@@ -298,7 +298,7 @@ def test_service_must_declare_its_message_types() -> None:
             await nodes.form("n1", "n2")
             one, two = nodes.systems["n1"], nodes.systems["n2"]
             unannotated: Behavior[Any] = Behaviors.receive(lambda _, message: None)
-            with pytest.raises(UnknownMessageTypeError, match=r"/x does not tell which messages it handles"):
+            with pytest.raises(UnsupportedTypeError, match=r"/x does not tell which messages it handles"):
                 one.spawn(Behaviors.discoverable(unannotated, key=ECHO), "x")
             assert one.lookup("/x") is None
             one.receptionist.tell(Register(ECHO, one.spawn(echo("n1"), "by_hand")))

@@ -14,7 +14,7 @@ from trio.testing import MockClock
 
 from casty_trio import ClusterClient, ClusteredActorSystem, MemoryStore, PostgresStore, tls
 from casty_trio.env import RealEnv
-from casty_trio.errors import InsecureListenerError
+from casty_trio.errors import SettingsError
 from casty_trio.model.address import certificate_uri
 from casty_trio.testing import Simulation, simulate
 from tests.transport.authority import Authority
@@ -67,7 +67,7 @@ def test_given_values_replace_the_defaults_of_a_simulated_host(given: dict[str, 
 
 
 def test_node_without_a_store_does_not_listen_on_all_addresses() -> None:
-    with pytest.raises(InsecureListenerError):
+    with pytest.raises(SettingsError, match="insecure=True"):
         ClusteredActorSystem("shop", bind_host="0.0.0.0")
 
 

@@ -15,7 +15,7 @@ from anyio.abc import ByteStream, Listener
 
 from casty_trio import ActorStoppedError, ClusterClient, ClusteredActorSystem, ShardEnvelope
 from casty_trio.env import RealEnv
-from casty_trio.errors import HandshakeError, InsecureListenerError, InvalidNameError, SettingsError, SystemClosedError
+from casty_trio.errors import HandshakeError, SettingsError, SystemClosedError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from casty_trio.transport.connection import open_link
@@ -127,7 +127,7 @@ async def test_start_on_an_address_of_another_host_raises_os_error(host: str) ->
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "", "192.168.1.1", "example.org"])
 def test_listener_off_loopback_requires_insecure(host: str) -> None:
     """W3: a node does not accept strangers by accident."""
-    with pytest.raises(InsecureListenerError, match="insecure=True"):
+    with pytest.raises(SettingsError, match="insecure=True"):
         local_node(bind_host=host)
     assert local_node(bind_host=host, insecure=True).name == NAME
 
@@ -135,7 +135,7 @@ def test_listener_off_loopback_requires_insecure(host: str) -> None:
 @pytest.mark.parametrize("host", ["192.168.1.1", "example.org"])
 def test_host_off_loopback_requires_insecure_or_a_secret(host: str) -> None:
     """W3: the node also listens on ``host`` if there is no ``bind_host``."""
-    with pytest.raises(InsecureListenerError, match="insecure=True"):
+    with pytest.raises(SettingsError, match="insecure=True"):
         local_node(host=host)
     assert local_node(host=host, insecure=True).name == NAME
     assert local_node(host=host, secret=SECRET).name == NAME
@@ -216,7 +216,7 @@ def test_none_stands_for_no_seeds_roles_and_messages() -> None:
 
 @pytest.mark.parametrize("node_id", ["", "a b", "a/b", "x" * 300, 7])
 def test_invalid_node_ids_are_refused(node_id: Any) -> None:
-    with pytest.raises(InvalidNameError):
+    with pytest.raises(SettingsError):
         ClusteredActorSystem(NAME, "127.0.0.1", 0, node_id)
 
 

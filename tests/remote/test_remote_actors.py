@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from casty_trio import ActorAddress, ActorRef, Behaviors, ClusteredActorSystem, Mailbox, UnknownActorError, UsageError
-from casty_trio.errors import DecodeError, EncodeError, InvalidNameError, MessageTooLargeError
+from casty_trio.errors import DecodeError, EncodeError, MessageTooLargeError, SettingsError
 from casty_trio.events import DeadLetter
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
@@ -353,7 +353,7 @@ UNSENDABLE_ADDRESSES = ["casty://shop@node-1:1/\ud800", f"casty://shop@node-1:1/
 async def test_invalid_actor_addresses_are_refused(text: Any) -> None:
     """W8: an address of another system is refused too."""
     async with ClusteredActorSystem(NAME, "127.0.0.1", 0, "node-1") as node:
-        with pytest.raises(InvalidNameError):
+        with pytest.raises(SettingsError):
             node.resolve(text)
         with pytest.raises(UsageError, match="is not in the system"):
             node.resolve("casty://other@127.0.0.1:1/x")

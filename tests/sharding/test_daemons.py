@@ -24,7 +24,7 @@ from casty_trio import (
     UnknownActorError,
     daemon_id,
 )
-from casty_trio.errors import SettingsError, ShardCountError, UnknownMessageTypeError
+from casty_trio.errors import SettingsError, ShardCountError, UnsupportedTypeError
 from casty_trio.model.entity import DAEMONS_MOST, shard_of
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation
@@ -462,7 +462,7 @@ def test_daemons_without_a_message_type_are_rejected() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
             await nodes.form("n1")
-            with pytest.raises(UnknownMessageTypeError, match="workers"):
+            with pytest.raises(UnsupportedTypeError, match="workers"):
                 nodes.systems["n1"].spawn(Behaviors.daemons(lambda index, count: Behaviors.ignore(), 2), "workers")
 
     run(scenario)

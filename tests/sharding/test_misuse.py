@@ -20,7 +20,7 @@ from casty_trio import (
     Topic,
     UsageError,
 )
-from casty_trio.errors import RequestRefusedError, SettingsError, UnknownMessageTypeError
+from casty_trio.errors import RequestRefusedError, SettingsError, UnsupportedTypeError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import PORT, Cluster
@@ -102,9 +102,9 @@ def test_missing_annotation_error_shows_an_example(on_node: Runner) -> None:
     """S5: for the factory of entities or of daemons."""
 
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
-        with pytest.raises(UnknownMessageTypeError, match=r"def cart\(entity_id: str\) -> Behavior\[CartMessage\]"):
+        with pytest.raises(UnsupportedTypeError, match=r"def cart\(entity_id: str\) -> Behavior\[CartMessage\]"):
             node.spawn(Behaviors.sharded(lambda entity_id: listener()), "a")
-        with pytest.raises(UnknownMessageTypeError, match=r"def worker\(index: int, count: int\) -> Behavior\[Job\]"):
+        with pytest.raises(UnsupportedTypeError, match=r"def worker\(index: int, count: int\) -> Behavior\[Job\]"):
             node.spawn(Behaviors.daemons(lambda index, count: listener(), 3), "b")
 
     on_node(program)
@@ -116,7 +116,7 @@ def only_for_checkers(entity_id: str) -> Behavior[Fraction]:
 
 def test_error_says_that_an_annotation_needs_its_types_at_run_time(on_node: Runner) -> None:
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
-        with pytest.raises(UnknownMessageTypeError, match="import its types at run time, not only under TYPE_CHECKING"):
+        with pytest.raises(UnsupportedTypeError, match="import its types at run time, not only under TYPE_CHECKING"):
             node.spawn(Behaviors.sharded(only_for_checkers), "a")
 
     on_node(program)

@@ -13,7 +13,7 @@ import trio
 
 from casty_trio import ActorRef, Behaviors, MailboxFullError, NodeDownedError, Settings, UsageError
 from casty_trio.cluster.service import ClusterService
-from casty_trio.errors import UnknownMessageTypeError
+from casty_trio.errors import UnsupportedTypeError
 from casty_trio.settings import SingletonSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster, run
@@ -570,7 +570,7 @@ def test_invalid_singletons_are_refused() -> None:
             boss = Behaviors.singleton(log.behavior("n1"))
             with pytest.raises(UsageError, match="needs a name"):
                 node.spawn(boss)
-            with pytest.raises(UnknownMessageTypeError, match="annotate its handler"):
+            with pytest.raises(UnsupportedTypeError, match="annotate its handler"):
                 node.spawn(Behaviors.singleton(Behaviors.receive(lambda ctx, message: None)), "other")
             with pytest.raises(UsageError, match="describes actors of a whole cluster"):
                 Behaviors.singleton(boss)

@@ -14,7 +14,6 @@ from casty_trio.errors import (
     NameInUseError,
     SettingsError,
     SystemClosedError,
-    UnknownMessageTypeError,
     UnsupportedTypeError,
 )
 from casty_trio.events import ActorStarted, DeadLetter, Event
@@ -81,7 +80,7 @@ def test_factory_without_a_message_type_is_refused() -> None:
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as node:
-            with pytest.raises(UnknownMessageTypeError, match=r"annotate it .*\[CartMessage\].*messages="):
+            with pytest.raises(UnsupportedTypeError, match=r"annotate it .*\[CartMessage\].*messages="):
                 node.spawn(Behaviors.sharded(unannotated, num_shards=SHARDS), "cart")
             with pytest.raises(UnsupportedTypeError):
                 node.spawn(Behaviors.sharded(unencodable), "events")
