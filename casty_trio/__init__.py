@@ -46,7 +46,7 @@ from casty_trio.model.allocation import AllocationStrategy, ExplicitShards, Leas
 from casty_trio.model.behavior import Behaviors, SnapshotEvery
 from casty_trio.model.context import ActorContext, Behavior, Mailbox, System
 from casty_trio.model.entity import EntityInfo, Passivation, ShardEnvelope, daemon_id
-from casty_trio.model.events import ActorStopped, ClusterState, Signal, Terminated, TopologySnapshot
+from casty_trio.model.events import ActorStopped, ClusterState, EventStream, Signal, Terminated, TopologySnapshot
 from casty_trio.model.lease import Lease
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.projection import PersistedEvent
@@ -75,6 +75,7 @@ from casty_trio.model.services import (
 from casty_trio.model.shared_data import SharedCounter, SharedData, SharedFlag, SharedMap, SharedRegister, SharedSet
 from casty_trio.persistence.postgres_store import PostgresStore
 from casty_trio.persistence.sqlite_store import MemoryStore, SqliteStore
+from casty_trio.persistence.store import StateStore
 from casty_trio.serialization.codec import Serializer, as_converter
 from casty_trio.serialization.type_names import message
 from casty_trio.settings import Settings, ShardingSettings
@@ -111,6 +112,7 @@ __all__ = [
     "DowningStrategy",
     "EntityInfo",
     "Env",
+    "EventStream",
     "ExplicitShards",
     "Find",
     "KeepLease",
@@ -156,6 +158,7 @@ __all__ = [
     "Situation",
     "SnapshotEvery",
     "SqliteStore",
+    "StateStore",
     "StaticQuorum",
     "Subscribe",
     "SupervisionStrategy",
