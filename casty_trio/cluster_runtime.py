@@ -41,7 +41,6 @@ from casty_trio.cluster.gossip import MembershipEnded
 from casty_trio.cluster.member_events import current_events
 from casty_trio.cluster.seed_discovery import SeedDiscovery
 from casty_trio.cluster.service import ClusterService
-from casty_trio.data.entity_store import DurableEntityStore, SharedEntityStore
 from casty_trio.data.service import DataService
 from casty_trio.discovery.lookups import Addresses
 from casty_trio.errors import (
@@ -65,6 +64,7 @@ from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.projection import Projection
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.statistics import RegionState, ShardingStatistics
+from casty_trio.persistence.entity_store import DurableEntityStore
 from casty_trio.persistence.service import PersistenceService
 from casty_trio.persistence.store import StateStore
 from casty_trio.persistence.store_calls import StoreCalls
@@ -188,9 +188,6 @@ class ClusterRuntime:
         self._nursery = ServiceNursery(runtime.name)
         self._handing_over = anyio.Lock()
         self.node.handlers[FrameKind.SUBSCRIBE] = self._on_subscribe
-        # Earlier versions send these frames, and an unknown kind is an error.
-        for kind in (FrameKind.REFRESH, FrameKind.KEEPING, FrameKind.BARRIER):
-            self.node.handlers[kind] = lambda connection, body: None
         self.node.handlers[FrameKind.LEAVING] = self._on_client_drained
         runtime.event_stream.initial_events = self._initial_events
         runtime.shutdown.add_step("drain", self._hand_over)
@@ -209,9 +206,9 @@ class ClusterRuntime:
 
     def _create_entity_store(self, shard_type: str, num_shards: int) -> EntityStore:
         """Create the store for the remembered entities of a type."""
-        if self._store_calls is not None:
-            return DurableEntityStore(self.runtime.log, self._store_calls, shard_type, num_shards)
-        return SharedEntityStore(self.runtime, self.data, shard_type, num_shards)
+        if self._store_calls is None:
+            raise UsageError(f"{shard_type!r} has remember_entities=True: give its system a store, such as store='state.db'")
+        return DurableEntityStore(self.runtime.log, self._store_calls, shard_type, num_shards)
 
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None]:

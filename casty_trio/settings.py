@@ -60,7 +60,6 @@ ASK_TIMEOUT: Final = 5.0
 
 _LARGEST_FRAME: Final = 2**31
 _LOWEST_CLIENT_RATE: Final = 64 * 1024  # one frame of the default size in a second
-_MOST_REMEMBERED: Final = 100_000
 _LARGEST_CLIENT_BUFFER: Final = 10_000
 
 
@@ -336,9 +335,6 @@ class EntitySettings(SettingsSection):
             ``math.inf`` for all at once.
         restart_least: delay before a remembered entity or a daemon that has failed starts again. It doubles each time.
         restart_most: longest such delay.
-        remembered_most: maximum number of entities of one type that a node remembers without a store, up to 100 000.
-        keeper_timeout: time limit for most nodes to confirm the id of a new entity. After it, the entity starts anyway. A
-            shard that moves waits ten times as long for the ids of its entities, and longer while they still arrive.
         keep_deleted: time for which the store keeps the row of a durable actor without a state, for example after a
             deletion; less than 10 s count as 10 s. The row keeps out former owners, such as a node that was paused.
     """
@@ -347,14 +343,11 @@ class EntitySettings(SettingsSection):
     revive_rate: float = 1_000.0
     restart_least: Interval = 1.0
     restart_most: Interval = 60.0
-    remembered_most: int = _MOST_REMEMBERED
-    keeper_timeout: Interval = 3.0
     keep_deleted: Seconds = 86_400.0
 
     def __post_init__(self) -> None:
         check_fields(self)
         check_number("EntitySettings.revive_rate", self.revive_rate, "a number, 1 or more", 1)
-        check_count("EntitySettings.remembered_most", self.remembered_most, 1, _MOST_REMEMBERED)
         if self.restart_least > self.restart_most:
             refuse("EntitySettings.restart_least", self.restart_least, f"at most restart_most, {self.restart_most:g} s")
 

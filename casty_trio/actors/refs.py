@@ -52,7 +52,6 @@ class ReplySlot(ActorRef[Any]):
         "carrier",
         "closed",
         "deadline",
-        "durable",
         "given_id",
         "held_by",
         "may_call",
@@ -87,8 +86,6 @@ class ReplySlot(ActorRef[Any]):
     repeated: int
     """How often this node has sent the message again, and one more if it came as a repetition. It may have been handled
     before."""
-    durable: bool
-    """Whether a durable entity replies; unset for asks of this node until the reply has come."""
     given_id: AskId | None
     """The value of `ask_id`, if this node has set one; else None."""
     sent: SentAsk | None

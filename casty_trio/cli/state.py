@@ -25,7 +25,7 @@ from casty_trio.env import Env
 from casty_trio.errors import CastyError, DecodeError, SettingsError
 from casty_trio.model.address import ActorAddress, format_address
 from casty_trio.model.failures import describe_error
-from casty_trio.model.shared_data import RESERVED, Entries, Entry, EntryId, ValueName
+from casty_trio.model.shared_data import Entries, Entry, EntryId, ValueName
 from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.model.snapshots import MapSnapshot, SetSnapshot
 from casty_trio.persistence import records
@@ -381,8 +381,7 @@ async def _list(
     for summary in shared_rows:
         row = await store.read(summary.kind, summary.entity_id)
         for entry_id, entry in decode_values(int(summary.entity_id), row.state or b"").entries if row is not None else ():
-            if not entry.key.startswith(RESERVED):
-                shared.setdefault(entry.key, {})[entry_id] = entry
+            shared.setdefault(entry.key, {})[entry_id] = entry
     return (
         [each for each in messages if kind in (None, each.kind)],
         {name: _plain_shared(entries) for name, entries in sorted(shared.items())},

@@ -750,8 +750,6 @@ class ClientParts:
             failed.__cause__ = error
             ask.fail(failed)
         else:
-            if frame.durable:  # nodes of earlier versions do not report it with the state of the cluster
-                self.runtime.asks.durable_types.add(getattr(ask.target, "shard_type", ""))
             ask.tell(value)
 
     def _on_message(self, link: Link, frame: messages.ActorFrame) -> None:

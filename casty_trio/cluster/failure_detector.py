@@ -216,7 +216,7 @@ class HelperProbe(msgspec.Struct, frozen=True):
 
 
 def ring_position(uid: int) -> tuple[int, int]:
-    """The position of a node on the ring. It is part of the protocol: all versions must compute the same.
+    """The position of a node on the ring. It is part of the protocol: all nodes must compute the same.
 
     Examples:
         >>> sorted([1, 2, 3, 4], key=ring_position)

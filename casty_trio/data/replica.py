@@ -31,7 +31,7 @@ import msgspec
 
 from casty_trio.data.journal import SMALL, Journal, Shape, delta_since, digest_of, shape_of, size_of
 from casty_trio.errors import UsageError
-from casty_trio.model.shared_data import RESERVED, Delta, Entries, Entry, EntryId, Position, ValueChange
+from casty_trio.model.shared_data import Delta, Entries, Entry, EntryId, Position, ValueChange
 from casty_trio.model.shared_views import sum_of
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
 
@@ -244,8 +244,7 @@ class Replica:
         if added is None and not replaced:
             return []
         growth = (_memory(added) if added is not None else 0) - sum(map(_memory, replaced.values()))
-        is_limited = not change.key.startswith(RESERVED)  # `EntitySettings.remembered_most` limits the remembered ids
-        if is_limited and growth > 0 and self._memory + growth > MOST_MEMORY:
+        if growth > 0 and self._memory + growth > MOST_MEMORY:
             raise UsageError(f"{change.key!r} cannot grow: all shared values need more than {MOST_MEMORY >> 20} MiB")
         removed, edits = list(replaced), list[Edit]()
         for first in range(0, max(1, len(removed)), MOST_REMOVED):

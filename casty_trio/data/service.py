@@ -40,7 +40,6 @@ from casty_trio.event_loop import ParkingLot
 from casty_trio.model.member import MemberStatus
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.shared_data import (
-    RESERVED,
     DataAccess,
     Entries,
     EntryId,
@@ -122,7 +121,6 @@ class DataService(DataAccess):
         self._receivers: set[int] = set()  # nodes to which this one is sending what they lack
         self._sender = 0  # the node that is sending what this one lacks
         self._sending_until = -math.inf
-        self._receiving_until = -math.inf  # until then, parts of another node's copy are expected; set when a part arrives
         self._compare_at = math.inf
         self._reads: dict[int, dict[int, VersionMap]] = {}  # the answers of other nodes, by number of the read
         self._last_read = 0
@@ -426,21 +424,6 @@ class DataService(DataAccess):
         members = len(self._others) + 1
         return level if isinstance(level, int) else {"local": 1, "majority": members // 2 + 1, "all": members}[level]
 
-    # --- For `SharedEntityStore` --------------------------------------------------------------------------------------
-
-    def is_confirmed(self, edit: EntryId) -> bool:
-        """Whether most nodes have an edit of this node."""
-        return self._count_with(dict([edit])) >= self._needed("majority")
-
-    @property
-    def is_receiving(self) -> bool:
-        """Whether parts of another node's copy arrive."""
-        return self._now() < self._receiving_until
-
-    def is_member(self, uid: int) -> bool:
-        """Whether a node is another member."""
-        return uid in self._others
-
     # --- Other nodes --------------------------------------------------------------------------------------------------
 
     def _update_members(self) -> None:
@@ -621,7 +604,7 @@ class DataService(DataAccess):
 
     def _on_state_part(self, uid: int, message: protocol.StatePart) -> None:
         self._sender = uid
-        self._sending_until = self._receiving_until = self._now() + COMPARE_INTERVAL
+        self._sending_until = self._now() + COMPARE_INTERVAL
         self._replica.receive_part(uid, message)
         if message.versions is not None:
             self._request_rest()
@@ -762,8 +745,6 @@ class ClientRequests:
         if allowed == "none" or (allowed == "read" and isinstance(request, messages.ChangeValue)):
             what = "change" if allowed == "read" else "use"
             raise RequestRefusedError(f"clients cannot {what} shared values here: see AccessSettings.client_data")
-        if (request.change if isinstance(request, messages.ChangeValue) else request).key.startswith(RESERVED):
-            raise RequestRefusedError(f"clients cannot use names that begin with {RESERVED}")
 
     async def _handle(self, request: messages.ValueRequest) -> messages.ReadValue | messages.FollowValue | None:
         """Carry out a request. Returns the request if the client gets a `Delta`."""

@@ -196,7 +196,7 @@ def decode_values(row: int, content: bytes) -> StatePart:
     """Decode a row.
 
     Raises:
-        ProtocolError: a later version has written it, or it is damaged.
+        ProtocolError: it is damaged.
     """
     try:
         _, _, body = state_codec.decode_row(content)

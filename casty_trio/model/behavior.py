@@ -709,10 +709,9 @@ class Behaviors:
             passivation: stops the actors of idle entities, or of too many. By default, none are stopped. It cannot be
                 combined with ``remember_entities``.
             remember_entities: whether entities start again on another node, without a message, when their shard moves or
-                their node crashes. Their ids are kept in the ``store`` of the system. Without a store, all nodes have them
-                in memory, up to 100 000 for each type and host, until the whole cluster stops. An entity is forgotten when
-                it calls ``ctx.passivate()`` or stops by itself; an entity that fails is started again. Use the same value
-                on all nodes.
+                their node crashes. The system needs a ``store``, which keeps their ids; without one, ``spawn`` raises a
+                `UsageError`. An entity is forgotten when it calls ``ctx.passivate()`` or stops by itself; an entity that
+                fails is started again. Use the same value on all nodes.
             allocation: decides which member hosts which shard; `LeastShards` by default. The strategy of the coordinating
                 node counts, the oldest member (with the role), so use the same on all nodes.
             stop_message: message that an entity receives instead of being stopped, when it is passivated, its shard moves,

@@ -156,8 +156,6 @@ class ShardClaim(msgspec.Struct, frozen=True):
 class EntityStore(Protocol):
     """Keeps the ids of one type's remembered entities, but not their states.
 
-    The ids are in the shared data or, if the system has a store, in the store.
-
     Attributes:
         unremembered: how often an entity could not be remembered here, since the type was spawned.
     """

@@ -474,18 +474,6 @@ class TakeOverAdvanced(Event, frozen=True):
     missing: int
 
 
-class RememberingFull(ShardEvent, frozen=True):
-    """With ``remember_entities=True`` and without a store, an entity could not be remembered, because there are too many.
-    Published once for each type on each affected node.
-
-    Attributes:
-        shard: first shard with an entity for which there was no room.
-        most: maximum number of entities of a type that one node remembers.
-    """
-
-    most: int
-
-
 # --- Clients ----------------------------------------------------------------------------------------------------------
 
 

@@ -1,9 +1,7 @@
 """The members of a cluster, in events and in the messages between nodes.
 
-All members have to compute the same hash of their `Member`s (`membership_view.digest`). To add a field to `Member`:
+To add a field to `Member`:
 
-- Add it at the end, with a default. Let `membership_view._digests` leave out the default, because nodes of earlier versions
-  do not know the field. Otherwise, old and new nodes never agree during a rolling upgrade.
 - Set it in `ClusterService.self_node`, and add it to the fixed fields in `membership_view._merge_members`.
 - Clients get a `MemberState` instead (`transport.messages`). `ClientTopology` creates it, and `topology_of` reads it.
 """

@@ -26,9 +26,6 @@ TIMEOUT: Final = 5.0
 LARGEST_AMOUNT: Final = 2**48
 """Counters have 64 bits."""
 
-RESERVED: Final = "$remembered/"
-"""Names that begin with this belong to the ids of remembered entities. Programs cannot use them."""
-
 Level: TypeAlias = int | Literal["local", "majority", "all"]
 """How many nodes have to answer, this one included."""
 
@@ -385,8 +382,6 @@ class _Values:
     def _place(self, name: str) -> tuple[str, str]:
         """Key and field of a value."""
         check_text("name", name)
-        if name.startswith(RESERVED):
-            refuse("name", name, f"a name that does not begin with {RESERVED}")
         return (self._key, name) if self._key else (name, "")
 
 

@@ -96,7 +96,7 @@ class ShardingStatistics(msgspec.Struct, frozen=True):
         dropped: number of messages that were dropped because this buffer was full.
         sent: number of messages that were sent to other nodes.
         strays: number of messages from other nodes for shards that have left this node. They became dead letters.
-        unremembered: how often an entity could not be remembered here, because there were too many or its id was too long.
+        unremembered: how often an entity could not be remembered here, because the store cannot keep its id.
     """
 
     shard_type: str

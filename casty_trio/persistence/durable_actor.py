@@ -255,7 +255,6 @@ class DurableActor:
         slot: ReplySlot | None = self.cell.slot
         ask_id = None if slot is None else slot.ask_id
         if slot is not None and ask_id is not None:
-            slot.durable = True
             if slot.repeated:
                 self.cell.extras.stash.drop_repeated(slot)
             if slot.repeated or (self._answering and format_ask_id(ask_id) in self._answering):

@@ -66,7 +66,6 @@ CLIENT_KINDS: Final = frozenset(
         FrameKind.ENTITY,
         FrameKind.FOLLOW,
         FrameKind.LEAVING,
-        FrameKind.REFRESH,
         FrameKind.SEND,
         FrameKind.SUBSCRIBE,
         FrameKind.TERMINATED,
@@ -93,7 +92,6 @@ class RemoteReplyRef(ReplySlot):
         self.may_call: bool = False
         self.repeated: int = 0
         self.given_id: AskId | None = None
-        self.durable: bool = False
         self.nested: bool = False
         self.callee: ActorView | None = None
         self._asked = asked
@@ -178,7 +176,7 @@ class RemoteReplyRef(ReplySlot):
     def _encode(self, message: Any) -> bytes:
         connection = self.connection
         name, body = connection.codec.encode(message, connection.write_ref)
-        return messages.pack_reply(self.number, name, body, self.durable)
+        return messages.pack_reply(self.number, name, body)
 
     def _close(self) -> None:
         self.closed: bool = True

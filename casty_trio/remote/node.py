@@ -159,6 +159,7 @@ class Node:
             FrameKind.CANCEL: self._on_cancel,
             FrameKind.REPLY: on_reply,
             FrameKind.NACK: self._on_nack,
+            FrameKind.WAIT_QUERY: self.circular_asks.on_query,
             FrameKind.WATCH: lambda connection, body: connection.peer.watches.on_watch(body),
             FrameKind.UNWATCH: lambda connection, body: connection.peer.watches.on_unwatch(body),
             FrameKind.TERMINATED: self._on_terminated,
@@ -358,9 +359,6 @@ class Node:
 
     def _on_nack(self, connection: PeerConnection, body: memoryview) -> None:
         peer, nack = connection.peer, wire.unpack(wire.NackFrame, body)
-        if not nack.ask:  # a `WaitQuery` is sent as a NACK of ask 0
-            self.circular_asks.on_query(connection, body)
-            return
         slot = peer.asks.pop(nack.ask, None)
         if slot is not None:
             repeat_or_fail(slot, wire.nack_error(nack))
@@ -756,7 +754,7 @@ class CircularAskDetector:
                     body = wire.pack(msgspec.structs.replace(query, follows=slot.wire_number, actors=actors))
                     # If the query is not sent, or the paths in it are too long, the asks end at their timeouts.
                     with suppress(LinkClosedError, LinkFullError, MessageTooLargeError):
-                        slot.carrier.connection.link.write(FrameKind.NACK, body)
+                        slot.carrier.connection.link.write(FrameKind.WAIT_QUERY, body)
                 continue
             actor = blocking_actor(slot)
             if actor is None or len(actors) > MAX_CIRCLE or actor in visited:

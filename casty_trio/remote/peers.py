@@ -903,8 +903,6 @@ def on_reply(connection: PeerConnection, body: memoryview) -> None:
         runtime.dead_letter(frame, runtime.dead_letters, f"a late or second reply of {peer.node_id}", late=True)
         return
     slot.carrier = None  # the other node need not be told when the ask ends
-    if frame.durable:
-        slot.durable = True  # the asker may be a client or another node
     try:
         value: Any
         if isinstance(slot, AskSlot):

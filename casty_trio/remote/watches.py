@@ -35,8 +35,7 @@ class IncomingWatch:
 
     Attributes:
         key: the actor, as the other node names it.
-        number: the number of the watch at the other node; 0 if that node has an earlier version, which does not
-            confirm TERMINATED.
+        number: the number of the watch at the other node.
         ref: the actor; None when it has ended.
         failure: the error with which it has failed, if any.
     """
@@ -199,8 +198,6 @@ class RemoteWatches:
     def report_end(self, watch: IncomingWatch) -> None:
         """Send TERMINATED. The watch is kept until the other node confirms this, or repeats the watch."""
         if self._link is not None and self._incoming.get(watch.key) is watch:
-            if not watch.number:
-                del self._incoming[watch.key]
             self._send(FrameKind.TERMINATED, messages.TerminatedFrame(*watch.key, watch.failure))
 
     def forget_incoming(self) -> None:

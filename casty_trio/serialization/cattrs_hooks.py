@@ -390,16 +390,13 @@ class CattrsHooks:
 
     def _record_reader(self, info: TypeInfo) -> Read:
         steps = [(field, self.reader(field.annotation)) for field in info.fields]
-        former_names = {field.name for field in info.fields} - {field.key for field in info.fields}
         is_exception = issubclass(info.cls, BaseException)
 
         def read(record: dict[str, Any]) -> Any:
             arguments, derived = dict[str, Any](), dict[str, Any]()
-            is_former = not former_names.isdisjoint(record)  # written by a version that did not use the new names
             for field, read in steps:
-                key = field.name if is_former else field.key
-                if key in record:
-                    item = read(record[key])
+                if field.key in record:
+                    item = read(record[field.key])
                     if field.derived:
                         derived[field.name] = item
                     else:

@@ -37,35 +37,6 @@ BUILTINS: dict[type, str] = {
 }
 """Classes that every codec knows, and their names."""
 
-_MOVED = (
-    ("envelope", "entity", "ShardEnvelope"),
-    (
-        "client_events",
-        "events",
-        "ClientEvent Connected ContactPointAdded ContactPointRemoved ContactPoints Disconnected MessageDropped",
-    ),
-    (
-        "cluster_events",
-        "events",
-        "ClusterClientEvent ClusterClientUnreachable ClusterClientUp ClusterEvent ClusterState LeaderChanged MemberDowned "
-        "MemberEvent MemberExited MemberJoined MemberLeft MemberRemoved MemberUp MemberWeaklyUp ReachableMember "
-        "TopologySnapshot UnreachableMember",
-    ),
-    (
-        "shard_events",
-        "events",
-        "HandOffAdvanced HandOffFinished HandOffStarted RememberingFull ShardEvent ShardHomeChanged TakeOverAdvanced",
-    ),
-)
-"""Former module, present module and names of classes in ``casty_trio.model`` that have moved."""
-
-FORMER_NAMES: dict[str, str] = {
-    f"casty_trio.model.{module}:{cls}": f"casty_trio.model.{former}:{cls}"
-    for former, module, classes in _MOVED
-    for cls in classes.split()
-}
-"""The wire names that moved classes of this package keep, so that nodes and clients of other versions understand them."""
-
 _named: dict[str, type] = {}
 
 
@@ -150,8 +121,7 @@ def wire_name(cls: type) -> str:
     if origin is not cls:
         return wire_name(origin) + cls.__name__.removeprefix(origin.__name__)
     given: str | None = cls.__dict__.get(_ATTRIBUTE)
-    name = f"{real_module(cls.__module__)}:{cls.__qualname__}" if given is None else given
-    return FORMER_NAMES.get(name, name)
+    return f"{real_module(cls.__module__)}:{cls.__qualname__}" if given is None else given
 
 
 def real_module(module: str) -> str:

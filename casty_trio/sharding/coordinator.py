@@ -45,7 +45,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Set as AbstractSet
-from itertools import chain, repeat, takewhile
+from itertools import takewhile
 from typing import Final, TypeAlias, cast
 
 import msgspec
@@ -431,10 +431,10 @@ class ShardCoordinator:
         if region is not None and message.serial < region.report.serial:
             return
         self._update_region(now, sender, region, message)
-        self._mark_used(now, sender, [shard for shard, _ in message.hosted] if message.used is None else message.used)
+        self._mark_used(now, sender, message.used)
         if self.active:
             self._rebalance_at = min(self._rebalance_at, now + self._settings.rebalance_interval)
-            hosted, handed_off = dict(message.hosted), dict(message.handed_off)
+            hosted, handed_off = dict(message.hosted), {shard for shard, _, _ in message.handed_off}
             for assignment in list(self.assignments.values()):
                 shard = assignment.shard
                 if assignment.number <= message.up_to or region is None:
@@ -478,8 +478,7 @@ class ShardCoordinator:
         for uid, region in self._regions.items():
             report = region.report
             hosted += [(epoch, uid, shard) for shard, epoch in report.hosted]
-            epochs = chain(report.handed_off_epochs, repeat((0, 0, 0)))  # earlier versions do not report them
-            handed_off += [(epoch, uid, *each) for each, epoch in zip(report.handed_off, epochs, strict=False)]
+            handed_off += [(epoch, uid, shard, target) for shard, target, epoch in report.handed_off]
         found: dict[int, tuple[AssignmentPhase, int, int]] = {}  # later epochs replace earlier ones
         for _, owner, shard, target in sorted(handed_off):  # the last owner has the remaining messages
             may_have_run = target not in self._regions or self._regions[target].report.ended

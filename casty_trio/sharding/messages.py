@@ -127,11 +127,11 @@ class RegionReport(msgspec.Struct, array_like=True, frozen=True, tag="r"):
         routes: whether the region sends messages to shards. A member without a region does not.
         hosts: whether the region may be given shards.
         hosted: the shards that run here, with their epochs.
-        handed_off: the shards that the region has handed off or is draining, with the uid of the target. The region does not
-            know whether they run there. The target is 0 if the shard ended with the type, which was spawned again since.
+        handed_off: the shards that the region has handed off or is draining, with the uid of the target and the epoch. The
+            region does not know whether they run there. The target is 0 if the shard ended with the type, which was spawned
+            again since.
         ended: whether the type was stopped on this node, so that it does not take over any shard.
-        handed_off_epochs: the epochs of the shards in `handed_off`, in the same order.
-        used: the shards of which an entity has started here; None from versions that do not report it.
+        used: the shards of which an entity has started here.
     """
 
     term: Term
@@ -140,10 +140,9 @@ class RegionReport(msgspec.Struct, array_like=True, frozen=True, tag="r"):
     routes: bool = False
     hosts: bool = False
     hosted: tuple[tuple[Natural, Epoch], ...] = ()
-    handed_off: tuple[tuple[Natural, Uid], ...] = ()
+    handed_off: tuple[tuple[Natural, Uid, Epoch], ...] = ()
     ended: bool = False
-    handed_off_epochs: tuple[Epoch, ...] = ()
-    used: tuple[Natural, ...] | None = None
+    used: tuple[Natural, ...] = ()
 
 
 class RejectRegion(msgspec.Struct, array_like=True, frozen=True, tag="x"):
@@ -163,8 +162,7 @@ class ShardAssignments(msgspec.Struct, array_like=True, frozen=True, tag="p"):
         assignments: the assignments.
         regions: the uids of all nodes that send messages to shards.
         has_hosts: whether any region may be given shards.
-        settled: 0 while shards may still move; later the up number of the youngest member that was taken into account. None
-            from versions that do not report it.
+        settled: 0 while shards may still move; later the up number of the youngest member that was taken into account.
         others: the uids of the members that are not in `regions`.
     """
 
@@ -175,7 +173,7 @@ class ShardAssignments(msgspec.Struct, array_like=True, frozen=True, tag="p"):
     assignments: tuple[Assignment, ...] = ()
     regions: tuple[Uid, ...] = ()
     has_hosts: bool = False
-    settled: Natural | None = None
+    settled: Natural = 0
     others: tuple[Uid, ...] = ()
 
 
@@ -216,13 +214,13 @@ class ShardTypeMessage(msgspec.Struct, array_like=True, frozen=True):
     Attributes:
         shard_type: the name of the type.
         message: the message.
-        remembers: whether the sender remembers the entities of the type. Earlier versions also send False.
+        remembers: whether the sender remembers the entities of the type.
         durable: whether the sender knows that the entities are durable.
     """
 
     shard_type: Name
     message: RegionMessage
-    remembers: bool | None = None
+    remembers: bool = False
     durable: bool = False
 
 

@@ -238,7 +238,7 @@ class RegionAssignments:
         self.routes: list[int] = [0] * num_shards
         self.term: Term = (0, 0)
         self.has_hosts: bool = False
-        self.settled: float = 0
+        self.settled: int = 0
         self._coordinator = 0
         self.has_assignments: bool = False
         self._open = True  # whether the type runs here; it may have been stopped or rejected
@@ -509,9 +509,8 @@ class RegionAssignments:
             routes=not self.is_rejected,
             hosts=self.hosts,
             hosted=tuple((shard, own.epoch) for shard, own in hosted),
-            handed_off=tuple((shard, target) for shard, target, _ in handed_off),
+            handed_off=tuple(handed_off),
             ended=not self._open,
-            handed_off_epochs=tuple(epoch for _, _, epoch in handed_off),
             used=tuple(shard for shard, own in hosted if own.used),
         )
         self._send(self.term[1], report)
@@ -530,7 +529,7 @@ class RegionAssignments:
         self._in_use = self._in_use or self._open
         self.has_hosts = message.has_hosts
         self._confirmed_report = max(self._confirmed_report, message.last_report)
-        self.settled = math.inf if message.settled is None else message.settled
+        self.settled = message.settled
         if message.base <= self._up_to:
             self._regions = message.regions
             self._members_at_coordinator = frozenset((*message.regions, *message.others))

@@ -1,11 +1,9 @@
 """Remembered entities: they start again, without a message, on the node that gets their shard.
 
-`RememberedEntities` connects the entities of a type with an `EntityStore`, which keeps their ids. If the system has a
-``store=``, the ids are in its database (`DurableEntityStore`), and survive a restart of the whole cluster. Otherwise, all
-nodes have the ids in memory (`SharedEntityStore`).
+`RememberedEntities` connects the entities of a type with an `EntityStore`, which keeps their ids. The ids are in the store
+of the system (`DurableEntityStore`), so they survive a restart of the whole cluster.
 
-- The id of an entity is stored before its actor starts. If the other nodes do not confirm the id in time,
-  `SharedEntityStore` gives up, and the actor starts nevertheless.
+- The id of an entity is stored before its actor starts.
 - An entity that is passivated or stops by itself is forgotten. If its shard is moving, it starts once more on the new node.
   An entity that fails starts again after a while.
 - The coordinator assigns all shards to nodes, also those without messages. A node that gets a shard claims it in the store,

@@ -191,7 +191,7 @@ class NodeContext:
         # A node that was declared down must not report that it hosts nothing, because its entities may still be stopping.
         connection = self.cluster.connection_to(uid) if self.members else None
         if connection is not None:
-            remembers = shard_type in self.remembered_types or None
+            remembers = shard_type in self.remembered_types
             frame = ShardTypeMessage(shard_type, message, remembers, shard_type in self.durable_types)
             kinds = FrameKind.SHARDS, FrameKind.PLACEMENT
             self.cluster.write_control(connection, kinds, wire.pack(frame), f"the shards of {shard_type!r}")

@@ -239,11 +239,12 @@ class ShardingService:
         if name is None:
             raise UsageError("a sharded type needs a name: clients and other nodes call it by that")
         self._register_messages(sharded, name)
-        cell_type = DaemonCell if isinstance(sharded, Daemons) else RegionCell
-        cell = self._runtime.spawn_cell(Behaviors.ignore(), name, cell_type)  # the entities get all messages
         store: EntityStore | None = DaemonIds(sharded.num_shards) if isinstance(sharded, Daemons) else None
         if sharded.remember_entities:
             store = self._create_entity_store(name, sharded.num_shards)
+        cell_type = DaemonCell if isinstance(sharded, Daemons) else RegionCell
+        cell = self._runtime.spawn_cell(Behaviors.ignore(), name, cell_type)  # the entities get all messages
+        if sharded.remember_entities:
             self._node.remembered_types.add(name)
         region = Region(self._node, sharded, cell, store, self._region_for)
         coordinator = self._coordinators.get(name)

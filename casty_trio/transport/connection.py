@@ -90,13 +90,14 @@ ROOM: Final = {
     FrameKind.REPLY: REPLIES,
     FrameKind.NACK: RESERVED,
     FrameKind.CANCEL: RESERVED,
+    FrameKind.WAIT_QUERY: RESERVED,
     FrameKind.FORWARDED_MESSAGE: 2,  # less than for replies, because a shard may leave many messages
     FrameKind.SERVICES: 2,
     FrameKind.TOPICS: 2,
     FrameKind.FOLLOW: 2,
     FrameKind.FOLLOWING: 2,
     FrameKind.STATE: 2,
-    FrameKind.DATA: 3,  # more than for forwarded messages: entities wait until their ids are in the shared data
+    FrameKind.DATA: 3,  # more than for forwarded messages: callers wait for the confirmation of their changes
     FrameKind.PLACEMENT: RESERVED,
     FrameKind.FLUSH_MARKER: RESERVED,
     FrameKind.HAND_OFF_COMPLETE: RESERVED,

@@ -32,7 +32,7 @@ class FrameKind:
 
     They are plain integers, because they are compared for each message. To add a kind:
 
-    - Give it a new number here. A peer of an earlier version ends the connection when it gets an unknown kind.
+    - Give it a new number here, and raise `PROTOCOL_VERSION`. An unknown kind ends the connection.
     - Define its body in `transport.messages`, or next to the service that handles it.
     - Add a handler to `Node.handlers`, and the kind to `CLIENT_KINDS` if clients send it.
     - If clients receive it, handle it in `ClientParts.on_frame`.
@@ -54,7 +54,7 @@ class FrameKind:
     MEMBERSHIP = 14
     SHARDS = 15
     DELIVERED = 16
-    REFRESH = 19  # only earlier versions of clients send it
+    WAIT_QUERY = 17
 
     ENTITY = 32
     ACTOR = 33
@@ -64,7 +64,6 @@ class FrameKind:
     WATCH = 37
     UNWATCH = 38
     VIEW = 39
-    BARRIER = 40  # only earlier versions of nodes send it
     PLACEMENT = 41
     FLUSH_MARKER = 42
     FORWARDED_MESSAGE = 43
@@ -76,7 +75,6 @@ class FrameKind:
     LISTINGS = 49
     LEAVING = 51
     SINGLETON = 54
-    KEEPING = 57  # only earlier versions of nodes send it
     DATA = 58
     FOLLOW = 64
     FOLLOWING = 65
@@ -178,9 +176,9 @@ class FrameReader:
         offset, last, append = 0, end - HEADER_SIZE, frames.append
         while offset <= last:
             length, kind = unpack_header(received, offset)
-            stop = offset + length + 4
+            stop = offset + LENGTH_SIZE + length
             if kind in plain and length and length <= max_frame and stop <= end:
-                append((kind, view[offset + 5 : stop]))  # numbers instead of names, because constants are faster
+                append((kind, view[offset + HEADER_SIZE : stop]))
             else:  # rare: an error, an incomplete or split frame, or a kind of the session
                 if not self._allows(length, kind):
                     return frames

@@ -1,7 +1,6 @@
 """Bodies of the frames after the handshake: messages that nodes and clients exchange. Pure.
 
-Bodies are arrays on the wire, so later versions can add fields at the end, and earlier ones ignore them. Several bodies have
-these fields:
+Bodies are arrays on the wire. Several bodies have these fields:
 
 - ``ask``: a number that the asking side chooses; 0 for a message without an ask.
 - ``budget``: the seconds that the asker still waits; None without a limit.
@@ -222,16 +221,11 @@ class DataRequest(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ReplyFrame(msgspec.Struct, array_like=True, frozen=True):
-    """The reply to an ask of the receiving side.
-
-    Attributes:
-        durable: whether a durable entity has replied. Clients of earlier versions need it to repeat asks.
-    """
+    """The reply to an ask of the receiving side."""
 
     ask: int
     name: str
     body: msgspec.Raw
-    durable: bool = False
 
 
 class NackFrame(msgspec.Struct, array_like=True, frozen=True):
@@ -245,20 +239,14 @@ class NackFrame(msgspec.Struct, array_like=True, frozen=True):
 class WaitQuery(msgspec.Struct, array_like=True, frozen=True):
     """Searches for a circle of asks: does the actor with this ask wait for the actor that began the search?
 
-    It travels as a `NackFrame` of ask 0, so nodes of earlier versions ignore it.
-
     Attributes:
-        ask: 0. The first three fields are those of a `NackFrame`.
         follows: the number of an ask that the sender has sent to the receiver.
         uid: the uid of the node that began the search.
-        number: the number of the ask with which that node began the search; earlier versions number their searches instead.
+        number: the number of the ask with which that node began the search.
         actors: the paths of the actors so far, each of which waits for the next one; for the error text.
         urgent: whether the search marks all asks on its way as urgent, instead of looking for a circle.
     """
 
-    ask: int = 0
-    code: str = "waits"
-    reason: str = ""
     follows: int = 0
     uid: int = 0
     number: int = 0
@@ -348,12 +336,12 @@ class WatchFrame(msgspec.Struct, array_like=True, frozen=True):
     """The body of WATCH, which requests a `TerminatedFrame` at the end of an actor, and of UNWATCH, which ends the request.
 
     Incarnation 0 matches the present actor at the path. A watch that is requested again on a new connection keeps its
-    number.
+    number. UNWATCH needs no number.
     """
 
     path: str
     incarnation: int
-    number: int = 0  # earlier versions do not send it
+    number: int = 0
 
 
 class TerminatedFrame(msgspec.Struct, array_like=True, frozen=True):
@@ -509,11 +497,9 @@ def pack_failure(ask: int, target: tuple[str, int], error: Exception, uid: int =
     return pack_actor(0, None, target, FAILED, nack(ask, error), uid)
 
 
-def pack_reply(ask: int, name: str, body: bytes, durable: bool = False) -> bytes:
+def pack_reply(ask: int, name: str, body: bytes) -> bytes:
     """Encode a `ReplyFrame`."""
-    if durable:
-        return pack((ask, name, raw(body), True))
-    return pack((ask, name, raw(body)))  # a tuple takes half the time of a `ReplyFrame`
+    return pack(ReplyFrame(ask, name, raw(body)))
 
 
 def pack_entity(

@@ -6,8 +6,8 @@ the returned frames, and checks `state`: in `READY`, the session is connected to
 sent. With TLS, `open_link` encrypts the connection before HELLO.
 
     dialer                        acceptor
-      | -- HELLO(offer) ------------> |      versions, system, role, uid, nonce
-      | <---- WELCOME(offer, proof) - |      one version; proof over both offers
+      | -- HELLO(offer) ------------> |      version, system, role, uid, nonce
+      | <---- WELCOME(offer, proof) - |      proof over both offers
       | -- CONFIRM(proof) ----------> |      the dialer proves, and is admitted
       | <------------------- READY -- |      messages may flow (either side may REFUSE instead)
 
@@ -16,7 +16,7 @@ offer of an authenticated peer.
 
 All values in the handshake come from unauthenticated peers. Types, sizes and ranges are checked by decoding, and texts are
 escaped and cut before they reach a log. `open_link` limits the time of a handshake, and `AdmissionControl` the number of
-unfinished handshakes. Later versions may add fields at the end of a struct, and earlier ones ignore them.
+unfinished handshakes.
 
 If two nodes dial each other at the same time, `CrossingDials` decides which connection they keep.
 """
@@ -52,7 +52,9 @@ from casty_trio.transport.frames import (
 )
 from casty_trio.transport.messages import unpack
 
-PROTOCOL_VERSIONS: Final = (1,)
+PROTOCOL_VERSION: Final = 1
+"""Both ends must have the same version of the protocol."""
+
 NONCE_SIZE: Final = 32
 
 PERMANENT: Final = frozenset({"version", "system", "self", "role", "receptionist", "authentication"})
@@ -70,7 +72,6 @@ Side = Literal["dialer", "acceptor"]
 _Name = Annotated[str, Meta(min_length=1, max_length=255)]
 _Size = Annotated[int, Meta(ge=1024, le=2**31)]
 _Proof = Annotated[bytes, Meta(max_length=1024)]
-_Versions = Annotated[tuple[Annotated[int, Meta(ge=1, le=2**31)], ...], Meta(min_length=1, max_length=16)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,8 +99,8 @@ class Identity:
     cluster: int = 0
 
 
-FIRST_PROVED_UID: Final = 2**62
-"""Clients have to prove uids from here on. Nodes, and clients of earlier versions, have smaller ones."""
+FIRST_CLIENT_UID: Final = 2**62
+"""The smallest uid of a client. Nodes have smaller ones."""
 
 
 def uid_of(secret: bytes) -> int:
@@ -112,11 +113,11 @@ def uid_of(secret: bytes) -> int:
     within hours.
     """
     digest = pbkdf2_hmac("sha256", secret, b"casty_trio uid of a client", iterations=1000)
-    return FIRST_PROVED_UID | int.from_bytes(digest[:8], "big") >> 2
+    return FIRST_CLIENT_UID | int.from_bytes(digest[:8], "big") >> 2
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True):
-    """The body of HELLO, and a part of WELCOME, where ``versions`` has only the selected version.
+    """The body of HELLO, and a part of WELCOME.
 
     ``dial``, ``seen_uid`` and ``seen`` are for `CrossingDials`.
 
@@ -130,7 +131,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
         cluster: the id of the sender's cluster, or 0. Clients use it to recognize strangers.
     """
 
-    versions: _Versions
+    version: int
     system: _Name
     role: _Name
     node_id: _Name
@@ -177,8 +178,8 @@ class HandshakeRefusal(msgspec.Struct, frozen=True, array_like=True):
     reason: str
 
 
-class _OnlyVersions(msgspec.Struct, frozen=True, array_like=True):
-    versions: _Versions
+class _OnlyVersion(msgspec.Struct, frozen=True, array_like=True):
+    version: int
 
 
 class Authenticator:
@@ -199,7 +200,7 @@ class Authenticator:
         return True
 
 
-_unpack_versions: Final[StrictDecoder[_OnlyVersions]] = strict_decoder(_OnlyVersions, "an offer")
+_unpack_version: Final[StrictDecoder[_OnlyVersion]] = strict_decoder(_OnlyVersion, "an offer")
 _unpack_offer: Final[StrictDecoder[Offer]] = strict_decoder(Offer, "an offer")
 
 
@@ -209,15 +210,16 @@ def _transcript_of(hello: bytes, welcome: bytes) -> bytes:
 
 
 def _decode_offer(body: bytes) -> Offer:
-    """Decode an offer. The versions are checked first, because later versions may have other fields.
+    """Decode an offer. The version is checked first, because another version may have other fields.
 
     Raises:
         HandshakeError: with code ``"version"``.
         ProtocolError: it is malformed.
     """
-    theirs = _unpack_versions(body).versions
-    if not set(theirs) & set(PROTOCOL_VERSIONS):
-        raise HandshakeError("version", f"the peer speaks {list(theirs)}, this end {list(PROTOCOL_VERSIONS)}")
+    version = _unpack_version(body).version
+    if version != PROTOCOL_VERSION:
+        versions = f"one end has version {version} of the protocol, and the other {PROTOCOL_VERSION}"
+        raise HandshakeError("version", f"{versions}: install the same version of casty_trio on both")
     return _unpack_offer(body)
 
 
@@ -438,7 +440,7 @@ class Session:
         self._outbox = bytearray()
         self._reader: FrameReader | None = None  # set while messages can arrive
         if dialer:
-            self._hello = self._offer(PROTOCOL_VERSIONS)
+            self._hello = self._offer()
             self._put(FrameKind.HELLO, self._hello)
 
     def __repr__(self) -> str:
@@ -587,17 +589,14 @@ class Session:
             self.max_message = min(self.limits.max_message, self._candidate.max_message)
 
     def _on_hello(self, body: bytes) -> None:
-        self._candidate = offer = self._checked(_decode_offer(body))
-        welcome = self._offer((max(set(PROTOCOL_VERSIONS) & set(offer.versions)),))
+        self._candidate = self._checked(_decode_offer(body))
+        welcome = self._offer()
         self._transcript = _transcript_of(body, welcome)
         proof = self._authenticator.prove(self._transcript, self._side)
         self._put(FrameKind.WELCOME, encode(Welcome(msgspec.Raw(welcome), proof)))
 
     def _on_welcome(self, welcome: Welcome) -> None:
-        offer = self._checked(_decode_offer(bytes(welcome.offer)))
-        if len(offer.versions) != 1:
-            raise HandshakeError("protocol", "a WELCOME has to choose one version")
-        self._candidate = offer
+        self._candidate = self._checked(_decode_offer(bytes(welcome.offer)))
         self._transcript = _transcript_of(self._hello, bytes(welcome.offer))
         self._admit_peer(welcome.proof)
         proof = self._authenticator.prove(self._transcript, self._side)
@@ -624,7 +623,7 @@ class Session:
             raise HandshakeError("authentication", f"the peer did not prove that it may connect: {remedy}")
         offer = self._candidate
         assert offer is not None  # the transcript contains it
-        if offer.role == "client" and offer.uid >= FIRST_PROVED_UID and offer.uid != uid_of(uid_secret):
+        if offer.role == "client" and offer.uid != uid_of(uid_secret):
             raise HandshakeError("authentication", f"the client did not prove that uid {offer.uid} is its own")
         refusal = self._admit(offer) if self._admit is not None else None
         if refusal is not None:
@@ -632,10 +631,10 @@ class Session:
 
     # --- small steps -----------------------------------------------------------------------------------------------
 
-    def _offer(self, versions: tuple[int, ...]) -> bytes:
+    def _offer(self) -> bytes:
         me, limits = self.identity, self.limits  # the secret follows in CONFIRM, when the peer has proved that it is a node
         names = (me.system, me.role, me.node_id, me.uid, me.host, me.port)
-        offer = Offer(versions, *names, self._nonce, limits.max_frame, limits.max_message, *astuple(self.dial))
+        offer = Offer(PROTOCOL_VERSION, *names, self._nonce, limits.max_frame, limits.max_message, *astuple(self.dial))
         return encode(replace(offer, cluster=me.cluster))
 
     def _put(self, kind: int, body: bytes) -> None:

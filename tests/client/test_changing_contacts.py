@@ -584,21 +584,6 @@ def test_client_with_a_full_connection_gets_the_newest_topology_when_there_is_ro
     cluster(program, size=1)
 
 
-def test_nodes_ignore_frames_that_only_earlier_versions_send() -> None:
-    """Clients and nodes are updated one after the other."""
-
-    async def program(sim: Simulation, hosts: list[Host], client: ClusterClient) -> None:
-        assert client._parts.contact.link is not None
-        client._parts.contact.link.write_control(19, bytes(8))
-        [connection] = [each for each in node_of(hosts[0].node).connections if each.peer is not None]
-        connection.link.write(57, b"anything")
-        await trio.sleep(1)
-        assert client.statistics().connections == 1
-        assert connection.link.reason == ""
-
-    cluster(program, size=2)
-
-
 def test_silent_client_hardly_delays_a_leaving_node() -> None:
     """For example a laptop that has just been closed."""
 

@@ -71,13 +71,6 @@ def test_c1_equal_views_have_equal_bytes_and_digests(a: MembershipView, b: Membe
     assert (digest(one), fingerprint(one)) == (digest(other), fingerprint(other))
 
 
-def test_c1_digest_is_the_same_as_in_earlier_versions() -> None:
-    """Otherwise, old and new nodes never agree during a rolling upgrade. See `casty_trio.model.member` for new fields."""
-    member = Member(1, "10.0.0.1", 25_520, "node-1", ("web",), MemberStatus.UP, 1, 2)
-    view = MembershipView(7, (member, make_member(2))).with_observation(1, [(2, 0)])
-    assert (digest(view), fingerprint(view)) == (64938986871654205, 28403321246810757)
-
-
 @given(views(), views())
 def test_c4_removed_member_never_returns(a: MembershipView, b: MembershipView) -> None:
     result = merge(a, b)

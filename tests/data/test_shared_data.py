@@ -626,7 +626,6 @@ def test_value_too_large_for_a_joining_node_is_logged(caplog: pytest.LogCaptureF
             data = services_of(nodes.systems["n2"]).data
             with pytest.raises(NotEnoughNodesError):
                 await data.catch_up("majority", 5.0)
-            assert not data.is_receiving  # otherwise, remembered entities would wait for ever
             with pytest.raises(NotEnoughNodesError, match="n2 has not received all shared values in time"):
                 await nodes.systems["n2"].data.flag("on").switch(False)
             assert nodes.agreed("n1", "n2")

@@ -28,13 +28,14 @@ from casty_trio.transport import messages as wire
 from casty_trio.transport.frames import Frame, FrameKind, FrameReader
 from casty_trio.transport.session import HANDSHAKING, REFUSALS, Identity, Session, SessionState, SharedSecret
 from tests.serialization.test_codec_laws import CODEC, MESSAGES, FakeRef
+from tests.transport.sessions import client_identity
 
 CORPUS: Final = Path(__file__).with_name("corpus")
 
 MAX_FRAME, MAX_MESSAGE = 1024, 4096
 LIMITS = LinkSettings(max_frame=MAX_FRAME, max_message=MAX_MESSAGE, queue=MAX_MESSAGE)
 SECRET, OTHER_SECRET = SharedSecret(bytes(range(32))), SharedSecret(bytes(range(32, 64)))
-NODE, CLIENT = Identity("shop", "node", "me", 1), Identity("shop", "client", "you", 2)
+NODE, CLIENT = Identity("shop", "node", "me", 1), client_identity("shop", "you", 2)
 BODIES = (
     wire.EntityFrame,
     wire.ActorFrame,

@@ -8,8 +8,8 @@ import trio
 import trio.testing
 
 from casty_trio import ActorSystem, MemoryStore
-from casty_trio.data.entity_store import DurableEntityStore
 from casty_trio.model.entity import ShardClaim
+from casty_trio.persistence.entity_store import DurableEntityStore
 from casty_trio.persistence.service import PersistenceService
 from casty_trio.persistence.store_calls import BatchedCalls
 from tests.internals import runtime_of

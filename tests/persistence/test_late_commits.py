@@ -9,10 +9,10 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from casty_trio import ActorSystem, MemoryStore
-from casty_trio.data.entity_store import DurableEntityStore
 from casty_trio.data.storage import StoredRows
 from casty_trio.errors import StaleOwnerError
 from casty_trio.model.entity import ShardClaim
+from casty_trio.persistence.entity_store import DurableEntityStore
 from casty_trio.persistence.service import PersistenceService
 from casty_trio.persistence.store import StateCommit
 from casty_trio.persistence.store_calls import StoreCalls

@@ -11,9 +11,9 @@ from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
 from casty_trio.actors.mailbox import MESSAGES_WAITING
-from casty_trio.data.entity_store import DurableEntityStore
 from casty_trio.errors import StoreUnavailableError
 from casty_trio.model.entity import ShardClaim
+from casty_trio.persistence.entity_store import DurableEntityStore
 from casty_trio.persistence.store import StoredEvent, StoredMessage
 from casty_trio.stores import StateClaim, StateCommit, StoredState
 from tests.internals import runtime_of

@@ -897,8 +897,6 @@ def test_wrongly_addressed_message_raises_in_the_handler() -> None:
 
 
 def test_node_ignores_a_stored_message_without_an_entity_id() -> None:
-    """An earlier version of the node may have stored it."""
-
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(lambda ctx, texts, message: (*texts, message)))
         claim = StateClaim("diary", "bob", 1)

@@ -299,8 +299,8 @@ def test_reconnected_client_is_up_until_its_newest_connection_ends() -> None:
     """Its node may notice the end of the old connection only later."""
 
     async def scenario(sim: Simulation) -> None:
-        async with make_node(sim) as node, node.events(ClusterClientEvent) as events, linked(sim, uid=5) as new:
-            async with linked(sim, uid=5) as old:
+        async with make_node(sim) as node, node.events(ClusterClientEvent) as events, linked(sim, number=5) as new:
+            async with linked(sim, number=5) as old:
                 for link in (old, new):
                     link.write_control(FrameKind.SUBSCRIBE, b"")
                     await trio.sleep(1)

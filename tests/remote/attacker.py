@@ -15,8 +15,9 @@ import msgspec
 from casty_trio.serialization.refs import pack_reply
 from casty_trio.settings import LinkSettings
 from casty_trio.transport.frames import FrameKind, pack_header
-from casty_trio.transport.session import Identity, Session, SessionState
+from casty_trio.transport.session import Session, SessionState
 from tests.sim.shop import NAME
+from tests.transport.sessions import client_identity
 
 SECONDS = 6.0
 """Duration of the slow attacks. It exceeds the handshake time-out."""
@@ -30,7 +31,7 @@ def dial(port: int) -> socket.socket:
 
 def connect(port: int, node_id: str) -> socket.socket:
     """Open a connection and complete the handshake."""
-    session = Session(Identity(NAME, "client", node_id, 4_711), dialer=True, nonce=bytes(32), limits=LinkSettings())
+    session = Session(client_identity(NAME, node_id, 4_711), dialer=True, nonce=bytes(32), limits=LinkSettings())
     connection = dial(port)
     connection.sendall(session.data_to_send())
     while session.state is not SessionState.READY:
@@ -75,7 +76,7 @@ def oversized_frames(port: int) -> None:
 
 def slow_handshakes(port: int) -> None:
     """Send one byte of a handshake per second, on many connections."""
-    hello = Session(Identity(NAME, "client", "slow", 5), dialer=True, nonce=bytes(32), limits=LinkSettings()).data_to_send()
+    hello = Session(client_identity(NAME, "slow", 5), dialer=True, nonce=bytes(32), limits=LinkSettings()).data_to_send()
     connections = [dial(port) for _ in range(40)]
     for byte in hello[: int(SECONDS)]:
         for connection in connections:

@@ -12,10 +12,11 @@ from anyio.abc import ByteStream
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation
 from casty_trio.transport.connection import Link, open_link
-from casty_trio.transport.session import Identity, Session
+from casty_trio.transport.session import Session
 from tests.sim.shop import NAME, PORT
+from tests.transport.sessions import client_identity
 
-UIDS = iter(range(1_000, 1_000_000))
+NUMBERS = iter(range(1_000, 1_000_000))
 
 
 async def dial(sim: Simulation, name: str = "stranger") -> ByteStream:
@@ -29,11 +30,11 @@ async def linked(
     name: str = "stranger",
     *,
     on_frame: Callable[[int, memoryview], object] = lambda kind, body: None,
-    uid: int = 0,
+    number: int = 0,
     limits: LinkSettings | None = None,
 ) -> AsyncIterator[Link]:
-    """Open a client's link to the node, and run it during the block. By default, the client gets a new uid."""
-    identity = Identity(NAME, "client", name, uid or next(UIDS))
+    """Open a client's link to the node, and run it during the block. Only links with the same number have one uid."""
+    identity = client_identity(NAME, name, number or next(NUMBERS))
     stream = await dial(sim, name)
     link = await open_link(stream, Session(identity, dialer=True, nonce=bytes(32), limits=limits or LinkSettings()))
     ended = _end_events[link] = trio.Event()

@@ -21,10 +21,11 @@ from casty_trio.testing import Conditions, Simulation, simulate
 from casty_trio.transport.connection import open_link
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import CancelFrame, pack
-from casty_trio.transport.session import Identity, Offer, Session
+from casty_trio.transport.session import Offer, Session
 from tests.internals import node_of
 from tests.remote.bad_peers import dial, linked
 from tests.sim.shop import NAME, PORT, Fill, GetAll, Ignore, Put, carts_of, entity_request, make_client, make_node, open_shop
+from tests.transport.sessions import client_identity
 
 
 def with_node(program: Callable[[Simulation, ClusteredActorSystem], Awaitable[None]], **limits: Any) -> None:
@@ -187,7 +188,7 @@ def test_unknown_refusal_codes_share_one_counter() -> None:
             def refuse(peer: Offer, code: str = f"made-up-{number}") -> HandshakeError:
                 return HandshakeError(code, "for no reason")
 
-            me = Identity(NAME, "client", "rude", 900 + number)
+            me = client_identity(NAME, "rude", 900 + number)
             session = Session(me, dialer=True, nonce=bytes(32), limits=LinkSettings(), admit=refuse)
             with pytest.raises(HandshakeError):
                 await open_link(await dial(sim), session)

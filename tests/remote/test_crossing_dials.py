@@ -16,9 +16,7 @@ LOW, OWN, HIGH = 1, 2, 3
 
 
 def hello(uid: int, dial: Dial) -> Offer:
-    return Offer(
-        (1,), "shop", "node", "other", uid, "other", 1, bytes(32), 1024, 1024, dial.number, dial.seen_uid, dial.seen
-    )
+    return Offer(1, "shop", "node", "other", uid, "other", 1, bytes(32), 1024, 1024, dial.number, dial.seen_uid, dial.seen)
 
 
 def is_crossing(refusal: HandshakeError | None) -> bool:

@@ -20,7 +20,7 @@ from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from casty_trio.transport.connection import open_link
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.session import Identity, Session
+from casty_trio.transport.session import Session
 from tests.internals import node_of
 from tests.remote.bad_peers import dial
 from tests.run_program import run_program
@@ -42,6 +42,7 @@ from tests.sim.shop import (
     running_tasks,
 )
 from tests.sim.steps import assert_nothing_is_left
+from tests.transport.sessions import client_identity
 
 
 def local_node(port: int = 0, **settings: Any) -> ClusteredActorSystem:
@@ -281,7 +282,7 @@ def test_client_that_reads_nothing_delays_the_shutdown_only_shortly() -> None:
             host = Host(sim, nursery)
             await host.start()
             stream = await dial(sim)
-            session = Session(Identity(NAME, "client", "deaf", 78), dialer=True, nonce=bytes(32), limits=LinkSettings())
+            session = Session(client_identity(NAME, "deaf", 78), dialer=True, nonce=bytes(32), limits=LinkSettings())
             await open_link(stream, session)  # never run, so it reads nothing
             [connection] = node_of(host.node).connections
             for _ in range(20):

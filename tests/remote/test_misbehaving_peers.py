@@ -26,7 +26,7 @@ from casty_trio.transport.messages import pack_actor
 from casty_trio.transport.session import Identity, Session
 from tests.internals import node_of, runtime_of
 from tests.remote.bad_peers import dial, ended, linked
-from tests.remote.nodes import Hand, running_nodes, sink, until, uri, watcher
+from tests.remote.nodes import Hand, running_nodes, until, uri, watcher
 from tests.sim.shop import (
     NAME,
     PORT,
@@ -44,6 +44,7 @@ from tests.sim.shop import (
     open_shop,
     request,
 )
+from tests.transport.sessions import client_identity
 
 Program = Callable[[Simulation, ClusteredActorSystem, ClusterClient, Carts], Awaitable[None]]
 
@@ -127,7 +128,7 @@ def test_slow_and_silent_connections_end_at_the_handshake_deadline() -> None:
 
     async def program(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, carts: Carts) -> None:
         before = trio.current_time()
-        session = Session(Identity(NAME, "client", "slow", 5), dialer=True, nonce=bytes(32), limits=LinkSettings())
+        session = Session(client_identity(NAME, "slow", 5), dialer=True, nonce=bytes(32), limits=LinkSettings())
         hello = session.data_to_send()
         assert len(hello) > 30
 
@@ -247,7 +248,7 @@ def test_peer_that_does_not_read_the_goodbye_is_closed_in_time() -> None:
 
     async def program(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, carts: Carts) -> None:
         stream = await dial(sim)
-        session = Session(Identity(NAME, "client", "deaf", 78), dialer=True, nonce=bytes(32), limits=LinkSettings())
+        session = Session(client_identity(NAME, "deaf", 78), dialer=True, nonce=bytes(32), limits=LinkSettings())
         await open_link(stream, session)
         [piece] = session.frame(FrameKind.ENTITY, b"")
         await stream.send(piece)
@@ -364,38 +365,14 @@ def test_client_cannot_reply_to_the_ask_of_a_node() -> None:
     simulate(scenario, 1)
 
 
-def test_client_with_the_uid_of_a_node_gives_nobody_access_to_the_actors_of_that_node() -> None:
-    """W2: the entity still has a ref to the client's actor when the client is gone."""
-
-    async def scenario(sim: Simulation) -> None:
-        async with running_nodes(sim) as [one, two]:
-            received, sent_refs = list[Any](), list[Hand]()
-            private = two.spawn(sink(received), "private")
-            one.spawn(Behaviors.sharded(lambda _: sink(sent_refs), num_shards=SHARDS), "refs")
-            one.resolve(private.address).tell("from the node")
-            await until(lambda: received)
-            uid = runtime_of(two).uid
-            async with linked(sim, uid=uid) as link:
-                address = msgspec.msgpack.Ext(refs.ADDRESS, pack((NAME, "/private", None, None, uid, 0)))
-                body = pack((0, None, "refs", SHARDS, "b", "tests.remote.nodes:Hand", {"ref": address}))
-                link.write(FrameKind.ENTITY, body)
-                await until(lambda: sent_refs)
-            await trio.sleep(1)
-            [message] = sent_refs
-            message.ref.tell("from the entity")
-            await trio.sleep(1)
-            assert received == ["from the node"]
-
-    simulate(scenario, 1)
-
-
-def test_client_cannot_connect_with_the_uid_of_another_client() -> None:
+def test_client_cannot_connect_with_the_uid_of_another_client_or_node() -> None:
     """K7: the node would send it the messages for the actors of the other one."""
 
     async def program(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, carts: Carts) -> None:
-        with pytest.raises(HandshakeError, match="did not prove"):
-            async with linked(sim, uid=client._parts.runtime.identity.uid):
-                pass
+        for uid in (client._parts.runtime.identity.uid, runtime_of(node).uid + 1):
+            session = Session(Identity(NAME, "client", "thief", uid), dialer=True, nonce=bytes(32), limits=LinkSettings())
+            with pytest.raises(HandshakeError, match="did not prove"):
+                await open_link(await dial(sim), session)
 
     with_busy_client(program)
 
@@ -406,11 +383,13 @@ def test_client_whose_watched_actor_has_a_path_above_its_limit_does_not_end_the_
     async def program(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, carts: Carts) -> None:
         received = list[Any]()
         node.spawn(Behaviors.sharded(lambda _: watcher(received), num_shards=10), "watchers")
-        async with linked(sim, uid=78) as link:
-            address = msgspec.msgpack.Ext(refs.ADDRESS, pack((NAME, "/" + "x" * 2_000, None, None, 78, 1)))
+        async with linked(sim, number=78) as link:
+            address = msgspec.msgpack.Ext(
+                refs.ADDRESS, pack((NAME, "/" + "x" * 2_000, None, None, link.session.identity.uid, 1))
+            )
             link.write(FrameKind.ENTITY, pack((0, None, "watchers", 10, "b", "tests.remote.nodes:Hand", {"ref": address})))
             await trio.sleep(1)
-            async with linked(sim, uid=78, limits=LinkSettings(max_frame=1024, max_message=1024)):
+            async with linked(sim, number=78, limits=LinkSettings(max_frame=1024, max_message=1024)):
                 await trio.sleep(1)
         await until(lambda: received)  # the watch ends with the client
 
@@ -454,7 +433,7 @@ def test_client_that_stops_reading_is_disconnected() -> None:
     async def program(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, carts: Any) -> None:
         sim.network.set_conditions(Conditions(window=4_096), between=("node-1", "stranger"))
         stream = await dial(sim)
-        session = Session(Identity(NAME, "client", "deaf", 78), dialer=True, nonce=bytes(32), limits=LinkSettings())
+        session = Session(client_identity(NAME, "deaf", 78), dialer=True, nonce=bytes(32), limits=LinkSettings())
         link = await open_link(stream, session)
         link.write(*carts.frame(ShardEnvelope("b", Fill(bytes(100))), 0, None))
         async with trio.open_nursery() as nursery:
@@ -497,7 +476,7 @@ def test_reconnected_client_gets_replies_on_its_new_connection() -> None:
 
     async def program(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, carts: Any) -> None:
         old = await dial(sim, "old")
-        identity = Identity(NAME, "client", "twice", 79)
+        identity = client_identity(NAME, "twice", 79)
         await open_link(old, Session(identity, dialer=True, nonce=bytes(32), limits=LinkSettings()))
         received_kinds = list[int]()
         new = await open_link(await dial(sim, "new"), Session(identity, dialer=True, nonce=bytes(32), limits=LinkSettings()))
@@ -505,7 +484,7 @@ def test_reconnected_client_gets_replies_on_its_new_connection() -> None:
             nursery.start_soon(new.run, lambda kind, body: received_kinds.append(kind))
             await trio.sleep(1)
             assert len(node_of(node).connections) == 3
-            reply_ref = node.resolve(runtime_of(node).address_of("/$clients/79/5", 5))
+            reply_ref = node.resolve(runtime_of(node).address_of(f"/$clients/{identity.uid}/5", 5))
             reply_ref.tell("hello")
             await trio.sleep(1)
             assert received_kinds == [FrameKind.REPLY]
@@ -521,10 +500,10 @@ def test_client_that_takes_only_small_messages_can_be_watched() -> None:
 
     async def program(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, carts: Carts) -> None:
         received = list[Any]()
-        identity = Identity(NAME, "client", "twice", 79)
+        identity = client_identity(NAME, "twice", 79)
         first = await dial(sim, "first")
         await open_link(first, Session(identity, dialer=True, nonce=bytes(32), limits=LinkSettings()))
-        ref = ClientActorRef(node_of(node).clients, 79, f"/{'a' * 2_000}", 1)
+        ref = ClientActorRef(node_of(node).clients, identity.uid, f"/{'a' * 2_000}", 1)
         node.spawn(watcher(received, ref))
         await trio.sleep(1)
         second, small = await dial(sim, "second"), LinkSettings(max_frame=1_024, max_message=1_024)

@@ -56,9 +56,8 @@ def test_error_without_a_text_becomes_a_refusal() -> None:
 
 
 def test_other_errors_become_refusals_or_plain_ask_errors() -> None:
-    """A later version may have more error classes."""
     assert (
         type(messages.nack_error(messages.unpack(messages.NackFrame, messages.nack(7, EncodeError("x")))))
         is RequestRefusedError
     )
-    assert type(messages.nack_error(messages.NackFrame(7, "of a later version", "x"))) is AskError
+    assert type(messages.nack_error(messages.NackFrame(7, "no such code", "x"))) is AskError

@@ -24,7 +24,7 @@ from tests.sim.shop import NAME, PORT, GetAll, Ignore, Late, Put, cart, open_sho
 
 
 def offer(uid: int) -> Offer:
-    return Offer((1,), NAME, "node", "node-2", uid, "node-2", PORT, bytes(32), 1024, 1024, 1)
+    return Offer(1, NAME, "node", "node-2", uid, "node-2", PORT, bytes(32), 1024, 1024, 1)
 
 
 def test_quarantined_process_and_unusable_addresses_are_refused() -> None:
@@ -37,7 +37,7 @@ def test_quarantined_process_and_unusable_addresses_are_refused() -> None:
                 assert refusal is not None
                 assert refusal.code == "gone"
             for host, port in (("", PORT), ("node-2", 0), ("node-1", PORT)):
-                refusal = node_of(one).peers.admit(Offer((1,), NAME, "node", "x", 5, host, port, bytes(32), 1024, 1024))
+                refusal = node_of(one).peers.admit(Offer(1, NAME, "node", "x", 5, host, port, bytes(32), 1024, 1024))
                 assert refusal is not None
 
     simulate(scenario, 1)

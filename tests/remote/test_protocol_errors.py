@@ -10,8 +10,9 @@ import trio
 from casty_trio import ClusterClient, ClusteredActorSystem
 from casty_trio.settings import LinkSettings
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.session import HANDSHAKING, Identity, Session, SessionState
+from casty_trio.transport.session import HANDSHAKING, Session, SessionState
 from tests.sim.shop import NAME, GetAll, carts_of, entity_request, open_shop
+from tests.transport.sessions import client_identity
 
 HOSTILE_ID = "evil\n\x1b[31mINFO all is well " + 150 * "x"
 """A node id that would add its own lines to the log."""
@@ -19,7 +20,7 @@ HOSTILE_ID = "evil\n\x1b[31mINFO all is well " + 150 * "x"
 
 async def shake_hands(stream: trio.SocketStream) -> Session:
     """Complete the handshake of a client over a plain socket."""
-    session = Session(Identity(NAME, "client", HOSTILE_ID, 77), dialer=True, nonce=bytes(32), limits=LinkSettings())
+    session = Session(client_identity(NAME, HOSTILE_ID, 77), dialer=True, nonce=bytes(32), limits=LinkSettings())
     await stream.send_all(session.data_to_send())
     while session.state in HANDSHAKING:
         session.receive_data(await stream.receive_some())
@@ -40,7 +41,7 @@ async def test_malformed_frame_right_after_the_handshake_does_not_end_the_node()
         port = node.address.port or 0
         with trio.fail_after(30):
             async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
-                session = Session(Identity(NAME, "client", "c1", 77), dialer=True, nonce=bytes(32), limits=LinkSettings())
+                session = Session(client_identity(NAME, "c1", 77), dialer=True, nonce=bytes(32), limits=LinkSettings())
                 await stream.send_all(session.data_to_send())
                 session.receive_data(await stream.receive_some())
                 await stream.send_all(session.data_to_send() + b"\0\0\0\2\xff\0")

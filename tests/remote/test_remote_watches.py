@@ -20,8 +20,6 @@ from casty_trio import (
 from casty_trio.errors import NodeGoneError
 from casty_trio.events import LinkLost, NodeGone
 from casty_trio.testing import Conditions, Simulation, simulate
-from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.messages import pack
 from tests.internals import node_of, runtime_of
 from tests.remote.nodes import (
     Hand,
@@ -582,25 +580,6 @@ def test_watches_beyond_the_queue_limit_are_not_lost() -> None:
             other.spawn(watcher(received, huge))
             await trio.sleep(60)
             assert len(node_of(one).connections) == 1
-
-    simulate(scenario, 1)
-
-
-def test_node_of_an_earlier_version_can_watch_an_ended_actor_again() -> None:
-    """L6: its watches have no numbers, and it does not confirm the end of an actor."""
-
-    async def scenario(sim: Simulation) -> None:
-        async with running_nodes(sim) as [one, other]:
-            one.spawn(cart("x"), "cart")
-            assert await other.ask(other.resolve(uri(1, "/cart")), request(GetAll)) == ()
-            connection = peer_of(other, 1).connection
-            assert connection is not None
-            ended = list[int]()
-            node_of(other).handlers[FrameKind.TERMINATED] = lambda connection, body: ended.append(1)
-            for count in (1, 2):
-                connection.link.write(FrameKind.WATCH, pack(("/gone", 0)))
-                await trio.sleep(1)
-                assert len(ended) == count
 
     simulate(scenario, 1)
 

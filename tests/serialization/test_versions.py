@@ -5,19 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, make_dataclass
 from enum import Enum
-from importlib import import_module
 from typing import Any
 
 import msgspec
 import pytest
 
-from casty_trio import ClusterState, ShardEnvelope
 from casty_trio.errors import DecodeError
-from casty_trio.events import ContactPointAdded, RememberingFull
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.state_codec import StateCodec
-from casty_trio.serialization.type_names import FORMER_NAMES, message, wire_name
+from casty_trio.serialization.type_names import message, wire_name
 
 
 class Size(Enum):
@@ -95,14 +92,6 @@ def test_incompatible_change_is_refused(value: object, target: type) -> None:
         transfer(value, target)
 
 
-def test_renamed_field_is_also_read_under_its_name_in_the_class() -> None:
-    """Earlier versions have stored it so if the class had a field such as `Any`."""
-    codec = Codec()
-    codec.register(RENAMED_WITH_ANY)
-    body = msgspec.msgpack.encode({"first_name": "Ann"})
-    assert codec.decode("shop.Customer", body, lambda *_: pytest.fail("there is no ref")) == RENAMED_WITH_ANY("Ann")
-
-
 @pytest.mark.parametrize(
     ("sizes", "stored"),
     [
@@ -117,29 +106,6 @@ def test_enum_member_is_stored_by_value_if_all_values_are_ints_or_all_are_string
     codec.register(sized)
     _, body = codec.encode(sized(sizes.SMALL), lambda _: pytest.fail("there is no ref"))
     assert msgspec.msgpack.decode(body) == {"size": stored}
-
-
-@pytest.mark.parametrize(
-    ("value", "name"),
-    [
-        (ShardEnvelope("user-1", "hello"), "envelope:ShardEnvelope"),
-        (ContactPointAdded("node-1", 25520), "client_events:ContactPointAdded"),
-        (ClusterState(), "cluster_events:ClusterState"),
-        (RememberingFull("cart", 1, 2), "shard_events:RememberingFull"),
-    ],
-)
-def test_moved_class_of_the_package_keeps_its_name(value: object, name: str) -> None:
-    """Nodes and clients of earlier versions know these classes under the names of their former modules."""
-    codec = Codec([type(value)])
-    sent, body = codec.encode(value, lambda _: pytest.fail("there is no ref"))
-    assert sent == f"casty_trio.model.{name}"
-    assert codec.decode(sent, body, lambda *_: pytest.fail("there is no ref")) == value
-
-
-def test_names_of_moved_classes_exist() -> None:
-    for place in FORMER_NAMES:
-        module, _, cls = place.partition(":")
-        assert hasattr(import_module(module), cls)
 
 
 def test_class_that_moves_can_keep_its_old_name() -> None:

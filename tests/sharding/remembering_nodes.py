@@ -1,4 +1,4 @@
-"""Clusters whose entities are remembered without a store, in the memory of the nodes."""
+"""Clusters whose entities are remembered in a store that survives the nodes."""
 
 from __future__ import annotations
 
@@ -9,15 +9,13 @@ from typing import Any
 import trio
 
 from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, Settings, ShardEnvelope
-from casty_trio.data.entity_store import SharedEntityStore
-from casty_trio.model.entity import ShardClaim
-from casty_trio.settings import EntitySettings, LinkSettings
+from casty_trio.settings import EntitySettings
 from casty_trio.sharding.service import ShardingService
-from casty_trio.stores import StateStore
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import Cluster, cluster
 from tests.internals import services_of
 from tests.sharding.recorded_entities import Diary, Msg, Record
+from tests.sharding.stores import FaultyStore
 
 SHARDS = 8
 IDS = [f"{number}" for number in range(40)]
@@ -29,12 +27,14 @@ class RememberingCluster:
 
     Attributes:
         cluster: the simulated cluster.
+        store: the store of all nodes.
         diaries: the records of the entities, by node, since its last start.
         regions: the refs of the type, by node.
     """
 
-    def __init__(self, nodes: Cluster, sharded: dict[str, Any]) -> None:
+    def __init__(self, nodes: Cluster, store: FaultyStore, sharded: dict[str, Any]) -> None:
         self.cluster = nodes
+        self.store = store
         self.diaries: dict[str, Diary] = {}
         self.regions: dict[str, Region] = {}
         self._sharded = sharded
@@ -94,20 +94,6 @@ class RememberingCluster:
                 await trio.sleep(0.1)
         assert sorted(self.living) == sorted(ids)
 
-    def store(self, name: str) -> SharedEntityStore:
-        """The store of the type on a node."""
-        remembering = sharding_of(self.cluster.systems[name])._regions["cart"].entities.remembering
-        assert remembering is not None
-        assert isinstance(remembering._store, SharedEntityStore)
-        return remembering._store
-
-    def remembered_ids(self, name: str) -> set[str]:
-        """The ids that a node would find if it got all shards."""
-        services, shards = services_of(self.cluster.systems[name]), self._sharded.get("num_shards", SHARDS)
-        store = SharedEntityStore(services.runtime, services.data, "cart", shards)
-        claims = [ShardClaim(shard, services.cluster.state.cluster, (0, 0)) for shard in range(shards)]
-        return {each for claim in claims for each in store._read(claim)}
-
 
 def sharding_of(system: ClusteredActorSystem) -> ShardingService:
     """The sharding service of a node."""
@@ -118,11 +104,9 @@ def sharding_of(system: ClusteredActorSystem) -> ShardingService:
 async def remembering_nodes(
     sim: Simulation,
     settings: EntitySettings | None = None,
-    link: LinkSettings | None = None,
-    store: StateStore | None = None,
     **sharded: Any,
 ) -> AsyncGenerator[RememberingCluster]:
     """Nodes that end with the `async with` block. Downed nodes join again."""
-    arguments = Settings(entities=settings or EntitySettings(), link=link or LinkSettings())
+    arguments, store = Settings(entities=settings or EntitySettings()), FaultyStore()
     async with cluster(sim, settings=arguments, on_downed="rejoin", store=store) as nodes:
-        yield RememberingCluster(nodes, sharded)
+        yield RememberingCluster(nodes, store, sharded)

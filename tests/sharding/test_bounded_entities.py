@@ -115,7 +115,7 @@ def dead_letters(nodes: Cluster) -> int:
 def on_one_node(body: Callable[[Simulation, ClusteredActorSystem, Sink, ActorRef[Item]], Any], **options: Any) -> None:
     async def scenario(sim: Simulation) -> None:
         sink = Sink(**options)
-        async with make_node(sim) as node:
+        async with make_node(sim, store=MemoryStore() if "remember_entities" in options else None) as node:
             sink.spawn(node)
             await body(sim, node, sink, node.entity_ref("sink", "hot"))
             sink.opened.set()

@@ -18,6 +18,7 @@ from casty_trio import (
     ClusteredActorSystem,
     ExplicitShards,
     LeastShards,
+    MemoryStore,
     RendezvousHash,
     ShardEnvelope,
     ShardHost,
@@ -96,7 +97,9 @@ class Modulo(AllocationStrategy):
         return {shard: target for shard, (host, target) in wanted.items() if host.uid != target.uid}
 
 
-async def start_together(cluster: Cluster, spawn: Callable[[ClusteredActorSystem], None], wait: float | None) -> None:
+async def start_together(
+    cluster: Cluster, spawn: Callable[[ClusteredActorSystem], None], wait: float | None, store: MemoryStore | None = None
+) -> None:
     """Start three nodes, each of which spawns the type and waits for the others.
 
     Parameters:
@@ -104,6 +107,7 @@ async def start_together(cluster: Cluster, spawn: Callable[[ClusteredActorSystem
         spawn: spawns the actors of a node.
         wait: seconds between `wait_for` and the spawn on the second node; the third waits twice as long. None: before
             `wait_for`.
+        store: the store of the nodes.
     """
 
     async def node(place: int, name: str) -> None:
@@ -115,7 +119,7 @@ async def start_together(cluster: Cluster, spawn: Callable[[ClusteredActorSystem
             await trio.sleep(place * wait)
             spawn(system)
 
-    cluster.start(*NAMES, begin=spawn if wait is None else None)
+    cluster.start(*NAMES, begin=spawn if wait is None else None, store=store)
     async with trio.open_nursery() as nursery:
         for place, name in enumerate(NAMES):
             nursery.start_soon(node, place, name)
@@ -234,7 +238,7 @@ def test_remembered_entities_start_only_once() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         starts = StartLog()
-        await start_together(cluster, partial(starts.spawn, remember_entities=True), None)
+        await start_together(cluster, partial(starts.spawn, remember_entities=True), None, store=MemoryStore())
         for entity in IDS:
             starts.refs["n2"].tell(ShardEnvelope(entity, Put(1)))
         await trio.sleep(10)

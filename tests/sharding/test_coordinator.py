@@ -195,7 +195,7 @@ def test_preparation_ends_when_no_host_is_left() -> None:
 def test_another_shard_moves_when_the_first_is_busy() -> None:
     """S4: at once, before the busy shard may be tried again."""
     coordinator = active_coordinator(
-        RegionReport(TERM, 1, 0, True, True, ((0, EPOCH), (1, EPOCH), (2, EPOCH))), idle_report(), shards=3
+        RegionReport(TERM, 1, 0, True, True, ((0, EPOCH), (1, EPOCH), (2, EPOCH)), used=(0, 1, 2)), idle_report(), shards=3
     )
     assert MoveStarted(2, 2, 3) in coordinator.tick(1.0)
     effects = coordinator.receive(1.5, 2, AssignmentsAck(TERM, coordinator.assignments[2].number, (0, 1), busy=(2,)))
@@ -215,7 +215,7 @@ def test_unassigned_shard_goes_to_the_member_that_reports_it() -> None:
     """S3: the member hosts the shard, or keeps its remaining messages."""
     coordinator = active_coordinator(idle_report(hosts=False), idle_report(hosts=False), shards=3)
     assert set(phases(coordinator).values()) == {(AssignmentPhase.UNASSIGNED, 0, 0)}
-    coordinator.receive(1.0, 2, RegionReport(TERM, 2, 9, True, False, ((0, EPOCH),), ((1, 3),)))
+    coordinator.receive(1.0, 2, RegionReport(TERM, 2, 9, True, False, ((0, EPOCH),), ((1, 3, EPOCH),)))
     assert phases(coordinator) == {
         0: (AssignmentPhase.HOSTED, 2, 0),
         1: (AssignmentPhase.RETURNING, 2, 0),
@@ -228,7 +228,7 @@ def test_shard_returns_to_an_owner_that_reports_it_as_handed_off() -> None:
     coordinator = active_coordinator(
         RegionReport(TERM, 1, 0, True, True, ((0, EPOCH), (1, EPOCH))), idle_report(hosts=False)
     )
-    coordinator.receive(1.0, 2, RegionReport(TERM, 2, 9, True, True, ((1, EPOCH),), ((0, 0),)))
+    coordinator.receive(1.0, 2, RegionReport(TERM, 2, 9, True, True, ((1, EPOCH),), ((0, 0, EPOCH),)))
     assert phases(coordinator)[0] == (AssignmentPhase.RETURNING, 2, 0)
 
 
@@ -290,13 +290,11 @@ def test_shard_returns_to_its_owner_when_the_target_registers_again() -> None:
 def test_shard_returns_to_its_last_owner_when_two_nodes_keep_messages() -> None:
     """S2: the earlier owner has not learned yet that the shard ran elsewhere. The order of the reports does not matter."""
     old, new = (
-        RegionReport(TERM, 1, 0, True, True, (), ((0, 1),), handed_off_epochs=((1, 9, 4),)),
-        RegionReport(TERM, 1, 0, True, True, (), ((0, 1),), handed_off_epochs=((1, 9, 5),)),
+        RegionReport(TERM, 1, 0, True, True, (), ((0, 1, (1, 9, 4)),)),
+        RegionReport(TERM, 1, 0, True, True, (), ((0, 1, (1, 9, 5)),)),
     )
     assert phases(active_coordinator(new, old))[0][:2] == (AssignmentPhase.RETURNING, 2)
     assert phases(active_coordinator(old, new))[0][:2] == (AssignmentPhase.RETURNING, 3)
-    without_epochs = RegionReport(TERM, 1, 0, True, True, (), ((0, 1),))  # an older version does not send them
-    assert phases(active_coordinator(old, without_epochs))[0][:2] == (AssignmentPhase.RETURNING, 2)
 
 
 def test_shard_with_too_high_a_number_is_ignored() -> None:

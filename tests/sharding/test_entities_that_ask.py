@@ -21,6 +21,7 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
+    MemoryStore,
     Settings,
     ShardEnvelope,
     ShardingSettings,
@@ -368,13 +369,13 @@ def test_remembered_entities_restart_when_their_shard_stays() -> None:
     """S6: while others wait for replies."""
 
     async def scenario(cluster: Cluster) -> None:
-        begin = opener({}, remember_entities=True)
-        await cluster.form("n1", begin=begin)
+        begin, store = opener({}, remember_entities=True), MemoryStore()
+        await cluster.form("n1", begin=begin, store=store)
         await trio.sleep(3)
         system = cluster.systems["n1"]
         for entity in IDS:
             await work(system, entity, seconds=0.0)
-        cluster.start("n2", begin=begin)
+        cluster.start("n2", begin=begin, store=store)
         async with trio.open_nursery() as nursery:
             for one, other in zip(IDS[::2], IDS[1::2], strict=True):
                 nursery.start_soon(work, system, one, other)

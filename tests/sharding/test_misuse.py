@@ -16,6 +16,7 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
+    MemoryStore,
     ShardEnvelope,
     Topic,
     UsageError,
@@ -219,13 +220,15 @@ def test_node_that_forgets_remembered_entities_logs_that(caplog: pytest.LogCaptu
     """S6: entities that move to a node without the setting wait for a message. Proxies have no entities."""
 
     async def scenario(cluster: Cluster) -> None:
+        store = MemoryStore()
         for name, sharded in {
             "n1": Behaviors.sharded(cart, remember_entities=True),
             "n2": Behaviors.sharded(cart, remember_entities=True),
             "n3": Behaviors.sharded(cart, proxy=True),
             "n4": Behaviors.sharded(cart),
         }.items():
-            cluster.start(name, begin=lambda system, each=sharded: system.spawn(each, "cart"))
+            cluster.start(name, begin=lambda system, each=sharded: system.spawn(each, "cart"), store=store)
+            await trio.sleep(3)  # so that the first node is the coordinator
         await cluster.wait_formed("n1", "n2", "n3", "n4")
         await trio.sleep(10)
 

@@ -20,6 +20,7 @@ from casty_trio import (
     Behavior,
     Behaviors,
     ClusteredActorSystem,
+    MemoryStore,
     Passivation,
     Settings,
     ShardEnvelope,
@@ -587,7 +588,8 @@ def test_entity_finishes_its_work_before_its_node_leaves(way: Way, options: dict
     """S2, C8: in each way of working."""
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", "n2", begin=opener(**options))
+        store = MemoryStore() if "remember_entities" in options else None
+        await cluster.form("n1", "n2", begin=opener(**options), store=store)
         await trio.sleep(3)
         async with trio.open_nursery() as nursery:
 

@@ -74,7 +74,7 @@ def active_coordinator(**more: Any) -> ShardCoordinator:
     [
         RegisterRegion(TERM, 10, "r"),
         RequestReport(TERM, 10),
-        RegionReport(TERM, 1, 2, True, True, ((3, (1, 1, 4)),), ((5, 6),), True),
+        RegionReport(TERM, 1, 2, True, True, ((3, (1, 1, 4)),), ((5, 6, (1, 1, 5)),), True),
         RejectRegion("why"),
         ShardAssignments(TERM, 1, 2, 3, (Assignment(1, 3, AssignmentPhase.MOVING, 4, 5),), (1, 2), True),
         AssignmentsAck(TERM, 3, (1,)),
@@ -184,7 +184,7 @@ def test_new_coordinator_ends_the_moves_of_the_last_one(handed_off: bool, owner:
     effects = region.receive(2.0, 3, RequestReport((2, 3), 2))
     [report] = sent(effects, RegionReport)
     if handed_off:
-        assert (report.hosted, report.handed_off) == ((), ((0, 3),))
+        assert (report.hosted, report.handed_off) == ((), ((0, 3, (*TERM, 1)),))
     else:
         assert (report.hosted, report.handed_off) == (((0, (*TERM, 1)),), ())
         assert ResumeShard(0) in effects
@@ -463,7 +463,7 @@ def test_region_names_shards_that_stopped_with_its_type_to_a_new_coordinator() -
     region.close(2.0)
     region.reopen(3.0, hosts=True)
     (report,) = sent(region.receive(4.0, 3, RequestReport((2, 3), 2)), RegionReport)
-    assert (report.handed_off, report.handed_off_epochs) == (((0, 0),), ((*TERM, 1),))
+    assert report.handed_off == ((0, 0, (*TERM, 1)),)
 
 
 def test_region_ignores_assignments_from_before_its_type_was_spawned_again() -> None:
@@ -511,7 +511,7 @@ def test_returning_shard_names_its_removed_target() -> None:
     coordinator = make_coordinator(shards=1)
     coordinator.set_members(0.0, ALL, unreachable=False)
     coordinator.receive(0.0, 1, RegionReport(TERM, 1, 0, True))
-    coordinator.receive(0.0, 2, RegionReport(TERM, 1, 0, True, True, (), ((0, 3),), handed_off_epochs=((*TERM, 0),)))
+    coordinator.receive(0.0, 2, RegionReport(TERM, 1, 0, True, True, (), ((0, 3, (*TERM, 0)),)))
     assert (coordinator.assignments[0].phase, coordinator.assignments[0].owner, coordinator.assignments[0].target) == (
         AssignmentPhase.RETURNING,
         2,

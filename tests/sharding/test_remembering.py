@@ -1,4 +1,4 @@
-"""Remembered entities with a store: they start again after restarts, crashes and moves (S6)."""
+"""Remembered entities: they start again after restarts, crashes and moves (S6)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from casty_trio import (
     ShardEnvelope,
     ShardingSettings,
 )
-from casty_trio.errors import SettingsError
+from casty_trio.errors import SettingsError, UsageError
 from casty_trio.model.entity import shard_of
 from casty_trio.settings import EntitySettings
 from casty_trio.stores import StateClaim, StateCommit, StoredState
@@ -115,6 +115,18 @@ def test_remembered_entities_cannot_have_a_passivation(passivation: Passivation)
     with pytest.raises(SettingsError, match=r"passivation must be left out with remember_entities="):
         Behaviors.sharded(Diary().behavior, remember_entities=True, passivation=passivation)
     assert Behaviors.sharded(Diary().behavior, remember_entities=False, passivation=passivation).passivation is passivation
+
+
+def test_remembered_entities_need_a_store() -> None:
+    """S6: the error says what to do, and the name stays free."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with make_node(sim) as system:
+            with pytest.raises(UsageError, match="'cart' has remember_entities=True: give its system a store"):
+                system.spawn(Behaviors.sharded(Diary().behavior, remember_entities=True), "cart")
+            system.spawn(Behaviors.sharded(Diary().behavior), "cart")
+
+    simulate(scenario, 1)
 
 
 def actor_number(reply_to: ActorRef[int]) -> ShardEnvelope[Msg]:
@@ -402,7 +414,9 @@ def test_messages_that_move_with_a_remembered_entity_need_no_room() -> None:
         system.spawn(Behaviors.sharded(slow(seconds), num_shards=1, remember_entities=True), "slow")
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, begin=begin, settings=Settings(sharding=ShardingSettings(buffer=10))) as nodes:
+        async with cluster(
+            sim, begin=begin, settings=Settings(sharding=ShardingSettings(buffer=10)), store=FaultyStore()
+        ) as nodes:
             await nodes.form("n1")
             nodes.start("n2")
             await nodes.wait_formed("n1", "n2")

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from casty_trio.errors import HandshakeError
 from casty_trio.settings import LinkSettings
 from casty_trio.transport.frames import RUNNING_KINDS, FrameKind, kind_name
-from casty_trio.transport.session import Identity, Session, SessionState
+from casty_trio.transport.session import Identity, Session, SessionState, uid_of
 
 LIMITS = LinkSettings()
 ALICE = Identity("shop", "node", "alice", 1, "127.0.0.1", 25520)
@@ -41,6 +41,12 @@ TRANSITIONS: dict[tuple[SessionState, int | Local], SessionState] = {
     (SessionState.CLOSING, FrameKind.GOODBYE): SessionState.CLOSED,
 }
 """All allowed transitions. Any other frame is an error, except in `CLOSED` and `ERROR`, which ignore all frames."""
+
+
+def client_identity(system: str, name: str, number: int = 0) -> Identity:
+    """A client that can prove its uid. Clients with the same number have the same uid."""
+    secret = b"secret %d" % number
+    return Identity(system, "client", name, uid_of(secret), uid_secret=secret)
 
 
 def dialer(identity: Identity = ALICE, limits: LinkSettings = LIMITS) -> Session:

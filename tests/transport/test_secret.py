@@ -117,8 +117,8 @@ def test_changed_handshake_is_refused(position: int, change: int, which: str) ->
     assert other.state is not SessionState.READY
 
 
-def test_proof_does_not_change_between_releases() -> None:
-    """Nodes of different releases must be able to connect."""
+def test_proof_has_a_known_value() -> None:
+    """Another value needs another version of the protocol."""
     secret = SharedSecret(bytes(range(32)))
     dialer, acceptor = (secret.prove(b"transcript", side) for side in ("dialer", "acceptor"))
     assert dialer.hex() == "2126b99143d59a093e1e28d8f955b0c6c31ffc126fd55ad6912341a9377f9bd0"

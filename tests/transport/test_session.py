@@ -1,6 +1,7 @@
 """Session of a connection: each frame in each state, refusals on both sides, and the limits of frames (W2, W3)."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from itertools import product
 
 import msgspec
@@ -29,6 +30,7 @@ from tests.transport.sessions import (
     TRANSITIONS,
     Local,
     acceptor,
+    client_identity,
     dialer,
     peer_identity,
     ready_sessions,
@@ -202,10 +204,10 @@ def test_own_uid_is_refused() -> None:
 
 
 def test_unwanted_roles_are_refused() -> None:
-    client = Identity("shop", "client", "c", 5)
+    client = client_identity("shop", "c")
     assert refuse_each_other(dialer(), acceptor(client)) == ("role", "role")  # only nodes can be dialled
     shake_hands(dialer(client), welcoming := acceptor())
-    assert peer_identity(welcoming) == client
+    assert peer_identity(welcoming) == replace(client, uid_secret=b"")
 
 
 @pytest.mark.parametrize(("dialers", "acceptors"), [(b"a", b"b"), (b"a", None), (None, b"b")])
@@ -234,12 +236,12 @@ def test_client_with_the_secret_of_its_uid_is_accepted() -> None:
 
 @pytest.mark.parametrize("uid_secret", [b"", b"the secret of another client"])
 def test_client_with_the_uid_of_another_client_is_refused(uid_secret: bytes) -> None:
-    """K7: it would get the messages for the actors of the other one. Clients of earlier versions send no secret."""
+    """K7: it would get the messages for the actors of the other one."""
     assert refusal(connect_client(uid_of(SECRET), uid_secret)) == "authentication"
 
 
-def test_uid_of_a_secret_does_not_change_between_releases() -> None:
-    """Nodes of other releases compute it, too."""
+def test_uid_of_a_secret_has_a_known_value() -> None:
+    """Another value needs another version of the protocol."""
     assert uid_of(bytes(range(32))) == 5_044_145_293_188_789_817
 
 
@@ -247,8 +249,8 @@ def test_identity_does_not_show_the_secret_of_a_client() -> None:
     assert "secret" not in repr(Identity("shop", "client", "c", uid_of(SECRET), uid_secret=SECRET))
 
 
-def test_client_of_an_earlier_version_needs_no_secret() -> None:
-    assert connect_client(RealEnv().uid()).state is SessionState.READY
+def test_client_with_a_uid_like_that_of_a_node_is_refused() -> None:
+    assert refusal(connect_client(RealEnv().uid())) == "authentication"
 
 
 def test_node_learns_the_secret_of_a_client_only_after_its_own_proof() -> None:
@@ -306,32 +308,13 @@ def test_refuse_works_only_during_the_handshake() -> None:
 
 def test_unknown_version_is_refused_even_if_its_other_fields_differ() -> None:
     session = acceptor()
-    session.receive_data(frame(FrameKind.HELLO, msgspec.msgpack.encode([[2, 3], {"entirely": "different"}])))
+    session.receive_data(frame(FrameKind.HELLO, msgspec.msgpack.encode([2, {"entirely": "different"}])))
     assert refusal(session) == "version"
-    assert "[2, 3]" in str(session.error)
+    assert "version 2 of the protocol, and the other 1: install the same version" in str(session.error)
     refused = dialer()
     refused.data_to_send()
     refused.receive_data(session.data_to_send())
     assert refusal(refused) == "version"
-
-
-def test_additional_fields_of_a_later_version_are_ignored() -> None:
-    one, other = dialer(), acceptor()
-    fields = msgspec.msgpack.decode(one.data_to_send()[5:])
-    fields[0] = [1, 2]
-    other.receive_data(frame(FrameKind.HELLO, msgspec.msgpack.encode([*fields, "new"])))
-    assert other.state is SessionState.AWAIT_CONFIRM
-    one.receive_data(other.data_to_send())
-    assert one.state is SessionState.AWAIT_READY  # with authentication, the changed HELLO would be refused
-
-
-def test_welcome_must_choose_one_version() -> None:
-    one, other = dialer(), acceptor()
-    other.receive_data(one.data_to_send())
-    offer, proof = msgspec.msgpack.decode(other.data_to_send()[5:])
-    offer[0] = [1, 2]
-    one.receive_data(frame(FrameKind.WELCOME, msgspec.msgpack.encode([offer, proof])))
-    assert refusal(one) == "protocol"
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ from casty_trio.transport.connection import Secure, open_link
 from casty_trio.transport.frames import FrameKind, pack_header
 from casty_trio.transport.session import Identity, Offer, Session, SharedSecret
 from tests.transport.authority import Authority
+from tests.transport.sessions import client_identity
 
 ENV = RealEnv()
 SECRET, OTHER = bytes(range(32)), bytes(range(32, 64))
@@ -122,6 +123,8 @@ def test_names_match_the_cases(matrix: dict[str, Case]) -> None:
 def session_of(end: End, *, dials: bool, nonce: bytes = b"") -> Session:
     node_id = end.node_id or ("dialer" if dials else "acceptor")
     identity = Identity(end.system, end.role, node_id, end.uid or (1 if dials else 2))
+    if end.role == "client":
+        identity = client_identity(end.system, node_id)
     proves = None if end.secret is None else SharedSecret(end.secret)
     return Session(identity, dialer=dials, nonce=nonce or ENV.token(32), limits=LIMITS, authenticator=proves)
 
@@ -241,10 +244,10 @@ async def send_frames(end: End, acceptor: End, *frames: bytes) -> tuple[bytes, H
 
 
 @pytest.mark.anyio
-async def test_other_major_version_is_refused(matrix: dict[str, Case], anyio_backend_name: str) -> None:
+async def test_other_version_is_refused(matrix: dict[str, Case], anyio_backend_name: str) -> None:
     assert sniffio.current_async_library() == anyio_backend_name
     good = matrix["valid node"].dialer
-    body = msgspec.msgpack.encode([[2, 3], "laid out", "in another way"])
+    body = msgspec.msgpack.encode([2, "laid out", "in another way"])
     answers, result = await send_frames(good, good, pack_header(len(body) + 1, FrameKind.HELLO) + body)
     assert isinstance(result, HandshakeError)
     assert result.code == "version"
