@@ -25,7 +25,6 @@ from casty_trio import (
     MemoryStore,
     OneForOneStrategy,
 )
-from tests.event_loops import only_on_trio
 
 pytestmark = pytest.mark.anyio
 
@@ -68,7 +67,6 @@ async def ask_bad_and_good(system: ActorSystem, ref: ActorRef[Any]) -> None:
     await system.ask(ref, lambda reply_to: ("good", reply_to))
 
 
-@only_on_trio
 async def test_new_kind_of_ref_gets_only_the_messages_of_stored_changes() -> None:
     """D1."""
     new = NewRef()
@@ -77,7 +75,6 @@ async def test_new_kind_of_ref_gets_only_the_messages_of_stored_changes() -> Non
     assert new.received == ["good"]
 
 
-@only_on_trio
 async def test_ref_of_a_client_gets_only_the_messages_of_stored_changes() -> None:
     """D1: a durable actor may send to another cluster."""
     received: list[str] = []
@@ -99,7 +96,6 @@ async def test_ref_of_a_client_gets_only_the_messages_of_stored_changes() -> Non
     assert received == ["good"]
 
 
-@only_on_trio
 async def test_durable_handler_does_not_hold_the_messages_of_other_threads() -> None:
     new = NewRef()
 
