@@ -65,6 +65,19 @@ def catch_failures(handle: Callable[[Exception], object]) -> Generator[None]:
             raise cancellations from None
 
 
+@contextmanager
+def catch_task_failures(handle: Callable[[Exception], object]) -> Generator[None]:
+    """As `catch_failures`, for the program's code in a task of the system, such as a hook.
+
+    The system cancels its tasks only with cancel scopes. So ``Task.cancel`` of asyncio is a failure of this code.
+    """
+    with catch_failures(handle):
+        try:
+            yield
+        finally:
+            running_loop().uncancel()
+
+
 def limit_hooks(
     what: str, timeout: float, log: Log, handle: Callable[[Exception], object], *, shield: bool = False
 ) -> Callable[[], AbstractContextManager[None]]:
@@ -84,7 +97,7 @@ def limit_hooks(
 
     @contextmanager
     def guard() -> Generator[None]:
-        with anyio.CancelScope(deadline=deadline, shield=shield) as scope, catch_failures(handle):
+        with anyio.CancelScope(deadline=deadline, shield=shield) as scope, catch_task_failures(handle):
             yield
         if scope.cancelled_caught:
             log.error("%s took more than %g s, and was cancelled", what, timeout)

@@ -28,7 +28,7 @@ import msgspec
 from casty_trio.actors.actor_task import ActorTask
 from casty_trio.errors import NameInUseError, NotWatchableError, SystemClosedError
 from casty_trio.event_loop import Nursery, StopScope, current_time, delay_ctrl_c, open_nursery
-from casty_trio.failure_guards import catch_failures
+from casty_trio.failure_guards import catch_task_failures
 from casty_trio.logs import family_of
 from casty_trio.model.address import check_name
 from casty_trio.model.behavior_runner import FailureDecision, decide
@@ -358,13 +358,10 @@ class Children:
         task.task = ActorTask(self._owner, self, name)
         task.task.begin_step()
         try:
-            with catch_failures(self._task_failed), task.scope:
+            with catch_task_failures(self._task_failed), task.scope:
                 result = run()
                 check_awaitable(f"the result of {task.task.name}", result)  # else the traceback would name no function
-                try:
-                    await result
-                finally:
-                    self._owner.runtime.loop.uncancel()  # ``Task.cancel`` of asyncio is a failure of this task alone
+                await result
         finally:
             task.task.end()
             del self._tasks[task]

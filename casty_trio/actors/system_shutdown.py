@@ -22,7 +22,7 @@ import anyio
 
 from casty_trio.errors import SystemClosedError, UsageError
 from casty_trio.event_loop import open_nursery
-from casty_trio.failure_guards import catch_failures
+from casty_trio.failure_guards import catch_task_failures
 from casty_trio.model.events import ShutdownHookFailed
 from casty_trio.model.failures import combine_errors, flatten, leaf_errors
 from casty_trio.settings import ShutdownSettings
@@ -144,7 +144,7 @@ class Shutdown:
                     nursery.start_soon(self._run_hook, phase, hook, run, hook_limit, name=name)
 
     async def _run_hook(self, phase: Phase, hook: ShutdownHook, run: Hook, limit: float) -> None:
-        with anyio.move_on_after(limit) as scope, catch_failures(partial(self._failed, phase, str(hook))):
+        with anyio.move_on_after(limit) as scope, catch_task_failures(partial(self._failed, phase, str(hook))):
             result = run()
             if inspect.isawaitable(result):
                 await result

@@ -19,6 +19,7 @@ from trio.lowlevel import in_trio_run, in_trio_task
 
 from casty_trio.event_loop.asyncio_loop import AsyncioLoop, AsyncioNursery, task_context
 from casty_trio.event_loop.block import BlockTaskGroup
+from casty_trio.event_loop.host_task import HostTask
 from casty_trio.event_loop.interface import EventLoop, NativeTask, Nursery, Parking, WrappedCoroutine
 from casty_trio.event_loop.trio_loop import TrioLoop
 
@@ -34,6 +35,7 @@ __all__ = [
     "allow_ctrl_c",
     "current_time",
     "delay_ctrl_c",
+    "hosted",
     "open_nursery",
     "running_loop",
     "task_context",
@@ -59,6 +61,11 @@ def current_time() -> float:
 def open_nursery() -> AbstractAsyncContextManager[Nursery]:
     """Open a nursery. On Trio, it is a real one: a task group of anyio would double the memory of an idle actor."""
     return trio.open_nursery() if in_trio_task() else AsyncioNursery()
+
+
+def hosted(inside: AbstractAsyncContextManager[object], name: str) -> AbstractAsyncContextManager[object]:
+    """Prepare the inside of a public block. On asyncio, a task with this name enters and leaves it; see `host_task`."""
+    return inside if in_trio_task() else HostTask(inside, name)
 
 
 def delay_ctrl_c(function: F) -> F:

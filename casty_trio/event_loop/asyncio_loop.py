@@ -16,7 +16,7 @@ import anyio
 from anyio.abc import TaskGroup
 from sniffio import current_async_library_cvar
 
-from casty_trio.event_loop.interface import EventLoop, Parking, WrappedCoroutine, module_of
+from casty_trio.event_loop.interface import EventLoop, LoopName, Parking, WrappedCoroutine, module_of
 
 Ts = TypeVarTuple("Ts")
 
@@ -82,10 +82,10 @@ class NurseryTask(WrappedCoroutine):
 
     __slots__ = ("_has_started", "context", "parent")
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], parent: object) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], parent: asyncio.Task[Any]) -> None:
         super().__init__(coroutine)
-        self.context = copy_context()
-        self.parent = parent
+        self.context: Context = copy_context()
+        self.parent: asyncio.Task[Any] = parent
         self._has_started = False
 
     def send(self, value: object, /) -> Any:
@@ -94,13 +94,23 @@ class NurseryTask(WrappedCoroutine):
             task = cast("asyncio.Task[Any]", asyncio.current_task())
             _nursery_tasks[task] = self
             task.add_done_callback(_nursery_tasks.pop)
-        return self.context.run(self._coroutine.send, value)
+        try:
+            return self.context.run(self._coroutine.send, value)
+        except (KeyboardInterrupt, SystemExit) as error:
+            raise _keep_in_loop(error) from None
 
     def throw(self, *error: Any) -> Any:
         try:
             return self.context.run(self._coroutine.throw, *error)
+        except (KeyboardInterrupt, SystemExit) as raised:
+            raise _keep_in_loop(raised) from None
         finally:
             del error  # its traceback refers to this frame: leave no cycle
+
+
+def _keep_in_loop(error: BaseException) -> BaseException:
+    """Wrap an exception at which asyncio would stop its loop at once. It then passes the nurseries, as on Trio."""
+    return BaseExceptionGroup("a task ends the program", [error])
 
 
 _nursery_tasks: dict[object, NurseryTask] = {}
@@ -119,11 +129,10 @@ class AsyncioNursery(AbstractAsyncContextManager["AsyncioNursery"]):
 
     def __init__(self) -> None:
         self._group: TaskGroup = anyio.create_task_group()
-        self._parent: object = None
         self.cancel_scope: anyio.CancelScope = self._group.cancel_scope
 
     async def __aenter__(self) -> Self:
-        self._parent = asyncio.current_task()
+        self._parent = cast("asyncio.Task[Any]", asyncio.current_task())
         await self._group.__aenter__()
         return self
 
@@ -143,13 +152,13 @@ class AsyncioNursery(AbstractAsyncContextManager["AsyncioNursery"]):
 
 class AsyncioLoop(EventLoop):
     __slots__ = ("_loop", "checkpoint", "clock", "new_parking")
-    name = "asyncio"
+    name: LoopName = "asyncio"
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self.clock = self._loop.time
-        self.checkpoint = partial(asyncio.sleep, 0)
-        self.new_parking = AsyncioParking
+        self.clock: Callable[[], float] = self._loop.time
+        self.checkpoint: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)
+        self.new_parking: Callable[[], Parking] = AsyncioParking
 
     @property
     def is_running(self) -> bool:
@@ -177,7 +186,10 @@ class AsyncioLoop(EventLoop):
 
     def uncancel(self) -> None:
         task = asyncio.current_task()
-        while task is not None and task.cancelling() and self.effective_deadline() > -math.inf:
+        known = _nursery_tasks.get(task)
+        if task is None or known is None or known.parent.cancelling():
+            return
+        while task.cancelling() and self.effective_deadline() > -math.inf:
             task.uncancel()
 
     def may_run_within(self, outer: object) -> bool:

@@ -10,6 +10,8 @@ from typing import Any, Literal, Protocol, Self, TypeAlias, TypeVarTuple
 
 Ts = TypeVarTuple("Ts")
 
+LoopName: TypeAlias = Literal["trio", "asyncio"]
+
 NativeTask: TypeAlias = Any
 """A task of Trio or of asyncio. Code outside this package only compares it, and passes it to an `EventLoop`."""
 
@@ -74,7 +76,7 @@ class EventLoop(ABC):
     """
 
     __slots__ = ()
-    name: Literal["trio", "asyncio"]
+    name: LoopName
     clock: Callable[[], float]
     checkpoint: Callable[[], Awaitable[None]]
     new_parking: Callable[[], Parking]
@@ -116,7 +118,10 @@ class EventLoop(ABC):
 
     @abstractmethod
     def uncancel(self) -> None:
-        """Forget all calls of ``Task.cancel``, unless a cancel scope has cancelled the task."""
+        """Forget the calls of ``Task.cancel`` for a task of a `Nursery`, if they were meant for this task alone.
+
+        It has no effect if a cancel scope has cancelled the task, or if ``asyncio.run`` cancels all tasks.
+        """
 
     @abstractmethod
     def may_run_within(self, outer: NativeTask) -> bool:

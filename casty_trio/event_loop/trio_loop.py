@@ -12,7 +12,7 @@ from typing import Any, TypeVarTuple
 import trio
 from trio.lowlevel import Abort, Task, current_task, enable_ki_protection, in_trio_task, reschedule, wait_task_rescheduled
 
-from casty_trio.event_loop.interface import EventLoop, Parking, module_of
+from casty_trio.event_loop.interface import EventLoop, LoopName, Parking, module_of
 
 Ts = TypeVarTuple("Ts")
 
@@ -49,12 +49,12 @@ class TrioParking(Parking):
 
 class TrioLoop(EventLoop):
     __slots__ = ("_root", "_token", "checkpoint", "clock", "new_parking")
-    name = "trio"
+    name: LoopName = "trio"
 
     def __init__(self) -> None:
-        self.clock = trio.lowlevel.current_clock().current_time
-        self.checkpoint = trio.lowlevel.checkpoint
-        self.new_parking = TrioParking
+        self.clock: Callable[[], float] = trio.lowlevel.current_clock().current_time
+        self.checkpoint: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        self.new_parking: Callable[[], Parking] = TrioParking
         self._token = trio.lowlevel.current_trio_token()
         self._root: Any = trio.lowlevel.current_root_task()
 

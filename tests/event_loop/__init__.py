@@ -1,0 +1,1 @@
+"""Systems on asyncio, with its own ways to cancel and to start tasks, and with its libraries."""
