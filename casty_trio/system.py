@@ -530,8 +530,9 @@ class ClusteredActorSystem(ActorSystem):
         store: StateStore | str | PathLike[str] | None = None,
     ) -> None:
         # Programs with a local system do not need these, which are a third of the package.
-        from casty_trio.cluster_runtime import ClusterRuntime
+        from casty_trio.cluster_runtime.runtime import ClusterRuntime
         from casty_trio.remote.addresses import NodeAddresses
+        from casty_trio.remote.node import Node
         from casty_trio.transport.connection import Connector
         from casty_trio.transport.session import StoredSecret
 
@@ -551,18 +552,15 @@ class ClusteredActorSystem(ActorSystem):
             tls, secret, name, "node", runtime.node_id, env=env, limits=limits, address_map=address_map, stored=stored
         )
         self._runtime = runtime
+        codec = Codec(check_types("messages", messages), converter=converter)
+        checks = env.check_serialization if check_serialization is None else check_serialization
         self._cluster = ClusterRuntime(
-            runtime,
-            addresses,
-            Codec(check_types("messages", messages), converter=converter),
-            connector,
+            Node(runtime, addresses, codec=codec, connector=connector, check_serialization=checks, insecure=insecure),
             seed_nodes=seed_nodes,
             roles=roles,
             required_quorum=required_quorum,
             downing=downing,
             on_downed=on_downed,
-            check_serialization=runtime.env.check_serialization if check_serialization is None else check_serialization,
-            insecure=insecure,
             store=store,
         )
 
@@ -580,7 +578,7 @@ class ClusteredActorSystem(ActorSystem):
         """
         await super().__aenter__()
         try:
-            await self._cluster.wait_for_start()
+            await self._cluster.life_cycle.wait_for_start(self._cluster.required_quorum)
         except BaseException as error:
             await self.__aexit__(type(error), error, error.__traceback__)
             raise
@@ -611,7 +609,7 @@ class ClusteredActorSystem(ActorSystem):
             UnsupportedTypeError: a message type cannot be sent, or the message types of actors of the whole cluster are not
                 known. Then annotate the function.
         """
-        return self._cluster.spawn(behavior, name, mailbox=mailbox)
+        return self._cluster.actors.spawn(behavior, name, mailbox=mailbox)
 
     @property
     def node_id(self) -> str:
@@ -656,7 +654,7 @@ class ClusteredActorSystem(ActorSystem):
             SystemClosedError: the node has left the cluster, or the system is not running.
             SettingsError: ``n`` is not a whole number from 1, or the timeout is negative or not a number.
         """
-        await self._cluster.wait_for(n, timeout=timeout)
+        await self._cluster.life_cycle.wait_for(n, timeout=timeout)
 
     @property
     def cluster_state(self) -> ClusterState:
@@ -688,7 +686,7 @@ class ClusteredActorSystem(ActorSystem):
         Raises:
             SystemClosedError: the system is not running.
         """
-        await self._cluster.leave()
+        await self._cluster.life_cycle.leave()
 
     def down(self, node: Member | str) -> None:
         """Declare a member down. With its ``on_downed="rejoin"``, it joins again as a new member.
@@ -699,7 +697,7 @@ class ClusteredActorSystem(ActorSystem):
         Raises:
             UsageError: there is no such member.
         """
-        self._cluster.down(node)
+        self._cluster.life_cycle.down(node)
 
     async def barrier(self, name: str, n: int, *, timeout: float = 60.0) -> None:
         """Wait at a barrier until ``n`` parties have arrived, on any nodes of the cluster. Then all of them continue.
@@ -727,7 +725,7 @@ class ClusteredActorSystem(ActorSystem):
         Examples:
             >>> await system.barrier("loaded", 3)  # on each of three nodes: none continues before all have loaded
         """
-        await self._cluster.barrier(name, n, timeout=timeout)
+        await self._cluster.life_cycle.barrier(name, n, timeout=timeout)
 
     @property
     def pubsub(self) -> PubSub:
@@ -781,7 +779,7 @@ class ClusteredActorSystem(ActorSystem):
         Examples:
             >>> system.entity_ref("cart", "user-1").tell(AddItem("tea"))
         """
-        return self._cluster.entity_ref(shard_type, entity_id)
+        return self._cluster.actors.entity_ref(shard_type, entity_id)
 
     def entity_home(self, shard_type: str, entity_id: str) -> Member | None:
         """Return the member that hosts the shard of an entity; None if the shard is moving or has no host.
@@ -790,7 +788,7 @@ class ClusteredActorSystem(ActorSystem):
             UnknownActorError: this node does not know the type.
             UsageError: the id is not a text, or is empty.
         """
-        return self._cluster.entity_home(shard_type, entity_id)
+        return self._cluster.actors.entity_home(shard_type, entity_id)
 
     def shard_homes(self, shard_type: str) -> tuple[Member | None, ...]:
         """Return the member that hosts each shard of a type; None if the shard is moving or has no host.
@@ -798,7 +796,7 @@ class ClusteredActorSystem(ActorSystem):
         Raises:
             UnknownActorError: this node does not know the type.
         """
-        return self._cluster.shard_homes(shard_type)
+        return self._cluster.actors.shard_homes(shard_type)
 
     def region_state(self, shard_type: str) -> RegionState:
         """Return the running entities of a sharded type on this node. `sharding_statistics` is cheaper.
@@ -810,7 +808,7 @@ class ClusteredActorSystem(ActorSystem):
             >>> system.region_state("cart").shards
             {3: (), 7: ("user-1", "user-9")}
         """
-        return self._cluster.region_state(shard_type)
+        return self._cluster.actors.region_state(shard_type)
 
     def sharding_statistics(self, shard_type: str) -> ShardingStatistics:
         """Return the numbers of shards, entities and waiting messages of a sharded type on this node.
@@ -818,7 +816,7 @@ class ClusteredActorSystem(ActorSystem):
         Raises:
             UnknownActorError: the type was not spawned on this node.
         """
-        return self._cluster.sharding_statistics(shard_type)
+        return self._cluster.actors.sharding_statistics(shard_type)
 
     def access_statistics(self) -> AccessStatistics:
         """Return the numbers of incoming connections and of refused ones, by reason, and when the certificate expires."""

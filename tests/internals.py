@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from casty_trio.actors.interfaces import ActorView
     from casty_trio.actors.runtime import ActorRuntime
     from casty_trio.cluster.service import ClusterService
-    from casty_trio.cluster_runtime import ClusterRuntime
+    from casty_trio.cluster_runtime.runtime import ClusterRuntime
     from casty_trio.remote.node import Node
 
 __all__ = [
@@ -57,7 +57,7 @@ def node_of(system: ClusteredActorSystem) -> Node:
 
 def refuses_connections(system: ClusteredActorSystem) -> bool:
     """Whether the node does not listen any more, because its system stops."""
-    return node_of(system)._accepting.cancel_called
+    return node_of(system).peers.leaving
 
 
 def member_of(system: ClusteredActorSystem) -> ClusterService:
@@ -67,7 +67,7 @@ def member_of(system: ClusteredActorSystem) -> ClusterService:
 
 def is_downed(system: ClusteredActorSystem) -> bool:
     """Whether the cluster has declared this node down, which ends its block."""
-    ended = system._cluster._ended
+    ended = system._cluster.life_cycle.ended
     return ended is not None and not ended.left
 
 

@@ -19,7 +19,7 @@ from anyio.abc import ByteStream
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from casty_trio import Lease, leases
-from casty_trio.cluster.service import LEASE_TIMEOUT
+from casty_trio.cluster.downing_lease import LEASE_TIMEOUT
 from casty_trio.errors import HandshakeError, SettingsError
 from casty_trio.tls import TlsStream
 from tests.etcd import etcd_server

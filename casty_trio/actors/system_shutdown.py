@@ -2,7 +2,7 @@
 
 All phases run one after the other, whether the block ends normally, by an exception or by a cancellation. In each phase, the
 hooks of the program run first, all at the same time. Then the steps of the system run one by one. Each part of the system
-adds its steps by `Shutdown.add_step`: for example, `ClusterRuntime` adds those for leaving the cluster.
+adds its steps by `Shutdown.add_step`: for example, `MemberLifeCycle` adds those for leaving the cluster.
 
 Hooks are shielded from a cancellation of the block and have a deadline. The steps are not shielded, because the cancellation
 reaches the actors and connections anyway. A failure in one phase does not prevent the later ones.

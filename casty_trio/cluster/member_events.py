@@ -162,7 +162,7 @@ class MemberLog:
     # --- Changes of the members ---------------------------------------------------------------------------------------
 
     def downing(self, own_uid: int, members: Sequence[Member], why: str) -> None:
-        """This node declares members down. If it is one of them, `ClusterRuntime` logs why when the membership ends."""
+        """This node declares members down. If it is one of them, `MemberLifeCycle` logs why when the membership ends."""
         self._downed.update(member.uid for member in members)
         if members and own_uid not in self._downed:
             self._log.warning("%s; downing %s", why, _names(members))

@@ -8,7 +8,7 @@
 | `MembershipCheck` | whether this node is still a member: after it was late or cut off, and before it declares others down |
 
 With a store, `StoreMembership` passes its table of members to `set_table`. If the store decides who is down, the decisions
-of `Downing` are only `suspects`.
+of `Downing` are only `suspects`. `StoreContact` has the state for both.
 
 After a crash, `FailureDetector` suspects the node, `Downing` decides who goes down, and the leader removes them.
 The parts do not know each other; this service connects them. All input is handled synchronously, in the task that has
@@ -21,9 +21,10 @@ import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 import anyio
+from msgspec.structs import astuple
 
 from casty_trio.actors.refs import WatchableRef
 from casty_trio.actors.runtime import ActorRuntime
@@ -38,6 +39,7 @@ from casty_trio.cluster.downing import (
     Situation,
     StoreDecides,
 )
+from casty_trio.cluster.downing_lease import probe_lease, request_lease
 from casty_trio.cluster.failure_detector import FailureDetector
 from casty_trio.cluster.gossip import (
     Gossip,
@@ -49,7 +51,7 @@ from casty_trio.cluster.gossip import (
     ViewChanged,
 )
 from casty_trio.cluster.member_events import MemberLog, changes, state_of
-from casty_trio.cluster.membership_view import MAX_MEMBERS, MembershipView, unreachable_pairs, unreachable_uids
+from casty_trio.cluster.membership_view import MembershipView, unreachable_pairs, unreachable_uids
 from casty_trio.cluster.messages import (
     Address,
     CounterStandsStill,
@@ -61,32 +63,20 @@ from casty_trio.cluster.messages import (
     SurveyAnswer,
 )
 from casty_trio.cluster.state_machines import EffectQueue, WakeupTimer
-from casty_trio.cluster.table_watcher import INTERVAL, LATE_AFTER, Suspects
+from casty_trio.cluster.store_contact import StoreContact
+from casty_trio.cluster.table_watcher import Suspects
 from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError, ProtocolError
-from casty_trio.failure_guards import catch_failures
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.events import ClusterState
-from casty_trio.model.failures import describe_error
 from casty_trio.model.lease import Lease
 from casty_trio.model.member import Member, MemberStatus
-from casty_trio.model.member_table import MemberRow, MemberTable
+from casty_trio.model.member_table import MemberTable
 from casty_trio.model.statistics import MembershipStatistics
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.remote.node import Node
 from casty_trio.remote.peers import Peer
 from casty_trio.transport.connection import Link
 from casty_trio.transport.frames import FrameKind
-from casty_trio.validation import check_flag
-
-LEASE_TIMEOUT: Final = 3.0
-"""Seconds after which the lease of `KeepLease` counts as refused if it could not be requested.
-
-Not longer than `KeepLease.minority_delay`, so that a larger side without access ends before the other one takes over. Not
-shorter, because a `Lease` needs up to 2.5 seconds if its first server is silent.
-"""
-
-LEASE_RETRY: Final = 0.5
-"""Seconds from a failed request for this lease to the next one."""
 
 SHORT_PAUSE: Final = 2.0
 """Shorter pauses of the process, in seconds, are not logged: they are common while many nodes start."""
@@ -97,11 +87,13 @@ SHORT_CHECK: Final = 1.0
 Effect: TypeAlias = GossipEffect | failure_detector.DetectorEffect
 
 
-class LastSurvey(NamedTuple):
-    """The time of the last survey, or answer to one, of another node, and the id of its cluster."""
+class Host(Protocol):
+    """A service that runs actors for the whole cluster, and may do so only while this node is a member."""
 
-    at: float
-    cluster: int
+    @property
+    def hosts_nothing(self) -> bool: ...
+    def node_left(self) -> None: ...
+    def node_downed(self) -> None: ...
 
 
 class ClusterService:
@@ -114,10 +106,6 @@ class ClusterService:
         strategy: decides which unreachable members to declare down; None declares nobody down.
         required: how many nodes found a cluster together, this node included; None for a majority of the seeds.
         has_store: whether the node has a store, and so a row in its table of members.
-        hosts_nothing: returns whether no shard and no singleton runs on this node.
-        on_changed: called when `state` or `members_with_store` has changed.
-        on_merged: called when a node has joined whose last cluster has yielded. That cluster may have used the same store.
-        on_ended: called when this node is no longer a member.
 
     Attributes:
         runtime: the actors of the node.
@@ -127,10 +115,12 @@ class ClusterService:
         by_uid: its members.
         changed: set and replaced at each change, and when a check of the membership ends.
         on_seeds_needed: called when the seeds should be looked up soon.
-        on_table_needed: called when the table of members should be read soon.
-        downed: the members that were declared down, until their rows are deleted.
-        members_with_store: the members that report that they reach the store, while this node does not.
-        surveys: the nodes that have recently asked this node for its cluster, or answered it; only with a store.
+        on_changed: functions that are called when `state` or `StoreContact.has_lost_store` has changed.
+        on_merged: functions that are called when nodes outside this cluster may have changed the store: a node has joined
+            whose last cluster has yielded, or the row of a member has outlasted its membership.
+        on_ended: functions that are called when this node is no longer a member.
+        hosts: the services for shards and singletons.
+        store: what this node knows about its table of members.
     """
 
     def __init__(
@@ -142,38 +132,28 @@ class ClusterService:
         *,
         required: int | None,
         has_store: bool,
-        hosts_nothing: Callable[[], bool],
-        on_changed: Callable[[], None],
-        on_merged: Callable[[], None],
-        on_ended: Callable[[MembershipEnded], None],
     ) -> None:
         self.node: Node = node
         self.runtime: ActorRuntime = node.runtime
-        self._hosts_nothing = hosts_nothing
-        self._on_changed = on_changed
-        self._on_merged = on_merged
         self._seeds = seeds
         self._roles = roles
         self._strategy = strategy
         self._required = required
-        self._has_store = has_store
         self._store_decides = isinstance(strategy, StoreDecides)
         self._settings = node.runtime.all_settings.cluster
         self._detector_settings = node.runtime.all_settings.detector
         self._late_after = self._detector_settings.late_after
         self._now: Callable[[], float] = node.runtime.env.now
-        self._on_ended = on_ended
         self.log: MemberLog = MemberLog(node.cluster_log, node.runtime.name, self.dial_error)
         self.state: ClusterState = ClusterState()
         self.by_uid: dict[int, Member] = {}
         self.changed: anyio.Event = anyio.Event()
         self.on_seeds_needed: Callable[[], None] = lambda: None
-        self.on_table_needed: Callable[[], None] = lambda: None
-        self.downed: set[int] = set()
-        self.members_with_store: set[int] = set()
-        self.surveys: dict[Address, LastSurvey] = {}
-        self._table_read_at = -math.inf  # when the last read began that has found the row of this node
-        self._suspects: tuple[float, tuple[int, ...]] | None = None  # time and result of the decision, if the store decides
+        self.on_changed: list[Callable[[], None]] = []
+        self.on_merged: list[Callable[[], None]] = []
+        self.on_ended: list[Callable[[MembershipEnded], None]] = []
+        self.hosts: list[Host] = []
+        self.store: StoreContact = StoreContact(node, self._send, has_store=has_store)
         self._former_members: tuple[Member, ...] = ()  # of the last cluster, until this node has joined again
         self._managed: tuple[Address, ...] = ()  # the peers that are wanted or members
         self._effects: EffectQueue[Effect] = EffectQueue(self._perform)
@@ -183,7 +163,8 @@ class ClusterService:
         self._detector: FailureDetector
         self._downing: Downing
         self._reported_removed_by: set[int] = set()  # members that refuse connections of this node as removed
-        self._merges = self._versions = self._messages = self._bytes = 0  # of earlier memberships, and of all messages
+        self._merges = 0
+        self._versions = self._messages = self._bytes = 0  # statistics of earlier memberships, and of all messages
         self._check: MembershipCheck | None = None  # whether this node is still a member
         self._no_check_before = -math.inf  # silent neighbours start no check before this time
         node.handlers[FrameKind.MEMBERSHIP] = node.handlers[FrameKind.VIEW] = self._on_frame
@@ -203,11 +184,11 @@ class ClusterService:
         runtime, now = self.runtime, self._now()
         self._reported_removed_by.clear()
         self._no_check_before = -math.inf
-        rng, settings = runtime.env.rng, self._settings
+        rng, settings, has_store = runtime.env.rng, self._settings, self.store.has_store
         former = [member.address for member in self._former_members]
-        self.downed, self.members_with_store, self._suspects, self._table_read_at = set(), set(), None, -math.inf
+        self.store.begin()
         self.gossip = Gossip(
-            self.self_node, self._seeds, former, settings, rng, now, self._required, moves=moves, has_store=self._has_store
+            self.self_node, self._seeds, former, settings, rng, now, self._required, moves=moves, has_store=has_store
         )
         self._detector = FailureDetector(runtime.uid, self._detector_settings, rng)
         self._downing = Downing(self._strategy, settings)
@@ -215,7 +196,7 @@ class ClusterService:
         self._update_connections(self.state)
         self._perform_all(self.gossip.tick(now))
         if isinstance(self._strategy, KeepLease) and isinstance(self._strategy.acquire, Lease):
-            self._nursery.start_soon(partial(self._test_lease, self._strategy.acquire), "lease")
+            self._nursery.start_soon(partial(probe_lease, self.node, self._strategy.acquire), "lease")
 
     @property
     def has_left(self) -> bool:
@@ -238,6 +219,11 @@ class ClusterService:
         """Whether this node is in no cluster and wants to join or found one, for the first time or again."""
         return not self.members and not self.gossip.ended
 
+    @property
+    def hosts_nothing(self) -> bool:
+        """Whether no shard and no singleton runs on this node."""
+        return all(host.hosts_nothing for host in self.hosts)
+
     def statistics(self) -> MembershipStatistics:
         versions = self._versions + self.gossip.version
         return MembershipStatistics(versions, self._messages, self._bytes, self._detector.statistics)
@@ -251,7 +237,7 @@ class ClusterService:
         self.node.peers.quarantined.clear()  # the cluster that this node joins may consist of members that it has removed
         self._begin(moves=former.ended is not None and former.ended.moves)
         self.on_seeds_needed()
-        self.on_table_needed()
+        self.store.request_table()
 
     def set_seeds(self, seeds: Iterable[Address]) -> None:
         """Take the result of a look-up."""
@@ -323,71 +309,24 @@ class ClusterService:
         """Whether the program has given this node other seeds than itself, or a discovery."""
         return self._seeds is None or bool(self.gossip.seeds)
 
-    def running_seeds(self, within: float) -> list[Address]:
-        """The seeds that have answered in the last seconds, or that have another secret."""
-        since = self._now() - within
-        return [
-            address
-            for address in self.gossip.seeds
-            if (address in self.surveys and self.surveys[address].at > since)
-            or self.node.peers.at(*address).has_other_secret
-        ]
-
     def set_table(self, table: MemberTable, began: float, known: Collection[int]) -> None:
         """Take a table in which this node is not down; see `Gossip.set_table`."""
-        now, self._table_read_at = self._now(), began
-        self.surveys = {address: each for address, each in self.surveys.items() if each.at > began - LATE_AFTER}
+        self.store.table_read(began)
         self.gossip.reaches_store = True
-        self._perform_all(self.gossip.set_table(now, table, began, known))
+        self._perform_all(self.gossip.set_table(self._now(), table, began, known))
         if not self.members:
             self._update_connections(self.state)
         self._finish_check_if_confirmed()
-        if self.members_with_store:
-            self.members_with_store = set()
-            self.node.cluster_log.info("this node reaches the store again")
-            self._on_changed()
+        if self.store.forget_still_counter():
+            self._report_change()
 
     def suspects(self) -> Suspects:
-        """The members that this node would mark in the store, and those on which it can count."""
-        if self._suspects is None:
-            return Suspects()
-        decided_at, uids = self._suspects
-        since = max(decided_at, self._now() - self._answer_valid_for)
-        side = [uid for uid in self.by_uid if uid not in uids and self._detector.answered_ping_sent_at(uid) >= since]
-        return Suspects(frozenset(uids), frozenset(side))
-
-    def report_still_counters(self, uids: Iterable[int]) -> None:
-        """Tell members that their counters stand still."""
-        for uid in uids:
-            self._send(self.by_uid[uid].address, uid, CounterStandsStill())
-
-    def _on_counter_stands_still(self, reporter: int) -> None:
-        if reporter in self.by_uid and reporter not in self.members_with_store and not self._has_recent_table(self._now()):
-            if not self.members_with_store:
-                self.node.cluster_log.warning("other members reach the store, and this node does not")
-            self.members_with_store.add(reporter)
-            self._on_changed()
-
-    def report_replaced(self, rows: Iterable[MemberRow]) -> None:
-        """Tell the members of the former cluster that they are down. If they still run, they cannot read it in the store."""
-        for row in rows:
-            self._send(row.address, row.uid, Replaced())
-
-    def _on_replaced(self) -> None:
-        if self._has_store and self.members and not self._has_recent_table(self._now()):  # the sender may have a copy
-            self.down([self.runtime.uid], "it does not reach the store, and a new node has replaced its cluster there")
-
-    def has_lost_store(self, role: str) -> bool:
-        """Whether this node does not reach the store, while another member with a role does. "" stands for any role."""
-        others = (self.by_uid[uid] for uid in self.members_with_store if uid in self.by_uid)
-        return any(member.status == MemberStatus.UP and role in ("", *member.roles) for member in others)
-
-    def _has_recent_table(self, now: float) -> bool:
-        return now < self._table_read_at + LATE_AFTER
+        """See `StoreContact.suspects`."""
+        return self.store.suspects(self._detector.answered_ping_sent_at, self._answer_valid_for)
 
     def _drop_outdated_suspects(self, now: float) -> None:
-        if self._suspects is not None and not self._downing.decided:
-            self._suspects = None
+        if self.store.pending is not None and not self._downing.decided:
+            self.store.pending = None
             self._detector.monitor_all(now, wanted=self._check is not None)
 
     # --- Time ---------------------------------------------------------------------------------------------------------
@@ -397,20 +336,20 @@ class ClusterService:
             return math.inf
         due = min(self.gossip.next_wakeup, self._detector.next_wakeup, self._downing.next_wakeup)
         if self.gossip.reaches_store:
-            due = min(due, self._table_read_at + LATE_AFTER)
+            due = min(due, self.store.recent_until)
         return due if self._check is None else min(due, self._check.until)
 
     def _tick(self) -> None:
         """Do everything that is due. The detector comes first, because a late node must not judge others."""
         now = self._now()
         self._perform_all(self._detector.tick(now))
-        self.gossip.reaches_store = self._has_recent_table(now)
+        self.gossip.reaches_store = self.store.has_recent_table(now)
         self._check_if_out_of_touch(now)
         decision = self._downing.tick(now)
         if decision is not None:
             self._carry_out(decision)
         self._perform_all(self.gossip.tick(now))
-        if self.gossip.view is None and not self.gossip.ended and not self._has_store:
+        if self.gossip.view is None and not self.gossip.ended and not self.store.has_store:
             self.log.waiting(now, self.gossip.survey_progress(now))
         if self._check is not None:
             self._log_pause(now, self._check)
@@ -443,7 +382,7 @@ class ClusterService:
             self._check.restart(now)
             self._detector.monitor_all(now, wanted=True)
             self._timer.wake()
-            self.on_table_needed()
+            self.store.request_table()
 
     def _others_up(self) -> list[int]:
         members = self.gossip.view.members if self.gossip.view is not None else ()
@@ -461,7 +400,7 @@ class ClusterService:
         """Start a check if too many neighbours are silent. If it fails, start no other one before they have answered."""
         is_out_of_touch = self._detector.out_of_touch(now, self._answer_valid_for + self._detector_settings.heartbeat)
         if self._store_decides:
-            if self._check is None and (is_out_of_touch or self._misses_members) and not self._has_recent_table(now):
+            if self._check is None and (is_out_of_touch or self._misses_members) and not self.store.has_recent_table(now):
                 self._start_check(now)
             self._finish_check_if_confirmed()
         elif not is_out_of_touch:
@@ -478,7 +417,7 @@ class ClusterService:
     def _is_confirmed(self, now: float, check: MembershipCheck, answers: dict[int, float]) -> bool:
         if not self._store_decides:
             return check.confirmed(now, answers)
-        if self._table_read_at >= check.started and self._has_recent_table(now):
+        if self.store.read_at >= check.started and self.store.has_recent_table(now):
             return True
         since = check.answers_count_since(now)
         return not (self.gossip.outdated or self._misses_members) and all(at >= since for at in answers.values())
@@ -506,7 +445,7 @@ class ClusterService:
     def _stop_check(self) -> None:
         self._check = None
         self.gossip.outdated = False
-        self._detector.monitor_all(self._now(), wanted=self._suspects is not None)
+        self._detector.monitor_all(self._now(), wanted=self.store.pending is not None)
         self._notify()
 
     # --- Downing ------------------------------------------------------------------------------------------------------
@@ -514,9 +453,8 @@ class ClusterService:
     def _carry_out(self, decision: downing.Decision) -> None:
         """Carry out a decision of the downing strategy."""
         if self._store_decides:
-            self._suspects = self._now(), decision.down
+            self.store.propose(decision.down)
             self._detector.monitor_all(self._now(), wanted=True)  # the members of this side have to answer first
-            self.on_table_needed()
             return
         if decision.ask_lease is not None:
             acquire = partial(self._acquire_lease, decision.ask_lease, decision, self.state.unreachable)
@@ -534,18 +472,6 @@ class ClusterService:
         if uids:
             self.down(uids, f"split-brain resolver: {why}")
 
-    async def _test_lease(self, lease: Lease) -> None:
-        """Send one request to the lease, so that a wrong address or password shows before a member fails."""
-        text = (
-            "the lease of KeepLease cannot be requested, so all nodes may stop when a member fails; "
-            "check its address and account: %s"
-        )
-        with catch_failures(lambda error: self.node.cluster_log.error(text, describe_error(error))):
-            with anyio.move_on_after(LEASE_TIMEOUT):
-                await lease.release(str(self.runtime.uid))  # no effect: this uid has never had it
-                return
-            raise TimeoutError(f"no answer within {LEASE_TIMEOUT:g} s")
-
     async def _acquire_lease(
         self, ask_lease: Callable[[], Awaitable[bool]], decision: downing.Decision, unreachable: tuple[Member, ...]
     ) -> None:
@@ -553,29 +479,16 @@ class ClusterService:
 
         Nothing happens if a member of the other side has become reachable, or was declared down, in the meantime.
         """
-        gossip, granted, refusal = self.gossip, False, f"no answer within {LEASE_TIMEOUT:g} s"
+        gossip = self.gossip
         other_side = {member.uid for member in unreachable}.intersection(decision.down)
-
-        def on_failure(error: Exception) -> None:
-            nonlocal refusal
-            refusal = describe_error(error)
-            text = "the lease that decides which side continues cannot be requested: %s"
-            self.node.throttled_log.warning(("lease",), text, refusal)
 
         def is_obsolete() -> bool:
             still_unreachable = {member.uid for member in self.state.unreachable if member.status < MemberStatus.DOWN}
             return self.gossip is not gossip or not other_side <= still_unreachable
 
         await anyio.sleep(decision.delay)
-        with anyio.move_on_after(LEASE_TIMEOUT):
-            while not is_obsolete():  # another node of this side may get the lease meanwhile
-                with catch_failures(on_failure):
-                    answer = await ask_lease()
-                    check_flag("the result of acquire()", answer)
-                    granted, refusal = answer, "refused"
-                    break
-                await anyio.sleep(LEASE_RETRY)
-        if granted:
+        refusal = await request_lease(self.node, ask_lease, is_obsolete)
+        if refusal is None:
             # If more members are unreachable by now, the next decision includes them, and requests the lease again.
             if self.gossip is gossip and self.state.unreachable == unreachable:
                 self._apply(decision.down, decision.why)
@@ -653,26 +566,24 @@ class ClusterService:
         if isinstance(message, DetectorMessage):
             self._perform_all(self._detector.on_message(self._now(), peer.uid, message))
             self._finish_check_if_confirmed()
-            if self._suspects is not None and self._now() < self._suspects[0] + INTERVAL:
-                self.on_table_needed()
+            self.store.heartbeat_received()
         elif isinstance(message, CounterStandsStill):
-            self._on_counter_stands_still(peer.uid)
+            if self.store.note_still_counter(peer.uid):
+                self._report_change()
         elif isinstance(message, Replaced):
-            self._on_replaced()
+            if self.store.may_be_replaced:
+                self.down([self.runtime.uid], "it does not reach the store, and a new node has replaced its cluster there")
         else:
             self._on_gossip(Sender(peer.uid, (peer.host, peer.port)), message)
 
     def _on_gossip(self, sender: Sender, message: messages.Message) -> None:
         if self.gossip.is_only_member:
-            self.gossip.hosting = not self._hosts_nothing()
-        if self._has_store and isinstance(message, Survey | SurveyAnswer) and len(self.surveys) < MAX_MEMBERS:
-            last = self.surveys.get(sender.address)
-            self.surveys[sender.address] = LastSurvey(self._now(), message.cluster)
-            if not self.members and (last is None or last.cluster != message.cluster):
-                self.on_table_needed()  # the sender may have added its row, or founded the cluster
+            self.gossip.hosting = not self.hosts_nothing
+        if isinstance(message, Survey | SurveyAnswer):
+            self.store.note_survey(sender.address, message.cluster)
         self._perform_all(self.gossip.receive(self._now(), sender, message))
         if self.gossip.needs_table and isinstance(message, messages.Join):
-            self.on_table_needed()
+            self.store.request_table()
 
     def _send(self, address: Address, uid: int, message: Any) -> None:
         """Send a message, or drop it if there is no connection: all messages are repeated or become superfluous."""
@@ -731,7 +642,8 @@ class ClusterService:
             for address in self._managed:
                 self.node.peers.at(*address).keep_connected(wanted=False, member=False)
             self._managed = ()
-        self._on_ended(ended)
+        for callback in self.on_ended:
+            callback(ended)
         self._stop_check()  # after `on_ended`, which has stopped what this node hosts
         if ended.left:
             self._publish(ClusterState())
@@ -756,7 +668,7 @@ class ClusterService:
         self._publish(state)
         if view is not None and view.merges != self._merges:
             self._merges = view.merges
-            self._on_merged()
+            self.report_merge()
 
     def _forget_former_members(self, view: MembershipView) -> None:
         """Drop the messages and watches for members of the last cluster that are not in the new one."""
@@ -772,8 +684,7 @@ class ClusterService:
         self._notify()
         if state == old:
             return
-        if self._has_store:
-            self._request_table_if_needed(old, state)
+        self.store.members_changed(old, state)
         if state.members:  # without members, this node itself was removed
             for member in old.members:
                 if member.uid not in self.by_uid:
@@ -783,7 +694,7 @@ class ClusterService:
         self.log.changed(self.runtime.uid, old, state)
         for event, fields in changes(old, state):
             self.runtime.publish(event, *fields)
-        self._on_changed()
+        self._report_change()
         # The connections of a leaving member end soon. `LinkLost` must not report messages that have arrived.
         exiting = {member.uid for member in state.members if member.status == MemberStatus.EXITING}
         for uid in self.by_uid if self.runtime.uid in exiting else exiting:
@@ -791,13 +702,15 @@ class ClusterService:
             if connection is not None:
                 connection.link.request_confirmation()
 
-    def _request_table_if_needed(self, old: ClusterState, state: ClusterState) -> None:
-        """Request a read of the table if this node has just joined, or if a member is down and may still have a row."""
-        before = {member.uid for member in old.members if member.status == MemberStatus.DOWN}
-        down = {member.uid for member in state.members if member.status == MemberStatus.DOWN} - before
-        if down or not old.members:
-            self.downed |= down
-            self.on_table_needed()
+    def _report_change(self) -> None:
+        self.runtime.publish(ClusterState, *astuple(self.state))
+        for callback in self.on_changed:
+            callback()
+
+    def report_merge(self) -> None:
+        """Call the functions of `on_merged`."""
+        for callback in self.on_merged:
+            callback()
 
     def _notify(self) -> None:
         self.changed.set()

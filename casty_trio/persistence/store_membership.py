@@ -61,23 +61,13 @@ class StoreMembership:
         cluster: the membership.
         shared: the calls of the node's store. This class uses a connection of its own, so that slow commits do not delay
             the counter.
-        is_idle: returns whether this node hosts nothing, and has stored all changes.
-        on_late_removal: called when the row of a member has outlasted its membership. It may have changed states meanwhile.
-
-    Attributes:
-        on_read: functions that are called after each read of the table.
     """
 
-    def __init__(
-        self, cluster: ClusterService, shared: StoreCalls, is_idle: Callable[[], bool], on_late_removal: Callable[[], None]
-    ) -> None:
-        self.on_read: list[Callable[[], None]] = []
+    def __init__(self, cluster: ClusterService, shared: StoreCalls) -> None:
         self._cluster = cluster
         self._runtime = cluster.runtime
         self._shared = shared
         self._calls = StoreCalls(cluster.runtime, shared.store.duplicate() or shared.store, is_quiet=True)
-        self._is_idle = is_idle
-        self._on_late_removal = on_late_removal
         self._nursery = ServiceNursery(cluster.runtime.name)
         self._scope = StopScope()
         self._is_due = anyio.Event()
@@ -89,7 +79,7 @@ class StoreMembership:
         self._former_cluster = 0  # the id that the table had before its present one
         self._bad_rounds = 0  # failed or slow ones in a row
         self._problem_reported_at = -math.inf
-        cluster.on_table_needed = lambda: self._is_due.set()
+        cluster.store.request_table = lambda: self._is_due.set()
         cluster.runtime.shutdown.add_step("connections", self._remove_own_rows)
 
     @property
@@ -127,6 +117,10 @@ class StoreMembership:
                 with anyio.CancelScope(deadline=next_increment):
                     await self._is_due.wait()
             await self._remove_own_rows()
+
+    def _is_idle(self) -> bool:
+        """Whether this node hosts nothing, and has stored all changes."""
+        return self._cluster.hosts_nothing and not self._runtime.require_persistence().statistics().waiting
 
     async def _make_round(self, increases: bool) -> None:
         """Read the table, and change it until nothing is left to do."""
@@ -173,11 +167,10 @@ class StoreMembership:
         self._log_other_system(table)
         self._watcher.observe(now(), table, increased=increases)
         self._former_uids &= {row.uid for row in table.rows}
-        for callback in self.on_read:
-            callback()
+        cluster.node.connector.use_stored_secrets(self.table.secrets)
         self._apply(began, known)
         if increases:
-            cluster.report_still_counters([uid for uid in cluster.by_uid if self._watcher.stands_still(uid)])
+            cluster.store.report_still_counters([uid for uid in cluster.by_uid if self._watcher.stands_still(uid)])
         return self._next_change()
 
     async def _write(self, change: MemberChange) -> None:
@@ -192,7 +185,7 @@ class StoreMembership:
         elif change.counters:
             text = "the members in the store have crashed or lost the store, so this node replaces them: %s"
             cluster.node.cluster_log.warning(text, ", ".join(map(str, marked)))
-            cluster.report_replaced(marked)
+            cluster.store.report_replaced(marked)
 
     async def _call(self, call: Callable[[], Awaitable[T]]) -> T:
         return await self._calls.attempt("members", call)
@@ -220,10 +213,10 @@ class StoreMembership:
         if view is not None and (why := watcher.why_down(view)):
             cluster.down([self._uid], why)
         elif watcher.own_row is not None:
-            gone = {uid for uid in cluster.downed if watcher.table.row(uid) is None}
-            cluster.downed -= gone
+            gone = {uid for uid in cluster.store.downed if watcher.table.row(uid) is None}
+            cluster.store.downed -= gone
             if not gone <= cluster.by_uid.keys():
-                self._on_late_removal()
+                cluster.report_merge()  # the member may have changed states after its removal
             cluster.set_table(watcher.table, began, known)
         self._log_other_clusters(began)
 
@@ -242,7 +235,7 @@ class StoreMembership:
         return change or watcher.entry()
 
     def _change_as_member(self, view: MembershipView) -> MemberChange | None:
-        removal = self._watcher.removal(self._cluster.downed | self._former_uids)
+        removal = self._watcher.removal(self._cluster.store.downed | self._former_uids)
         return removal or self._watcher.change_as_member(view, self._cluster.suspects())
 
     # --- Nodes of other clusters --------------------------------------------------------------------------------------
@@ -250,7 +243,7 @@ class StoreMembership:
     def _strangers(self) -> list[Address]:
         """The seeds that run and have no row. If this node founded a cluster, there would be two with different states."""
         listed = {row.address for row in self.table.rows}
-        return [address for address in self._cluster.running_seeds(LATE_AFTER) if address not in listed]
+        return [seed for seed in self._cluster.gossip.seeds if self._cluster.store.is_running(seed) and seed not in listed]
 
     def _waits_for_seeds(self) -> bool:
         """Whether seeds without a row may still answer. They get the time until the first increment of this node."""
@@ -268,7 +261,7 @@ class StoreMembership:
 
     def _log_other_clusters(self, began: float) -> None:
         own_clusters = (0, self.table.cluster, self._former_cluster)
-        for address, survey in self._cluster.surveys.items():
+        for address, survey in self._cluster.store.surveys.items():
             if survey.cluster not in own_clusters and began - LATE_AFTER < survey.at < began:
                 text = "%s:%d is in a cluster that is not in %r, so the two never merge: give all nodes the same store"
                 self._cluster.node.throttled_log.warning(("other store", *address), text, *address, self._calls.store)

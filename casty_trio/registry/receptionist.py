@@ -64,19 +64,15 @@ class RegistryService:
         self.state: Registry = self._new_registry()
         self.members: dict[int, Member] = {}
         self._now = cluster.runtime.env.now
-        self._nursery = ServiceNursery(cluster.runtime.name)
         self._timer = WakeupTimer(self._now, self._next_wakeup, self._tick)
         cluster.node.handlers[kind] = self._on_frame
 
     def _new_registry(self) -> Registry:
         return Registry(self._cluster.runtime.uid, COMPARE_INTERVAL, self._send, self._changed)
 
-    @asynccontextmanager
-    async def open(self) -> AsyncGenerator[None]:
+    async def run(self) -> None:
         """Send changes, and compare with other members when it is time."""
-        async with self._nursery.open():
-            self._nursery.start_soon(self._timer.run, "topics" if self._kind == FrameKind.TOPICS else "services")
-            yield
+        await self._timer.run()
 
     def add(self, entry: RegistryEntry) -> None:
         """Register an actor of this node.
@@ -160,6 +156,14 @@ class ReceptionistService(RemoteListings):
         services = cluster.runtime.services
         services.remote = self
         self.registry: RegistryService = RegistryService(cluster, FrameKind.SERVICES, services.changed)
+        self._nursery = ServiceNursery(cluster.runtime.name)
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Exchange the registered services with other members."""
+        async with self._nursery.open():
+            self._nursery.start_soon(self.registry.run, "services")
+            yield
 
     def knows(self, address: ActorAddress) -> bool:
         """Whether an actor, on any node, offers a service."""

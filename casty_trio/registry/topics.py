@@ -14,7 +14,8 @@ by path or topic (`RESERVED`), and barriers (`casty_trio.registry.barriers`).
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import asynccontextmanager
 from typing import Any, Final, TypeAlias, TypeVar
 
 import anyio
@@ -22,6 +23,7 @@ import msgspec
 from anyio.lowlevel import cancel_shielded_checkpoint, checkpoint_if_cancelled
 
 from casty_trio.actors.refs import AdapterRef, LastingRef, LocalRef, bound_to, registered_actor
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.actors.subscriptions import ActorEntries
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import (
@@ -41,6 +43,7 @@ from casty_trio.model.events import ClusterClientUnreachable, ClusterClientUp, E
 from casty_trio.model.failures import escaped
 from casty_trio.model.pubsub import ClientReceptionist, Delivery, PubSub, Topic, actor_path, topic_name
 from casty_trio.model.ref import ActorRef
+from casty_trio.registry.barriers import BarrierService
 from casty_trio.registry.follow_service import FollowService, confirm_delivery
 from casty_trio.registry.receptionist import RegistryService
 from casty_trio.registry.registry import RegistryEntry, path_key
@@ -125,13 +128,16 @@ class TopicService(PubSub):
 
     Parameters:
         cluster: the membership of this node.
-        changed: called with the keys under which entries of other nodes have changed.
+
+    Attributes:
+        barriers: the barriers, whose parties are entries in the registry of the topics.
     """
 
-    def __init__(self, cluster: ClusterService, changed: Callable[[tuple[str, ...]], None]) -> None:
+    def __init__(self, cluster: ClusterService) -> None:
         self.cluster: ClusterService = cluster
-        self._changed = changed
         self.registry: RegistryService = RegistryService(cluster, FrameKind.TOPICS, self._on_remote_change)
+        self._nursery = ServiceNursery(cluster.runtime.name)
+        self.barriers: BarrierService = BarrierService(cluster, self.registry)
         self._local = ActorEntries[str, RegistryEntry, Subscriber](cluster.runtime, self._on_removed)
         self._subscribers: dict[str, TopicSubscribers] = {}  # a cache; see `subscribers`
         self._pending: dict[int, PendingConfirmation] = {}
@@ -141,6 +147,22 @@ class TopicService(PubSub):
         cluster.node.handlers[FrameKind.DELIVER] = self._on_deliver
         cluster.node.handlers[FrameKind.DELIVERED] = self._on_delivered
         cluster.node.handlers[FrameKind.SEND] = self.clients.on_send
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Exchange subscriptions with other members."""
+        async with self._nursery.open():
+            self._nursery.start_soon(self.registry.run, "topics")
+            yield
+
+    def cluster_changed(self) -> None:
+        self.registry.cluster_changed()
+        self.followed.feeds.update_sources()
+        self.barriers.changed()
+
+    def peer_connected(self, uid: int) -> None:
+        self.registry.state.connected(uid)
+        self.followed.feeds.update_sources()
 
     def connection_ended(self, connection: PeerConnection) -> None:
         self.clients.disconnected(connection)
@@ -230,7 +252,7 @@ class TopicService(PubSub):
 
     def _on_remote_change(self, keys: tuple[str, ...]) -> None:
         self._invalidate(keys)
-        self._changed(keys)
+        self.barriers.changed(keys)
 
     def _invalidate(self, keys: Iterable[str]) -> None:
         for key in keys:

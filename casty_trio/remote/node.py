@@ -100,7 +100,6 @@ class Node:
     Parameters:
         runtime: the actors of this node.
         addresses: where it listens, and where others reach it.
-        cluster: the cluster, as connections use it.
         codec: encodes messages.
         connector: opens connections.
         check_serialization: whether messages between actors of this node pass through the codec.
@@ -108,6 +107,7 @@ class Node:
 
     Attributes:
         node_id: the name of this node.
+        cluster: the cluster, as connections use it; see `attach`.
         check: copies messages between actors of this node, if that is enabled.
         connections: the open connections.
         peers: the other nodes.
@@ -121,7 +121,6 @@ class Node:
         self,
         runtime: ActorRuntime,
         addresses: NodeAddresses,
-        cluster: ClusterHooks,
         *,
         codec: Codec,
         connector: Connector,
@@ -132,7 +131,7 @@ class Node:
             check_listener(addresses.bind_host, authenticated=connector.authenticated, insecure=insecure)
         self.runtime: ActorRuntime = runtime
         self.node_id: str = runtime.node_id
-        self.cluster: ClusterHooks = cluster
+        self.cluster: ClusterHooks
         self.codec: Codec = codec
         self.check: SerializationCheck = SerializationCheck(
             codec, runtime.all_settings.link.max_message, enabled=check_serialization
@@ -151,9 +150,7 @@ class Node:
         self._connection_ended = anyio.Event()
         self.circular_asks: CircularAskDetector = CircularAskDetector(runtime)
         self.clients: ClientGateway = ClientGateway(runtime)
-        self.peers: Peers = Peers(
-            runtime, codec, self.throttled_log, cluster, self.clients, self.nursery, self._start_dialer
-        )
+        self.peers: Peers = Peers(runtime, codec, self.throttled_log, self.clients, self.nursery, self._start_dialer)
         self.handlers: dict[int, FrameHandler] = {
             FrameKind.ACTOR: self._on_actor,
             FrameKind.CANCEL: self._on_cancel,
@@ -165,6 +162,10 @@ class Node:
             FrameKind.TERMINATED: self._on_terminated,
         }
         runtime.shutdown.add_step("connections", self._close_connections)
+
+    def attach(self, cluster: ClusterHooks) -> None:
+        """Connect the services of the cluster, before `open`. They are created after this object, because they use it."""
+        self.cluster = self.peers.cluster = cluster
 
     @property
     def address(self) -> tuple[str, int]:

@@ -575,7 +575,7 @@ class Peer:
 
 
 class ClusterHooks(Protocol):
-    """The cluster, as the connections of this node use it; see `ClusterRuntime`."""
+    """The cluster, as the connections of this node use it; see `ConnectionHooks`."""
 
     @property
     def cluster_id(self) -> int:
@@ -633,12 +633,12 @@ class Peers:
         runtime: the actors of this node.
         codec: encodes messages.
         throttled_log: logs the end of nodes.
-        cluster: the cluster.
         clients: the actors of clients.
         nursery: runs the tasks of the connections.
         start_dialer: starts the task that connects to a node while that is needed, and calls `forget` at its end.
 
     Attributes:
+        cluster: the cluster; `Node.attach` sets it.
         quarantined: the reason for each uid with which this node no longer communicates.
         leaving: whether this node leaves, so that no message waits for a connection any more.
         last_dial: the number of the latest dial to any node; see `Offer.dial`.
@@ -649,14 +649,13 @@ class Peers:
         runtime: ActorRuntime,
         codec: Codec,
         throttled_log: ThrottledLogger,
-        cluster: ClusterHooks,
         clients: ClientGateway,
         nursery: ServiceNursery,
         start_dialer: Callable[[Peer], None],
     ) -> None:
         self.runtime: ActorRuntime = runtime
         self.codec: Codec = codec
-        self.cluster: ClusterHooks = cluster
+        self.cluster: ClusterHooks
         self.quarantined: dict[int, str] = {}
         self.leaving: bool = False
         self.last_dial: int = 0

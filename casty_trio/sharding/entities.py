@@ -736,7 +736,7 @@ class EntityChildren(Children):
         """Whether the entities or their ids are stored, and only other nodes that may host them reach the store."""
         name, node = self.router.shard_type, self.node
         is_stored = name in node.durable_types or name in node.remembered_types
-        return is_stored and node.cluster.has_lost_store(self.router.role)
+        return is_stored and node.cluster.store.has_lost_store(self.router.role)
 
     def is_draining(self, shard: int) -> bool:
         """Whether messages that the entities of a shard leave go to another node."""

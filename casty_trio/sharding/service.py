@@ -26,6 +26,7 @@ import anyio
 
 from casty_trio.actors.mailbox import MESSAGES_WAITING
 from casty_trio.actors.supervision import Children
+from casty_trio.cluster.client_topology import ClientTopology
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import UnknownActorError, UsageError
 from casty_trio.event_loop import current_time, open_nursery
@@ -188,20 +189,21 @@ class ShardingService:
 
     Parameters:
         cluster: the membership of the node.
-        topology_changed: called when clients have to be informed of types or owners of shards.
         create_entity_store: creates the store for the remembered entities of a type with a name and a number of shards.
+
+    Attributes:
+        topology: sends the members, the types and the owners of shards to clients.
     """
 
     def __init__(
         self,
         cluster: ClusterService,
-        topology_changed: Callable[[], None],
         create_entity_store: Callable[[str, int], EntityStore],
     ) -> None:
         self._cluster = cluster
         self._runtime = cluster.runtime
         self._remote = cluster.node
-        self._topology_changed = topology_changed
+        self.topology: ClientTopology = ClientTopology(cluster, self.shard_types)
         self._create_entity_store = create_entity_store
         self._regions: dict[str, Region] = {}
         self._coordinators: dict[str, CoordinatorService] = {}
@@ -214,6 +216,7 @@ class ShardingService:
             tick=self._tick,
             on_durable_type=self._on_durable_type,
         )
+        cluster.hosts.append(self)
         cluster.node.handlers |= {
             FrameKind.ENTITY: self._on_entity_message,
             FrameKind.SHARDS: self._on_message,
@@ -251,7 +254,7 @@ class ShardingService:
         if coordinator is not None and sharded.allocation is not None and coordinator.config == region.config:
             coordinator.set_strategy(sharded.allocation)
         self._add_region(region)
-        self._topology_changed()
+        self.topology.changed()
         return cell.ref
 
     def _add_region(self, region: Region) -> None:
@@ -373,7 +376,7 @@ class ShardingService:
     def _on_durable_type(self) -> None:
         """A type is durable: its shards need not wait for members whose process has ended, and clients may repeat asks."""
         self.cluster_changed()
-        self._topology_changed()
+        self.topology.changed()
 
     def node_downed(self) -> None:
         self._forget_members()
@@ -616,7 +619,7 @@ class ShardingService:
         if self._node.routes_changed and now >= self._inform_clients_at:
             self._node.routes_changed = False
             self._inform_clients_at = now + INFORM_INTERVAL
-            self._topology_changed()
+            self.topology.changed()
 
 
 def _reserve(seconds: float) -> float:

@@ -495,7 +495,7 @@ class SingletonManager:
 
     @property
     def _lacks_store(self) -> bool:
-        return self._needs_store and self.cluster.has_lost_store(self._behavior.role or "")
+        return self._needs_store and self.cluster.store.has_lost_store(self._behavior.role or "")
 
     def _review_store(self) -> None:
         self._perform(self._state.set_lacks_store(current_time(), lacks_store=self._lacks_store))
@@ -853,6 +853,7 @@ class SingletonService:
         self.nursery: ServiceNursery = ServiceNursery(cluster.runtime.name)
         self.cluster: ClusterService = cluster
         self._managers: dict[str, SingletonManager] = {}
+        cluster.hosts.append(self)
         cluster.node.handlers[FrameKind.SINGLETON] = self._on_frame
 
     def open(self) -> AbstractAsyncContextManager[None]:

@@ -574,11 +574,11 @@ def test_client_with_a_full_connection_gets_the_newest_topology_when_there_is_ro
         for name in ("basket", "box"):
             node.spawn(Behaviors.sharded(basket, num_shards=3), name)
             await trio.sleep(1)
-            assert services_of(node).topology.clients._versions == {connection: 0}
+            assert services_of(node).sharding.topology.clients._versions == {connection: 0}
         isolate(sim, stalled=False, nodes=1)
         await trio.sleep(1)
         assert {"basket", "box"} <= set(dict(client.topology.shard_homes))
-        assert services_of(node).topology.clients._versions[connection] > 0
+        assert services_of(node).sharding.topology.clients._versions[connection] > 0
         assert client.statistics().connections == 1
 
     cluster(program, size=1)

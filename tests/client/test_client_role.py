@@ -113,10 +113,10 @@ def test_last_node_with_the_role_does_not_drain_its_clients() -> None:
         edge = make_node(sim, 1, seed_nodes=SEEDS, roles=["edge"], settings=EDGE)
         worker = make_node(sim, 2, seed_nodes=SEEDS, required_quorum=2, settings=EDGE)
         async with edge, worker:
-            assert services_of(edge).takes_clients(edge.self_node)
-            assert not services_of(edge).takes_clients(worker.self_node)
+            assert services_of(edge).clients.takes_clients(edge.self_node)
+            assert not services_of(edge).clients.takes_clients(worker.self_node)
             async with make_client(sim) as client:
-                await services_of(edge).drain_clients()
+                await services_of(edge).clients.drain()
                 await trio.sleep(1)
                 assert client.statistics().connections == 1
 

@@ -25,7 +25,7 @@ from casty_trio.errors import EncodeError, ReplyNotSentError
 from casty_trio.model.address import ActorAddress
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
-from tests.internals import node_of, runtime_of, services_of
+from tests.internals import node_of, runtime_of
 from tests.sim.shop import (
     NAME,
     PORT,
@@ -404,7 +404,7 @@ def test_client_can_ask_and_forward_refs_of_entities() -> None:
             async with make_client(sim) as client:
                 introducers: ActorRef[ShardEnvelope[GetRef]] = client.entity_ref("who", num_shards=SHARDS)
                 ref = await client.ask(introducers, entity_request("a b/ü", GetRef, None))
-                assert ref == services_of(node).entity_ref("who", "a b/ü")
+                assert ref == node.entity_ref("who", "a b/ü")
                 assert ref.address.name == "a b/ü"
                 second_ref = await client.ask(ref, request(GetRef, None))
                 assert second_ref == ref

@@ -12,7 +12,7 @@ import trio
 
 from casty_trio import Behaviors, ClusteredActorSystem, NodeDownedError, UsageError
 from casty_trio.cluster.service import ClusterService
-from casty_trio.cluster_runtime import POLL_INTERVAL
+from casty_trio.cluster_runtime.polling import POLL_INTERVAL
 from casty_trio.errors import SettingsError, SystemClosedError, WaitTimeoutError
 from casty_trio.testing import Conditions, Simulation, TestProbe
 from casty_trio.transport.frames import FrameKind

@@ -138,7 +138,7 @@ async def test_unchanged_services_are_not_sent_again(autojump_clock: trio.testin
         key: ServiceKey[str] = ServiceKey("a")
         system.spawn(Behaviors.discoverable(Behaviors.ignore(), key=key))
         await trio.sleep(1)
-        receptionist: Any = services_of(system)._receptionist
+        receptionist: Any = services_of(system).receptionist
         client = StubConnection()
         receptionist.client_subscribed(client)
         receptionist.report(["a"])

@@ -370,7 +370,7 @@ def test_node_without_clients_forgets_the_keys_of_stopped_services() -> None:
                 await two.stop(two.spawn(Behaviors.discoverable(echo(), key=key)))
             await trio.sleep(1)
             for system in (one, two):
-                services = services_of(system)._receptionist
+                services = services_of(system).receptionist
                 assert (runtime_of(system).services.changed_names, services._client_entries) == ({}, {})
 
     run(scenario)

@@ -10,7 +10,7 @@ import pytest
 from casty_trio import ActorFailedError, ActorRef, Behavior, Behaviors, ClusteredActorSystem, MemoryStore, ShardEnvelope
 from casty_trio.errors import EncodeError, MessageTooLargeError, ReplyNotSentError, UnsupportedTypeError
 from casty_trio.testing import Simulation, simulate
-from tests.internals import node_of, services_of
+from tests.internals import node_of
 from tests.sharding.nodes import Program
 from tests.sim.shop import Carts, Ctx, Fill, GetAll, entity_request, make_node, open_shop, small_link
 
@@ -63,7 +63,7 @@ def test_sending_an_unencodable_message_raises_at_the_sender(through: str) -> No
     """W4: messages that are too large raise, too."""
 
     async def program(node: ClusteredActorSystem, carts: Any) -> None:
-        entity: Any = services_of(node).entity_ref("cart", "a")
+        entity: Any = node.entity_ref("cart", "a")
         for message, error in (
             (Opaque(), UnsupportedTypeError),
             (Holder(Opaque()), EncodeError),

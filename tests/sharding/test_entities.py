@@ -29,7 +29,6 @@ from casty_trio.errors import NameInUseError, SelfAskError
 from casty_trio.events import ActorFailed, Lagged
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import kept_cancellation
-from tests.internals import services_of
 from tests.sharding.nodes import Runner
 from tests.sharding.test_moves import collect_events
 from tests.sim.shop import (
@@ -101,10 +100,10 @@ def test_any_text_is_a_valid_entity_id(on_node: Runner, entity_id: str) -> None:
         for each in (entity_id, *others):
             assert await node.ask(carts, entity_request(each, Name)) == each
         assert node.statistics().actors == 5
-        address = services_of(node).entity_ref("cart", entity_id).address
+        address = node.entity_ref("cart", entity_id).address
         assert address.name == entity_id
         assert node.lookup(address.path) is not None
-        assert await node.ask(services_of(node).entity_ref("cart", entity_id), request(Name)) == entity_id
+        assert await node.ask(node.entity_ref("cart", entity_id), request(Name)) == entity_id
 
     on_node(program)
 
@@ -339,7 +338,7 @@ def test_stopped_region_can_be_spawned_again(on_node: Runner) -> None:
 
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
         carts.tell(ShardEnvelope("a", Put(1)))
-        entity = services_of(node).entity_ref("cart", "a")
+        entity = node.entity_ref("cart", "a")
         with pytest.raises(NameInUseError):
             open_shop(node)
         assert await node.ask(entity, request(GetAll)) == (1,)
@@ -475,7 +474,7 @@ def test_refs_of_an_entity_are_equal(on_node: Runner) -> None:
         one = await node.ask(parents, entity_request("a/1", GetSelf))
         same = await node.ask(one, request(GetSelf))
         other = await node.ask(parents, entity_request("b", GetSelf))
-        assert one == same == services_of(node).entity_ref("parent", "a/1") != other
+        assert one == same == node.entity_ref("parent", "a/1") != other
         assert len({one, same, other}) == 2
         assert one.path == "/parent/a%2F1"
         one.tell(Leave())
@@ -519,7 +518,7 @@ def test_context_of_a_stopped_entity_keeps_its_ref() -> None:
         async with make_node(sim) as node:
             node.spawn(Behaviors.sharded(context_recorder), "context_recorder").tell(ShardEnvelope("ü", Put(1)))
             await trio.sleep(1)
-            assert contexts[0].self == services_of(node).entity_ref("context_recorder", "ü")
+            assert contexts[0].self == node.entity_ref("context_recorder", "ü")
 
     simulate(scenario, 1)
 

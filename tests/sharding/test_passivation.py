@@ -27,7 +27,6 @@ from casty_trio.errors import SelfAskError
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation, simulate
-from tests.internals import services_of
 from tests.sharding.recorded_entities import Close, Ctx, Diary, GetActorNumber, Msg, Record
 from tests.sim.shop import SHARDS, assert_no_message_lost, make_node
 
@@ -105,7 +104,7 @@ def test_entity_that_stops_at_once_leaves_its_messages_to_the_next_actor() -> No
         # the second actor stashes message 1 again
         assert diary.lines == [("a", 1, 2), ("a", 2, 3), ("a", 2, 4), ("a", 2, 5)]
         assert system.statistics().dead == 0
-        services_of(system).entity_ref("cart", "a").tell(Record(6, passivate=True, stop=True))
+        system.entity_ref("cart", "a").tell(Record(6, passivate=True, stop=True))
         await trio.sleep(1)
 
     run(body)

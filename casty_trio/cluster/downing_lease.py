@@ -1,0 +1,61 @@
+"""The requests for the lease of `KeepLease`, which decides which side of a split cluster continues."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import anyio
+
+from casty_trio.failure_guards import catch_failures
+from casty_trio.model.failures import describe_error
+from casty_trio.model.lease import Lease
+from casty_trio.remote.node import Node
+from casty_trio.validation import check_flag
+
+LEASE_TIMEOUT: Final = 3.0
+"""Seconds after which the lease of `KeepLease` counts as refused if it could not be requested.
+
+Not longer than `KeepLease.minority_delay`, so that a larger side without access ends before the other one takes over. Not
+shorter, because a `Lease` needs up to 2.5 seconds if its first server is silent.
+"""
+
+LEASE_RETRY: Final = 0.5
+"""Seconds from a failed request for this lease to the next one."""
+
+
+async def probe_lease(node: Node, lease: Lease) -> None:
+    """Send one request to the lease, so that a wrong address or password shows before a member fails."""
+    text = (
+        "the lease of KeepLease cannot be requested, so all nodes may stop when a member fails; "
+        "check its address and account: %s"
+    )
+    with catch_failures(lambda error: node.cluster_log.error(text, describe_error(error))):
+        with anyio.move_on_after(LEASE_TIMEOUT):
+            await lease.release(str(node.runtime.uid))  # no effect: this uid has never had it
+            return
+        raise TimeoutError(f"no answer within {LEASE_TIMEOUT:g} s")
+
+
+async def request_lease(node: Node, acquire: Callable[[], Awaitable[bool]], is_obsolete: Callable[[], bool]) -> str | None:
+    """Request the lease until it answers, the request is obsolete, or `LEASE_TIMEOUT` is over.
+
+    Returns:
+        None if the lease is granted, and otherwise the reason why not.
+    """
+    refusal = f"no answer within {LEASE_TIMEOUT:g} s"
+
+    def on_failure(error: Exception) -> None:
+        nonlocal refusal
+        refusal = describe_error(error)
+        text = "the lease that decides which side continues cannot be requested: %s"
+        node.throttled_log.warning(("lease",), text, refusal)
+
+    with anyio.move_on_after(LEASE_TIMEOUT):
+        while not is_obsolete():  # another node of this side may get the lease meanwhile
+            with catch_failures(on_failure):
+                is_granted = await acquire()
+                check_flag("the result of acquire()", is_granted)
+                return None if is_granted else "refused"
+            await anyio.sleep(LEASE_RETRY)
+    return refusal

@@ -1,0 +1,168 @@
+"""The state that the membership of a node keeps about its store. `StoreMembership` calls the store, and uses this state."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from casty_trio.cluster.membership_view import MAX_MEMBERS
+from casty_trio.cluster.messages import Address, CounterStandsStill, Replaced
+from casty_trio.cluster.table_watcher import INTERVAL, LATE_AFTER, Suspects
+from casty_trio.model.events import ClusterState
+from casty_trio.model.member import Member, MemberStatus
+from casty_trio.model.member_table import MemberRow
+from casty_trio.remote.node import Node
+
+
+class LastSurvey(NamedTuple):
+    """The time of the last survey, or answer to one, of another node, and the id of its cluster."""
+
+    at: float
+    cluster: int
+
+
+class PendingDecision(NamedTuple):
+    """A decision of `Downing` that the store still has to confirm."""
+
+    at: float
+    down: tuple[int, ...]
+
+
+class StoreContact:
+    """Tracks whether this node reaches the table of members, and what the table has to record next.
+
+    A node without a store has one, too. It never has a recent table, and nobody handles its requests for one.
+
+    Parameters:
+        node: has the clock, the log and the peers.
+        send: sends a message of the membership to the node with an address and a uid.
+        has_store: whether the node has a store, and so a row in its table of members.
+
+    Attributes:
+        has_store: as above.
+        request_table: called when the table should be read soon. `StoreMembership` sets it.
+        read_at: when the last read began that has found the row of this node.
+        pending: the last decision against unreachable members, while it is valid.
+        downed: the members that were declared down, until their rows are deleted.
+        surveys: the nodes that have recently asked this node for its cluster, or answered it.
+    """
+
+    def __init__(self, node: Node, send: Callable[[Address, int, object], None], *, has_store: bool) -> None:
+        self.has_store: bool = has_store
+        self.request_table: Callable[[], None] = lambda: None
+        self.read_at: float = -math.inf
+        self.pending: PendingDecision | None = None
+        self.downed: set[int] = set()
+        self.surveys: dict[Address, LastSurvey] = {}
+        self._node = node
+        self._send = send
+        self._now = node.runtime.env.now
+        self._members: dict[int, Member] = {}
+        self._members_with_store: set[int] = set()  # they have reported that they reach it, while this node does not
+
+    def begin(self) -> None:
+        """Forget the last membership."""
+        self.read_at, self.pending, self.downed, self._members_with_store = -math.inf, None, set(), set()
+
+    def members_changed(self, old: ClusterState, new: ClusterState) -> None:
+        """Request the table if this node has just joined, or if a member is down and may still have a row."""
+        self._members = {member.uid: member for member in new.members}
+        before = {member.uid for member in old.members if member.status == MemberStatus.DOWN}
+        down = {member.uid for member in new.members if member.status == MemberStatus.DOWN} - before
+        if self.has_store and (down or not old.members):
+            self.downed |= down
+            self.request_table()
+
+    # --- Reaching the store -------------------------------------------------------------------------------------------
+
+    def table_read(self, began: float) -> None:
+        """Record a read that has found the row of this node."""
+        self.read_at = began
+        self.surveys = {address: each for address, each in self.surveys.items() if each.at > began - LATE_AFTER}
+
+    @property
+    def recent_until(self) -> float:
+        """The time from which the last table is too old."""
+        return self.read_at + LATE_AFTER
+
+    def has_recent_table(self, now: float) -> bool:
+        return now < self.recent_until
+
+    def has_lost_store(self, role: str) -> bool:
+        """Whether this node does not reach the store, while another member with a role does. "" stands for any role."""
+        others = (self._members[uid] for uid in self._members_with_store if uid in self._members)
+        return any(member.status == MemberStatus.UP and role in ("", *member.roles) for member in others)
+
+    def report_still_counters(self, uids: Iterable[int]) -> None:
+        """Tell members that their counters stand still."""
+        for uid in uids:
+            self._send(self._members[uid].address, uid, CounterStandsStill())
+
+    def note_still_counter(self, reporter: int) -> bool:
+        """Handle the report that the counter of this node stands still. Returns whether `has_lost_store` may change."""
+        if reporter not in self._members or reporter in self._members_with_store or self.has_recent_table(self._now()):
+            return False
+        if not self._members_with_store:
+            self._node.cluster_log.warning("other members reach the store, and this node does not")
+        self._members_with_store.add(reporter)
+        return True
+
+    def forget_still_counter(self) -> bool:
+        """Drop these reports after a successful read. Returns whether there were any."""
+        if not self._members_with_store:
+            return False
+        self._members_with_store = set()
+        self._node.cluster_log.info("this node reaches the store again")
+        return True
+
+    def report_replaced(self, rows: Iterable[MemberRow]) -> None:
+        """Tell the members of the former cluster that they are down. If they still run, they cannot read it in the store."""
+        for row in rows:
+            self._send(row.address, row.uid, Replaced())
+
+    @property
+    def may_be_replaced(self) -> bool:
+        """Whether a `Replaced` counts. If this node reaches its store, the sender may use a copy of that store."""
+        return self.has_store and bool(self._members) and not self.has_recent_table(self._now())
+
+    # --- Unreachable members ------------------------------------------------------------------------------------------
+
+    def propose(self, down: tuple[int, ...]) -> None:
+        """Let the store decide about unreachable members."""
+        self.pending = PendingDecision(self._now(), down)
+        self.request_table()
+
+    def heartbeat_received(self) -> None:
+        """Request the table again shortly after a decision, because one more member may be on the side of this node."""
+        if self.pending is not None and self._now() < self.pending.at + INTERVAL:
+            self.request_table()
+
+    def suspects(self, answered_at: Callable[[int], float], valid_for: float) -> Suspects:
+        """The members that this node would mark in the store, and those on which it can count.
+
+        Parameters:
+            answered_at: returns when this node sent the last ping that a member has answered.
+            valid_for: seconds for which an answer counts.
+        """
+        if self.pending is None:
+            return Suspects()
+        since = max(self.pending.at, self._now() - valid_for)
+        side = [uid for uid in self._members if uid not in self.pending.down and answered_at(uid) >= since]
+        return Suspects(frozenset(self.pending.down), frozenset(side))
+
+    # --- Nodes that look for a cluster --------------------------------------------------------------------------------
+
+    def note_survey(self, sender: Address, cluster: int) -> None:
+        """Record a survey, or an answer to one, with the id of the sender's cluster."""
+        if self.has_store and len(self.surveys) < MAX_MEMBERS:
+            last = self.surveys.get(sender)
+            self.surveys[sender] = LastSurvey(self._now(), cluster)
+            if not self._members and (last is None or last.cluster != cluster):
+                self.request_table()  # the sender may have added its row, or founded the cluster
+
+    def is_running(self, seed: Address) -> bool:
+        """Whether a seed has answered recently, or has another secret."""
+        survey = self.surveys.get(seed)
+        has_answered = survey is not None and survey.at > self._now() - LATE_AFTER
+        return has_answered or self._node.peers.at(*seed).has_other_secret

@@ -1,0 +1,94 @@
+"""The clients of a node: admits them, subscribes them to the state of the cluster, and sends them away when it leaves."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from casty_trio.cluster.client_topology import ClientTopology
+from casty_trio.cluster.service import ClusterService
+from casty_trio.cluster_runtime.polling import wait_until
+from casty_trio.errors import (
+    HandshakeError,
+    LinkClosedError,
+    ProtocolError,
+)
+from casty_trio.model.member import Member
+from casty_trio.registry.receptionist import ReceptionistService
+from casty_trio.registry.topics import TopicService
+from casty_trio.remote.connection import PeerConnection
+from casty_trio.transport.frames import FrameKind
+
+
+class ClientSubscriptions:
+    """The clients that use this node as their contact.
+
+    Parameters:
+        cluster: the membership of this node.
+        receptionist: sends the services to clients.
+        topics: publishes the events about clients.
+        topology: sends the state of the cluster to clients.
+    """
+
+    def __init__(
+        self, cluster: ClusterService, receptionist: ReceptionistService, topics: TopicService, topology: ClientTopology
+    ) -> None:
+        self._runtime = cluster.runtime
+        self._node = cluster.node
+        self._cluster = cluster
+        self._receptionist = receptionist
+        self._topics = topics
+        self._topology = topology
+        self._draining: set[PeerConnection] = set()  # the clients that may still send messages for entities
+        self._refuses_clients = False
+        cluster.node.handlers[FrameKind.SUBSCRIBE] = self._on_subscribe
+        cluster.node.handlers[FrameKind.LEAVING] = self._on_client_drained
+
+    def takes_clients(self, member: Member) -> bool:
+        """Whether clients may connect to a member."""
+        return self._runtime.all_settings.receptionist.role in ("", *member.roles)
+
+    def refusal(self) -> HandshakeError | None:
+        """The error for clients, if this node accepts none."""
+        if self.takes_clients(self._cluster.self_node):
+            return None
+        node_id, role = self._runtime.node_id, self._runtime.all_settings.receptionist.role
+        return HandshakeError("receptionist", f"{node_id} takes no clients: connect to a node with the role {role!r}")
+
+    def _on_subscribe(self, connection: PeerConnection, body: memoryview) -> None:
+        """A client requests the state of the cluster, and its changes."""
+        if connection.subscribed:  # the reply is much larger than the request
+            raise ProtocolError("a second SUBSCRIBE on one connection: changes are sent without one")
+        if self._cluster.has_left or self._refuses_clients:
+            connection.link.close("the node leaves its cluster")
+            return
+        connection.subscribed = True
+        self._receptionist.client_subscribed(connection)  # before the state, with which the client enters its block
+        self._topics.clients.connected(connection)
+        self._topology.client_subscribed(connection)
+
+    def connection_ended(self, connection: PeerConnection) -> None:
+        self._draining.discard(connection)
+        self._receptionist.clients.ended(connection)
+        self._topology.clients.ended(connection)
+
+    async def drain(self) -> None:
+        """Ask clients to send messages for entities to other nodes, and wait until they have confirmed it.
+
+        A confirmation arrives after the client's earlier messages, so it may take long while bytes still arrive.
+        """
+        others = [member for member in self._cluster.members if member.uid != self._runtime.uid]
+        if not any(map(self.takes_clients, others)):
+            return  # clients could connect to no other node
+        self._refuses_clients = True
+        for connection in [each for each in self._node.connections if each.peer is None]:
+            with suppress(LinkClosedError):
+                connection.link.write_always(FrameKind.LEAVING, b"")
+                self._draining.add(connection)
+        before = -1
+        while before != (received := sum(each.link.statistics().bytes_in for each in self._draining)):
+            before = received
+            await wait_until(lambda: not self._draining, self._node.link_settings.close_timeout)
+
+    def _on_client_drained(self, connection: PeerConnection, body: memoryview) -> None:
+        """A client confirms that it sends no more messages for entities to this node."""
+        self._draining.discard(connection)

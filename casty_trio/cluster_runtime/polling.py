@@ -1,0 +1,18 @@
+"""Waiting for conditions that cause no event."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import anyio
+
+POLL_INTERVAL: Final = 0.02
+"""Seconds between two checks whether this node may continue to leave its cluster, or to join again."""
+
+
+async def wait_until(is_true: Callable[[], bool], timeout: float) -> None:
+    """Wait for a condition that causes no event when it becomes true, at most for ``timeout`` seconds."""
+    with anyio.move_on_after(timeout):
+        while not is_true():  # noqa: ASYNC110
+            await anyio.sleep(POLL_INTERVAL)

@@ -1,0 +1,38 @@
+"""The nurseries of a running node: one for each service, in the order of their dependencies."""
+
+import re
+
+from trio.lowlevel import current_task
+
+from casty_trio import ClusteredActorSystem, MemoryStore
+
+
+def tasks_by_nursery() -> list[set[str]]:
+    """The names of the tasks in each nursery that the present task has opened, the outermost first."""
+    nurseries = current_task().child_nurseries[1:]  # the first one belongs to pytest-trio
+    return [{re.sub(r".*\((.*)\)", r"\1", task.name) for task in each.child_tasks} for each in nurseries]
+
+
+async def no_seeds() -> list[tuple[str, int]]:
+    return []
+
+
+async def test_each_service_of_a_node_has_a_nursery_of_its_own() -> None:
+    async with ClusteredActorSystem("shop", "127.0.0.1", seed_nodes=no_seeds, store=MemoryStore()):
+        assert tasks_by_nursery() == [
+            {"asks", "timers", "gate"},
+            {"store", "slow store", "stored messages", "old rows", "ended claims"},
+            {"connections", "circular asks"},
+            {"membership"},
+            {"discovery"},
+            {"table of members"},
+            {"services"},
+            {"topics"},
+            {"barriers"},
+            {"shared values", "members for shared values", "stored shared values"},
+            {"sharding"},
+            set(),  # singletons have tasks while they move, or hold a lease
+            set(),  # the life cycle has tasks while the node leaves, or joins again
+            {"supervisor"},  # its nursery has the actors
+        ]
+    assert tasks_by_nursery() == []
