@@ -15,6 +15,7 @@ from casty_trio import (
     stores as stores,
     tls as tls,
 )
+from casty_trio.actors.mailbox_sides import MailboxReceiveChannel, MailboxSendChannel, open_mailbox
 from casty_trio.actors.system_shutdown import ShutdownHook, SignalScope
 from casty_trio.client.client import ClusterClient
 from casty_trio.cluster.downing import (
@@ -123,6 +124,8 @@ __all__ = [
     "Listing",
     "Mailbox",
     "MailboxFullError",
+    "MailboxReceiveChannel",
+    "MailboxSendChannel",
     "Member",
     "MemberStatus",
     "MemoryStore",
@@ -172,5 +175,6 @@ __all__ = [
     "as_converter",
     "daemon_id",
     "message",
+    "open_mailbox",
     "shutdown_on_signals",
 ]

@@ -1,0 +1,297 @@
+"""The mailbox: an in-memory channel that owns the queue, the bound, the overflow rule and the waking.
+
+The ref of an actor puts messages into a `MailboxChannel`, and the actor takes them out. Programs use the same class through
+its two sides, which have the interface of Trio's memory channels; see `actors.mailbox_sides`.
+
+A message has a *place* in a bounded mailbox from `MailboxChannel.put` until `MailboxChannel.release`. It keeps the place when
+it is taken out of the queue. So the bound also covers the messages that an entity defers, or keeps for its next actor.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+
+from casty_trio.actors.mailbox import UNCOUNTED, MessagesWaiting
+from casty_trio.actors.message_size import MessageLoad
+from casty_trio.errors import ActorStoppedError, AskError, MailboxFullError
+from casty_trio.event_loop import Parking, current_time, delay_ctrl_c, running_loop
+
+if TYPE_CHECKING:
+    from casty_trio.model.context import Mailbox, Overflow
+
+M = TypeVar("M")
+
+CLEAN_INTERVAL: Final = 0.1
+"""Seconds between two searches for asks that have ended, because a search looks at every message."""
+
+ENDED_ASK: Final = "nobody waits for its reply any more"
+
+
+class MailboxOwner(Protocol):
+    """Reports the messages that an actor will not get. Implemented by `LocalRef`."""
+
+    @property
+    def path(self) -> str: ...
+
+    def drop(self, item: object, reason: str, error: type[AskError]) -> None:
+        """Turn a message into a dead letter, and fail its ask with ``error``."""
+
+    def is_abandoned(self, item: object) -> bool:
+        """Whether an item is an ask for whose reply nobody waits."""
+        ...
+
+
+class Waiter:
+    """A task that waits to send or to receive one message.
+
+    Attributes:
+        side: the side of the channel, or the ref, on which it waits.
+        value: for a sender, the function that queues its message; for a receiver, the message once it is served.
+        is_served: whether its message was sent or received.
+        error: the exception that it has to raise, because a side was closed.
+    """
+
+    __slots__ = ("error", "is_served", "parking", "side", "value")
+
+    def __init__(self, side: object, value: object = None) -> None:
+        self.side: object = side
+        self.value: Any = value
+        self.is_served: bool = False
+        self.error: type[Exception] | None = None
+        self.parking: Parking = running_loop().new_parking()
+
+
+class WaitingLine(OrderedDict[Waiter, None]):
+    """The tasks that wait to send, or to receive, in the order of their arrival."""
+
+    @delay_ctrl_c
+    async def wait(self, waiter: Waiter) -> None:
+        """Wait until `serve` or `fail` reaches the waiter. A cancellation removes it from the line at once."""
+        self[waiter] = None
+        await waiter.parking.park(partial(self.__delitem__, waiter))
+        if waiter.error is not None:
+            raise waiter.error
+
+    def serve(self) -> Waiter:
+        """Wake the task that has waited longest. The caller has to use or to set its value."""
+        waiter, _ = self.popitem(last=False)
+        waiter.is_served = True
+        waiter.parking.unpark()
+        return waiter
+
+    def fail(self, error: type[Exception], side: object = None) -> None:
+        """Let the tasks that wait on one side raise an error; by default, all tasks."""
+        for waiter in [each for each in self if side is None or each.side is side]:
+            del self[waiter]
+            waiter.error = error
+            waiter.parking.unpark()
+
+
+class MailboxChannel(Generic[M]):
+    """The queue of one mailbox, with its bound and the tasks that wait for it.
+
+    Parameters:
+        load: the bound; None for a mailbox that does not count its messages.
+        overflow: the rule by which `offer` drops a message if there is no room.
+
+    Attributes:
+        items: the queue, for reading only. Besides messages, it contains the internal items of `actors.mailbox`.
+        owner: is set by the ref of the actor. A channel of `open_mailbox` drops no message, and has none.
+        senders: the tasks that wait for room; None before the first.
+        is_awaited: whether the actor is in `wait`, and has not been woken. Then the queue is empty.
+        is_closed: whether nobody takes messages any more.
+    """
+
+    __slots__ = (
+        "_clean_at",
+        "_items",
+        "_parking",
+        "is_awaited",
+        "is_closed",
+        "items",
+        "load",
+        "overflow",
+        "owner",
+        "senders",
+    )
+    owner: MailboxOwner
+
+    def __init__(self, load: MessageLoad | None = None, overflow: Overflow = "drop_new") -> None:
+        self._items: deque[M] = deque()
+        self.items: Collection[M] = self._items
+        self.load: MessageLoad | None = load
+        self.overflow: Overflow = overflow
+        self.senders: WaitingLine | None = None
+        self.is_awaited: bool = False
+        self.is_closed: bool = False
+        self._parking: Parking | None = None
+        self._clean_at = -math.inf
+
+    # --- Sending ------------------------------------------------------------------------------------------------------
+
+    def offer(self, item: M) -> None:
+        """Queue a new message if there is room, or else apply the overflow rule.
+
+        Raises:
+            MailboxFullError: the rule is ``"reject"``.
+        """
+        if self.load is None and not self.is_closed:  # as in `put`: this is the path of most messages
+            self._items.append(item)
+            if self.is_awaited:
+                self.wake()
+        elif self._admits(item):
+            self.put(item)
+        else:
+            self._overflow(item, self.put)
+
+    def put(self, item: M) -> None:
+        """Queue an item, also beyond the bound."""
+        if not self.is_closed:
+            self.reserve(item)
+            self._items.append(item)
+            if self.is_awaited:
+                self.wake()
+        elif type(item) not in UNCOUNTED:
+            self.owner.drop(item, "the actor has stopped", ActorStoppedError)
+
+    def make_room(self) -> bool:
+        """Drop ended asks if the mailbox is full. Returns whether a message can enter without overtaking a sender."""
+        if self.load is None or self.is_closed:
+            return True
+        if self.load.is_full and current_time() >= self._clean_at:
+            self._clean_at = current_time() + CLEAN_INTERVAL
+            self.drop_ended_asks()
+        return not self.load.is_full and not self.senders
+
+    async def wait_to_put(self, put: Callable[[], None], side: object) -> None:
+        """Wait behind the other senders of a full mailbox. The task that frees a place calls ``put`` for the sender."""
+        if self.senders is None:
+            self.senders = WaitingLine()
+        await self.senders.wait(Waiter(side, put))
+
+    def admit_sender(self) -> None:
+        """Queue the message of the sender that has waited longest."""
+        assert self.senders  # the caller has checked it
+        self.senders.serve().value()
+
+    def _admits(self, item: M) -> bool:
+        """Whether a new message enters without the overflow rule."""
+        return self.make_room()
+
+    def _overflow(self, item: M, put: Callable[[M], None]) -> None:
+        """Drop the new message, or pass it to ``put`` and drop the oldest ones."""
+        load, owner = self.load, self.owner
+        assert load is not None  # the mailbox is full
+        if self.overflow == "reject":
+            owner.drop(item, "the mailbox is full: rejected", MailboxFullError)
+            raise MailboxFullError(f"the mailbox of {owner.path} is full ({load.count} messages wait)")
+        dropped = self._take_oldest() if self.overflow == "drop_oldest" else []
+        if not dropped:
+            owner.drop(item, "the mailbox is full", MailboxFullError)
+            return
+        while load.bytes >= load.max_bytes and (oldest := self._take_oldest()):
+            dropped += oldest
+        put(item)  # first, because the mailbox may get an event for each dead letter
+        for each in dropped:
+            owner.drop(each, "the mailbox is full: dropped as the oldest", MailboxFullError)
+
+    def _take_oldest(self) -> list[M]:
+        """Remove the message that has waited longest; no sender gets its place. The list is empty if there is none."""
+        assert self.load is not None  # the mailbox is full
+        for index, item in enumerate(self._items):
+            if self._may_drop(item):
+                del self._items[index]
+                self.load.remove(item)
+                return [item]
+        return []
+
+    def _may_drop(self, item: object) -> bool:
+        return type(item) not in UNCOUNTED and type(item) is not MessagesWaiting
+
+    # --- Receiving ----------------------------------------------------------------------------------------------------
+
+    def wait(self) -> Awaitable[object]:
+        """Wait until an item comes, or `wake` is called. The queue has to be empty, and the caller awaits this at once."""
+        if self._parking is None:
+            self._parking = running_loop().new_parking()
+        self.is_awaited = True
+        return self._parking.park(self._end_wait)
+
+    def _end_wait(self) -> None:
+        self.is_awaited = False
+
+    @delay_ctrl_c
+    def wake(self) -> None:
+        """End the `wait` of the actor, if it waits."""
+        if self._parking is not None:
+            self._parking.unpark()  # first, because it raises near the recursion limit
+        self.is_awaited = False
+
+    def take(self) -> M:
+        """Remove the first item from the queue. It keeps its place until `release`."""
+        return self._items.popleft()
+
+    def put_back(self, items: Sequence[M]) -> None:
+        """Put items that still have their places before all others."""
+        self._items.extendleft(reversed(items))
+        if self.is_awaited and items:
+            self.wake()
+
+    def put_front(self, items: Sequence[M]) -> None:
+        """Put items before all others, also beyond the bound."""
+        for item in items:
+            self.reserve(item)
+        self.put_back(items)
+
+    def reserve(self, item: M) -> None:
+        """Give a place to a message, also beyond the bound. Internal items need none."""
+        if self.load is not None and type(item) not in UNCOUNTED:
+            self.load.add(item)
+
+    @delay_ctrl_c
+    def release(self, item: M) -> None:
+        """Free the place of a message, for the sender that has waited longest."""
+        if self.load is not None and type(item) not in UNCOUNTED:
+            self.load.remove(item)
+            while self.senders and not self.load.is_full:  # messages that were put in front may exceed the capacity
+                self.admit_sender()
+
+    def remove(self, condition: Callable[[M], bool]) -> list[M]:
+        """Remove the items that fulfil a condition, and free their places. Returns them."""
+        removed: list[M] = []
+        kept: list[M] = []
+        for item in self._items:
+            (removed if condition(item) else kept).append(item)
+        if removed:
+            self._items.clear()
+            self._items.extend(kept)
+        for item in removed:
+            self.release(item)
+        return removed
+
+    def replace(self, old: M, new: M) -> None:
+        """Let an item take the position and the place of a queued one that contains the same message."""
+        self._items[next(index for index, item in enumerate(self._items) if item is old)] = new
+
+    def drop_ended_asks(self) -> None:
+        """Drop the messages whose askers have given up."""
+        for item in self.remove(self.owner.is_abandoned):
+            self.owner.drop(item, ENDED_ASK, ActorStoppedError)
+
+    def close(self) -> None:
+        """Drop all later messages, and those of the senders that wait."""
+        self.is_closed = True
+        self.is_awaited = False
+        while self.senders:
+            self.admit_sender()
+
+
+def mailbox_for(settings: Mailbox | None) -> MailboxChannel[Any]:
+    """The mailbox that the argument ``mailbox`` of ``spawn`` describes."""
+    if settings is None or not settings.is_bounded:
+        return MailboxChannel()
+    return MailboxChannel(MessageLoad(settings.capacity, settings.max_bytes or math.inf), settings.overflow)
