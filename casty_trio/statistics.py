@@ -3,6 +3,7 @@
 Each value is a frozen copy from the moment of the call.
 """
 
+from casty_trio.actors.mailbox_sides import MailboxStatistics
 from casty_trio.client.client import ClientStatistics
 from casty_trio.model.projection import ProjectionStatus
 from casty_trio.model.statistics import (
@@ -22,6 +23,7 @@ __all__ = [
     "ClientStatistics",
     "DetectorStatistics",
     "LinkStatistics",
+    "MailboxStatistics",
     "MembershipStatistics",
     "PeerStatistics",
     "ProjectionStatus",

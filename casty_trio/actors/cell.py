@@ -39,7 +39,6 @@ from casty_trio.actors.ask import refuse_circular_ask
 from casty_trio.actors.context import ActorStash, ActorTimers, Context, notify_observers, observed
 from casty_trio.actors.mailbox import (
     UNCOUNTED,
-    BoundedRef,
     MessagesWaiting,
     PipedResult,
     StopAfterQueue,
@@ -47,6 +46,7 @@ from casty_trio.actors.mailbox import (
     WakeUp,
     WatchedActorEnded,
 )
+from casty_trio.actors.mailbox_channel import ENDED_ASK, MailboxChannel, mailbox_for
 from casty_trio.actors.refs import (
     AdaptedMessage,
     AdapterRef,
@@ -79,7 +79,7 @@ from casty_trio.errors import (
     SystemClosedError,
     UsageError,
 )
-from casty_trio.event_loop import Parking, allow_ctrl_c, current_time, delay_ctrl_c
+from casty_trio.event_loop import allow_ctrl_c, current_time, delay_ctrl_c
 from casty_trio.failure_guards import as_failure, limit_hooks, split_failure
 from casty_trio.model import events
 from casty_trio.model.behavior import (
@@ -221,15 +221,14 @@ class ActorCell(Generic[M]):
         blueprint: the wrappers of the behaviour: strategies, hooks, services and observers.
         context: the ``ctx`` of the handlers and hooks.
         task: the task for the handlers, once it runs.
-        queue: the mailbox: user messages and the items of `actors.mailbox`.
-        needs_wake: whether a sender has to call `wake`: the task waits for a message, or the actor has ended.
+        mailbox: user messages and the items of `actors.mailbox`.
         slot: the ask whose message is being handled; None for other messages.
         ended: whether the actor has ended.
         last_failure: an `ActorFailedError` with the type of the failure that ended the actor, for watches that begin after
             its end. The original exception would keep all frames of its traceback alive.
         handled: the number of messages that the actor has handled.
         hooks_started: the number of wrappers whose `pre_start` has returned.
-        own_messages: the number of messages in ``ref.sent`` that came from timers or from the store, not from a sender.
+        own_messages: the number of messages in ``mailbox.sent`` that came from timers or from the store, not from a sender.
         busy_since: since when the actor has been busy without a pause, if a handler has awaited something; else None.
         has_next_instance: whether another instance may handle the messages that the actor leaves when it stops.
         stops_escalation: whether an escalated failure that reaches this actor never goes further, but only stops the actor.
@@ -249,7 +248,7 @@ class ActorCell(Generic[M]):
     parent: Children
     name: str
     behavior: InitVar[Behavior[M]]
-    mailbox: InitVar[Mailbox | None]
+    bound: InitVar[Mailbox | None]
     known: InitVar[Blueprint] = NO_WRAPPERS
 
     initial: Behavior[Any] = field(init=False)
@@ -258,8 +257,7 @@ class ActorCell(Generic[M]):
     context: Context[M] = field(init=False)
     children: Children | None = None
     task: ActorTask | None = None
-    queue: deque[Any] = field(default_factory=lambda: deque())
-    needs_wake: bool = False
+    mailbox: MailboxChannel[Any] = field(init=False)
     slot: ReplySlot | None = None
     ended: bool = False
     last_failure: Exception | None = None
@@ -273,7 +271,6 @@ class ActorCell(Generic[M]):
     _checks_each_item: bool = field(init=False)
     _handler: Any = None
     _handed: Outcome[Pending] | None = None
-    _parking: Parking = field(init=False)
     _on_signal: Any = None
     _current: object = None
     _extras: OptionalParts | None = None
@@ -287,18 +284,18 @@ class ActorCell(Generic[M]):
     stops_escalation: ClassVar[bool] = False
     has_next_instance: ClassVar[bool] = False
 
-    def __post_init__(self, behavior: Behavior[M], mailbox: Mailbox | None, known: Blueprint) -> None:
+    def __post_init__(self, behavior: Behavior[M], bound: Mailbox | None, known: Blueprint) -> None:
         self.initial, self.blueprint = collect_wrappers(behavior, known)
         check_initial_behavior(self.initial)
-        check_instance("mailbox", mailbox, Mailbox)
-        if mailbox is None or not mailbox.is_bounded:
-            self.ref = self.ref_type(self, self.runtime.next_incarnation())
-        else:
-            self.ref = BoundedRef(self, self.runtime.next_incarnation(), mailbox)
-        self._checks_each_item = self.ref.is_bounded
-        self._parking = self.runtime.loop.new_parking()
+        check_instance("mailbox", bound, Mailbox)
+        self.mailbox = self._open_mailbox(bound)
+        self.ref = self.ref_type(self, self.runtime.next_incarnation())
+        self._checks_each_item = self.mailbox.load is not None
         self._batch = min(FIRST_BATCH, self.runtime.settings.batch)
         self.context = self.context_type(self)
+
+    def _open_mailbox(self, bound: Mailbox | None) -> MailboxChannel[Any]:
+        return mailbox_for(bound)
 
     def __repr__(self) -> str:
         return f"<Cell {self.path}>"
@@ -311,7 +308,7 @@ class ActorCell(Generic[M]):
     @property
     def queued(self) -> int:
         """The number of waiting messages, stashed ones included."""
-        return 0 if self.ended else self.ref.sent - self.handled
+        return 0 if self.ended else self.mailbox.sent - self.handled
 
     @property
     def stopping(self) -> bool:
@@ -440,12 +437,11 @@ class ActorCell(Generic[M]):
 
         Returns None, or the result of a handler that `answer` has called meanwhile.
         """
-        if self.queue or self._signals:
+        if self.mailbox.items or self._signals:
             await self.runtime.loop.checkpoint()
             return None
-        self.needs_wake = True
         try:
-            await self._parking.park(self._cancel_wait)
+            await self.mailbox.wait()
         except anyio.get_cancelled_exc_class():
             if self._handed is None:  # otherwise, the result comes first; the next wait raises again
                 raise
@@ -454,9 +450,6 @@ class ActorCell(Generic[M]):
             return None if handed is None else handed.unwrap()
         finally:
             del handed  # the traceback of its exception refers to this frame: leave no cycle
-
-    def _cancel_wait(self) -> None:
-        self.needs_wake = False
 
     @delay_ctrl_c
     def answer(self, slot: ReplySlot) -> None:
@@ -474,28 +467,30 @@ class ActorCell(Generic[M]):
                 return
             began = real_time()
         message, slot.called_with = slot.called_with, None  # leave no cycle
-        self.needs_wake = False
+        mailbox = self.mailbox
+        mailbox.suspend_wait()
         try:
             pending = task.call(self._handle_asked, message, slot)
         except BaseException as error:  # noqa: BLE001 - it is raised again in the actor's task, where supervision decides
             self._handed = Error(error)
-            self._parking.unpark()
+            mailbox.continue_wait()
+            mailbox.wake()
             return
         finally:
             if gate is not None:
                 gate.charge(began)
-        if pending is not None or self.queue or self._signals:
+        mailbox.continue_wait()
+        if pending is not None or mailbox.items or self._signals:
             self._handed = Value(pending)
-            self._parking.unpark()
+            mailbox.wake()
         else:
             self.end_message()
-            self.needs_wake = self._parking.is_parked  # the handler may have cancelled the task
 
     def _answer_later(self, slot: ReplySlot) -> None:
         """Queue the message of an ask that `answer` must not handle now."""
         slot.held_by = self.ref
         message, slot.called_with = slot.called_with, None  # leave no cycle
-        self.put_front([AskedMessage(message, slot)])  # unlike `put`, this takes a place in a bounded mailbox
+        self.put_front([AskedMessage(message, slot)])
 
     def _check_cancelled(self, pending: Pending) -> None:
         """Check why the scope of the loop ended: the actor stops, or a signal cancelled the handler.
@@ -579,14 +574,14 @@ class ActorCell(Generic[M]):
 
     def _work(self, left: int) -> Pending:
         """Handle up to ``left`` messages. Returns early if the queue is empty or a result has to be awaited."""
-        queue, gate = self.queue, self.runtime.gate
+        mailbox, queue, gate = self.mailbox, self.mailbox.items, self.runtime.gate
         while left > 0:
             if self._signals:
                 return self._take_signal()
             if not queue or (gate is not None and real_time() >= gate.closes_at):
                 break
             left -= 1
-            item = queue.popleft()
+            item = mailbox.take()
             if self._checks_each_item or type(item) in SLOW_PATH_TYPES:
                 pending = self._handle(item)
             else:  # the same as `_handle`, without the cost of a call
@@ -622,7 +617,7 @@ class ActorCell(Generic[M]):
     def _end_batch(self) -> None:
         """End a batch. If messages are left in the queue, its limit was reached: adapt the next one to its duration."""
         self.end_message()
-        if self.queue:
+        if self.mailbox.items:
             is_long = self.runtime.clock() - self._batch_began > LONG_BATCH
             self._batch = max(1, self._batch // 4) if is_long else min(2 * self._batch, self.runtime.settings.batch)
         self._batch_left = 0
@@ -635,11 +630,11 @@ class ActorCell(Generic[M]):
     def _handle(self, item: Any) -> Pending:
         """Pass one item of the queue to the handler. Returns a result that has to be awaited."""
         kind: object = type(item)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
-        if kind not in UNCOUNTED:
-            self.ref.release_place(item)
+        if self.mailbox.load is not None:
+            self.mailbox.release(item)
         if kind is AskedMessage:
             if item.slot.closed:
-                self.discard(item, "nobody waits for its reply any more")
+                self.discard(item, ENDED_ASK)
                 return None
             return self._handle_asked(item.message, item.slot)
         self.slot = self._current = None
@@ -692,7 +687,7 @@ class ActorCell(Generic[M]):
             case StoredItem() if not item.begin(item):
                 return None
             case _:
-                self.ref.sent += 1  # the actor sends it to itself, and counts it only now
+                self.mailbox.sent += 1  # the actor sends it to itself, and counts it only now
                 self.handled += 1
                 if type(item) is Timer:
                     self.extras.timers.fired(item)
@@ -874,7 +869,7 @@ class ActorCell(Generic[M]):
         self.runtime.loop.uncancel()  # ``Task.cancel`` of asyncio is a failure of this actor, and must not end the others
         failure = error.failure if isinstance(error, UndecidedFailure) else as_failure(error)
         if failure is None:
-            self.needs_wake = False  # Ctrl-C may have come just before the wait for a message
+            self.mailbox.suspend_wait()  # Ctrl-C may have come just before the wait for a message
             return NextStep.RAISE, None
         verdict: Directive | RestartOrder = Directive.stop
         order = next((each for each in self._signals or () if isinstance(each, RestartOrder)), None)
@@ -964,7 +959,7 @@ class ActorCell(Generic[M]):
 
     def _fail_asks_of(self, children: Children) -> None:
         """Fail the waiting asks of the children: they would wait for this actor, while it waits for their end."""
-        for item in self.queue:
+        for item in self.mailbox.items:
             if type(item) is AskedMessage and children.contain(getattr(item.slot, "asker", None)):
                 item.slot.fail(ActorStoppedError(f"{self.path}: {ENDS_CHILDREN}"))
 
@@ -979,8 +974,9 @@ class ActorCell(Generic[M]):
         """End the actor: leave its messages, free its name, then notify `wait_stopped`, watchers and subscribers."""
         self._drop_signals()
         self._leave_all_messages(failure)
-        self.runtime.retire(self.ref.sent, self.handled)
-        self.ended = self.needs_wake = True
+        self.runtime.retire(self.mailbox.sent, self.handled)
+        self.ended = True
+        self.mailbox.close()
         extras = self._extras
         if extras is not None:
             for ref in list(extras.watching):
@@ -1047,13 +1043,13 @@ class ActorCell(Generic[M]):
             if isinstance(signal, UndecidedFailure):
                 self.report_failure(signal.failure)
             return
-        if self._scope is not None and not self.needs_wake and self._ends_handler(signal):
+        if self._scope is not None and not self.mailbox.is_awaited and self._ends_handler(signal):
             grace = self.runtime.settings.grace  # the current handler gets the same time as before a stop
             self._scope.deadline = min(self._scope.deadline, current_time() + grace)
         if self._signals is None:
             self._signals = deque()
         self._signals.append(signal)
-        self.wake()
+        self.mailbox.wake()
 
     def _ends_handler(self, signal: object) -> bool:
         """Whether a signal cancels the current handler after the grace period: the actor will not resume."""
@@ -1062,13 +1058,6 @@ class ActorCell(Generic[M]):
         if isinstance(signal, UndecidedFailure):
             return expected_directive(self, signal.failure) is not Directive.resume
         return isinstance(signal, RestartOrder)
-
-    @delay_ctrl_c
-    def wake(self) -> None:
-        """Continue the actor's task, which waits because there was nothing to do."""
-        if self.needs_wake and not self.ended:
-            self._parking.unpark()  # first, because it raises near the recursion limit
-            self.needs_wake = False
 
     async def wait_stopped(self) -> None:
         """Wait until the actor has ended."""
@@ -1104,25 +1093,8 @@ class ActorCell(Generic[M]):
         if type(message) is AdaptedMessage:
             message = message.message
         if not self.ended:
-            self.ref.sent -= 1  # from now on, the runtime counts it
+            self.mailbox.sent -= 1  # from now on, the runtime counts it
         self.runtime.dead_letter(message, self.ref, reason, sent=True)
-
-    def discard_ended_asks(self, items: deque[Any] | list[Any]) -> None:
-        """Discard the messages whose askers have given up. ``items`` is the mailbox or the stash of this actor."""
-        kept: list[Any] = []
-        ended: list[Any] = []
-        for item in items:  # an ask that the present handler has answered still has to be handled; see `ActorStash.detach`
-            is_ended = type(item) is AskedMessage and item.slot.closed and item.slot is not self.slot
-            (ended if is_ended else kept).append(item)
-        if not ended:
-            return
-        items.clear()
-        items.extend(kept)
-        if items is self.queue:
-            for item in ended:  # first, because the mailbox may get an event for each dead letter
-                self.ref.release_place(item)
-        for item in ended:
-            self.discard(item, "nobody waits for its reply any more")
 
     def _leave_queued(self, item: object, failure: Exception | None = None) -> None:
         """Leave a queued message unhandled, because the actor ends; ``failure`` is the one that ended it.
@@ -1130,7 +1102,7 @@ class ActorCell(Generic[M]):
         By default, the message becomes a dead letter. An entity that is passivated or moves, and a singleton that moves,
         keep it for their next instance.
         """
-        self.ref.release_place(item)
+        self.mailbox.release(item)
         error: type[AskError] = ActorStoppedError
         reason = "left in the mailbox when the actor stopped"
         if failure is not None and self._handler is None:
@@ -1160,30 +1132,21 @@ class ActorCell(Generic[M]):
         """Take all stashed and queued messages, in the order in which the actor would have handled them."""
         if self._extras is not None:
             self._extras.stash.unstash_all()
-        while self.queue:
-            yield self.queue.popleft()
+        while self.mailbox.items:
+            yield self.mailbox.take()
 
-    def put_front(self, items: Iterable[object]) -> None:
+    def put_front(self, items: Sequence[object]) -> None:
         """Put stashed messages at the front of the queue."""
-        items = list(items)
-        self.ref.add_unstashed(item for item in items if type(item) not in UNCOUNTED)
-        self.queue.extendleft(reversed(items))
-        self.wake()  # the caller may be a background task
+        self.mailbox.put_front(items)
 
     def put_next(self, items: Sequence[object]) -> None:
         """Put messages of the store before all others in the queue."""
-        self.ref.sent += sum(type(item) not in UNCOUNTED for item in items)
+        self.mailbox.sent += sum(type(item) not in UNCOUNTED for item in items)
         self.put_front(items)
 
     def drop_requests(self) -> None:
         """Remove the requests to read stored messages from the queue, because the next read fulfils them all."""
-        kept = [item for item in self.queue if type(item) is not MessagesWaiting]
-        dropped = [item for item in self.queue if type(item) is MessagesWaiting]
-        self.queue.clear()
-        self.queue.extend(kept)
-        self.handled += len(dropped)
-        for item in dropped:
-            self.ref.release_place(item)
+        self.handled += len(self.mailbox.remove(lambda item: type(item) is MessagesWaiting))
 
     def _drop_signals(self) -> list[Exception]:
         """Drop the waiting signals, because the actor ends or restarts.

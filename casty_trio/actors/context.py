@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, cast
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.mailbox import MESSAGES_WAITING, PipedResult, StoredItem
+from casty_trio.actors.mailbox_channel import ENDED_ASK
 from casty_trio.actors.message_size import estimate_size
 from casty_trio.actors.refs import (
     AdapterRef,
@@ -224,7 +225,7 @@ class ActorStash(context.Stash[M]):
     def add(self, message: M) -> None:
         self._cell.runtime.check_thread()
         if self._cell.ended:  # a task that kept the context calls this
-            self._cell.ref.sent += 1
+            self._cell.mailbox.sent += 1
             self._cell.discard(message, "put aside by an actor that has stopped")
             return
         self._take_room(message)
@@ -244,7 +245,7 @@ class ActorStash(context.Stash[M]):
             if slot.watched:
                 self._cell.ask_ended(slot)  # the next actor of an entity may handle the message
             self._items.append(AskedMessage(message, slot))
-        self._cell.ref.sent += 1  # the actor sends it to itself, because it will handle it again
+        self._cell.mailbox.sent += 1  # the actor sends it to itself, because it will handle it again
         self._cell.check_queue()  # `tell` checks only at some values of ``sent``, which this one may have skipped
 
     def _take_room(self, message: object) -> None:
@@ -253,7 +254,8 @@ class ActorStash(context.Stash[M]):
         Raises:
             StashFullError: there is no room.
         """
-        max_bytes = self._cell.ref.max_bytes
+        load = self._cell.mailbox.load
+        max_bytes = math.inf if load is None else load.max_bytes
         if len(self._items) >= self.capacity or self._bytes >= max_bytes:
             self.discard_ended_asks()  # makes room
         if self._bytes >= max_bytes:
@@ -266,7 +268,11 @@ class ActorStash(context.Stash[M]):
 
     def discard_ended_asks(self) -> None:
         """Discard the messages whose askers have given up."""
-        self._cell.discard_ended_asks(self._items)
+        is_abandoned = self._cell.ref.is_abandoned
+        ended = [item for item in self._items if is_abandoned(item)]
+        self._items[:] = [item for item in self._items if not is_abandoned(item)]
+        for item in ended:
+            self._cell.discard(item, ENDED_ASK)
 
     def unstash_all(self) -> None:
         self._cell.runtime.check_thread()
@@ -279,7 +285,7 @@ class ActorStash(context.Stash[M]):
         for place, item in enumerate(self._items):
             if type(item) is AskedMessage and item.slot.ask_id == slot.ask_id:
                 del self._items[place]
-                self._cell.ref.sent -= 1
+                self._cell.mailbox.sent -= 1
                 return
 
     def detach(self, slot: ReplySlot) -> None:
@@ -287,11 +293,11 @@ class ActorStash(context.Stash[M]):
         if self._asked != id(slot):
             return
         self._asked = 0
-        for items in (self._items, self._cell.queue):  # the same handler may have called `unstash_all`
-            for place, item in enumerate(items):
-                if type(item) is AskedMessage and item.slot is slot:
-                    items[place] = item.message
-                    return
+        for place, item in enumerate(self._items):
+            if type(item) is AskedMessage and item.slot is slot:
+                self._items[place] = item.message
+                return
+        self._cell.mailbox.detach(slot)  # the same handler may have called `unstash_all`
 
 
 def observed(cell: ActorView, handler: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:

@@ -23,7 +23,6 @@ except asks. An ask may be overtaken, because its sender waits for the reply and
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final, Protocol
@@ -31,6 +30,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from casty_trio.actors.mailbox import MessagesWaiting, PipedResult, StopAfterQueue, WakeUp, WatchedActorEnded
+from casty_trio.actors.mailbox_channel import MailboxChannel
 from casty_trio.actors.refs import AdaptedMessage, AskedMessage, ReplySlot
 from casty_trio.event_loop import current_time
 from casty_trio.model.deadlines import Timer
@@ -74,7 +74,7 @@ class ShardRules(msgspec.Struct):
 class WorkingActor(Protocol):
     """The members of `HostedCell` that `DeferredMessages` uses; see there."""
 
-    queue: deque[Any]
+    mailbox: MailboxChannel[Any]
 
     @property
     def has_open_asks(self) -> bool: ...
@@ -84,7 +84,6 @@ class WorkingActor(Protocol):
     def blocks_sender(self) -> bool: ...
     @property
     def work_began(self) -> float: ...
-    def wake(self) -> None: ...
 
 
 class DeferredMessages:
@@ -119,13 +118,13 @@ class DeferredMessages:
     @property
     def has_admitted(self) -> bool:
         """Whether the mailbox contains items that the actor will handle in any mode."""
-        return self._last_admitted is not None or any(type(item) is PipedResult for item in self._actor.queue)
+        return self._last_admitted is not None or any(type(item) is PipedResult for item in self._actor.mailbox.items)
 
     def admit_queued(self) -> None:
         """Let the actor handle the items that are in its mailbox now."""
-        if self._actor.queue:
+        if self._actor.mailbox.items:
             self._last_admitted = WakeUp()
-            self._actor.queue.append(self._last_admitted)
+            self._actor.mailbox.put(self._last_admitted)
 
     def end_admission(self) -> None:
         """Apply the rules to the rest of the admitted items."""
@@ -171,9 +170,8 @@ class DeferredMessages:
     def put_back(self, *, force: bool = False) -> None:
         """Put the items at the front of the mailbox. Without ``force``, they stay here while others are admitted."""
         if self._items and (force or self._last_admitted is None):
-            self._actor.queue.extendleft(reversed(self._items))
+            self._actor.mailbox.put_back(self._items)
             self._items, self._asks = [], []
-            self._actor.wake()
 
     def take_oldest(self, may_drop: Callable[[object], bool]) -> list[object]:
         """Remove the oldest item that may be dropped, to make room. The list is empty if there is none."""
@@ -188,7 +186,7 @@ class DeferredMessages:
         tells = [item for item in self._items if type(item) is not AskedMessage]
         self._items = [item for item in self._items if type(item) is AskedMessage]
         self._last_admitted = WakeUp()
-        self._actor.queue.extendleft(reversed([*tells, last, self._last_admitted]))
+        self._actor.mailbox.put_back([*tells, last, self._last_admitted])
 
     # --- The rules ----------------------------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ eighth of the time that it has waited, and at least once a second.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 import anyio
@@ -154,7 +154,7 @@ class HostedCell(ActorCell[Any]):
         """Whether an actor below it handles a message, or has one in its mailbox."""
         if self.children is None:
             return False
-        return any(cell.queue or cell.handles_message for cell in self.children.descendants())
+        return any(cell.mailbox.items or cell.handles_message for cell in self.children.descendants())
 
     @property
     def needs_messages(self) -> bool:
@@ -238,10 +238,9 @@ class HostedCell(ActorCell[Any]):
                 own.append(item)
             else:
                 self._leave_queued(item)
-        for item in own:
-            self.ref.put(item)
+        self.mailbox.put_back(own)
 
-    def put_front(self, items: Iterable[object]) -> None:
+    def put_front(self, items: Sequence[object]) -> None:
         if self.deferred is not None:
             self.deferred.put_back()  # the new items come before these, too
         super().put_front(items)
@@ -282,11 +281,11 @@ class HostedCell(ActorCell[Any]):
         if self.slot is not None:
             self._end_ask(self.slot)
         if self.host.is_unconfirmed() and not self._stop_requested:
-            self.queue.appendleft(item)
+            self.mailbox.put_back([item])
             return self._continue_when_confirmed()
         if self.deferred is not None and self.deferred.defers(item):
             return None
-        if type(item) in SLOW_PATH_TYPES or self.ref.is_bounded:
+        if type(item) in SLOW_PATH_TYPES or self.mailbox.load is not None:
             return super()._handle(item)
         self.handled += 1  # the rest is the same as in `ActorCell._handle`, without a call
         self._current = item
@@ -318,7 +317,7 @@ class HostedCell(ActorCell[Any]):
     def _has_to_wait(self, request: StopAfterQueue) -> bool:
         if request.forced:
             return False
-        if self.queue:  # the result of a task, for example
+        if self.mailbox.items:  # the result of a task, for example
             self.ref.put(request)
             return True
         if request.waits_since is None:

@@ -3,8 +3,8 @@
 The ref of an actor puts messages into a `MailboxChannel`, and the actor takes them out. Programs use the same class through
 its two sides, which have the interface of Trio's memory channels; see `actors.mailbox_sides`.
 
-A message has a *place* in a bounded mailbox from `MailboxChannel.put` until `MailboxChannel.release`. It keeps the place when
-it is taken out of the queue. So the bound also covers the messages that an entity defers, or keeps for its next actor.
+A message has a *place* in a bounded mailbox from `MailboxChannel.put` until `MailboxChannel.release`. It keeps the place
+when it is taken out of the queue. So the bound also covers the messages that an entity defers, or keeps for its next actor.
 """
 
 from __future__ import annotations
@@ -13,15 +13,17 @@ import math
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, cast
 
 from casty_trio.actors.mailbox import UNCOUNTED, MessagesWaiting
 from casty_trio.actors.message_size import MessageLoad
+from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.errors import ActorStoppedError, AskError, MailboxFullError
 from casty_trio.event_loop import Parking, current_time, delay_ctrl_c, running_loop
 
 if TYPE_CHECKING:
-    from casty_trio.model.context import Mailbox, Overflow
+    from casty_trio.model.context import Mailbox
+    from casty_trio.settings import Overflow
 
 M = TypeVar("M")
 
@@ -50,16 +52,16 @@ class Waiter:
 
     Attributes:
         side: the side of the channel, or the ref, on which it waits.
-        value: for a sender, the function that queues its message; for a receiver, the message once it is served.
+        message: the message that it sends, or has received.
         is_served: whether its message was sent or received.
         error: the exception that it has to raise, because a side was closed.
     """
 
-    __slots__ = ("error", "is_served", "parking", "side", "value")
+    __slots__ = ("error", "is_served", "message", "parking", "side")
 
-    def __init__(self, side: object, value: object = None) -> None:
+    def __init__(self, side: object, message: object = None) -> None:
         self.side: object = side
-        self.value: Any = value
+        self.message: Any = message
         self.is_served: bool = False
         self.error: type[Exception] | None = None
         self.parking: Parking = running_loop().new_parking()
@@ -77,7 +79,7 @@ class WaitingLine(OrderedDict[Waiter, None]):
             raise waiter.error
 
     def serve(self) -> Waiter:
-        """Wake the task that has waited longest. The caller has to use or to set its value."""
+        """Wake the task that has waited longest. The caller has to take or to set its message."""
         waiter, _ = self.popitem(last=False)
         waiter.is_served = True
         waiter.parking.unpark()
@@ -102,6 +104,7 @@ class MailboxChannel(Generic[M]):
         items: the queue, for reading only. Besides messages, it contains the internal items of `actors.mailbox`.
         owner: is set by the ref of the actor. A channel of `open_mailbox` drops no message, and has none.
         senders: the tasks that wait for room; None before the first.
+        sent: the number of messages that were offered or accepted. The actor subtracts those that it does not handle.
         is_awaited: whether the actor is in `wait`, and has not been woken. Then the queue is empty.
         is_closed: whether nobody takes messages any more.
     """
@@ -117,6 +120,7 @@ class MailboxChannel(Generic[M]):
         "overflow",
         "owner",
         "senders",
+        "sent",
     )
     owner: MailboxOwner
 
@@ -126,6 +130,7 @@ class MailboxChannel(Generic[M]):
         self.load: MessageLoad | None = load
         self.overflow: Overflow = overflow
         self.senders: WaitingLine | None = None
+        self.sent: int = 0
         self.is_awaited: bool = False
         self.is_closed: bool = False
         self._parking: Parking | None = None
@@ -134,22 +139,29 @@ class MailboxChannel(Generic[M]):
     # --- Sending ------------------------------------------------------------------------------------------------------
 
     def offer(self, item: M) -> None:
-        """Queue a new message if there is room, or else apply the overflow rule.
+        """Count a new message. Queue it if there is room, or else apply the overflow rule.
 
         Raises:
             MailboxFullError: the rule is ``"reject"``.
         """
-        if self.load is None and not self.is_closed:  # as in `put`: this is the path of most messages
-            self._items.append(item)
+        if self.load is None and not self.is_closed:  # as in `accept`: this is the path of most messages
+            self._items.append(item)  # first, because it raises near the recursion limit
+            self.sent += 1
             if self.is_awaited:
                 self.wake()
         elif self._admits(item):
-            self.put(item)
+            self.accept(item)
         else:
+            self.sent += 1
             self._overflow(item, self.put)
 
+    def accept(self, item: M) -> None:
+        """Count a new message and queue it, also beyond the bound."""
+        self.sent += 1
+        self.put(item)
+
     def put(self, item: M) -> None:
-        """Queue an item, also beyond the bound."""
+        """Queue an internal item or a counted message, also beyond the bound."""
         if not self.is_closed:
             self.reserve(item)
             self._items.append(item)
@@ -167,16 +179,16 @@ class MailboxChannel(Generic[M]):
             self.drop_ended_asks()
         return not self.load.is_full and not self.senders
 
-    async def wait_to_put(self, put: Callable[[], None], side: object) -> None:
-        """Wait behind the other senders of a full mailbox. The task that frees a place calls ``put`` for the sender."""
+    async def wait_for_room(self, item: M, side: object) -> None:
+        """Wait behind the other senders until the message has got a place in the full mailbox."""
         if self.senders is None:
             self.senders = WaitingLine()
-        await self.senders.wait(Waiter(side, put))
+        await self.senders.wait(Waiter(side, item))
 
     def admit_sender(self) -> None:
         """Queue the message of the sender that has waited longest."""
         assert self.senders  # the caller has checked it
-        self.senders.serve().value()
+        self.accept(self.senders.serve().message)
 
     def _admits(self, item: M) -> bool:
         """Whether a new message enters without the overflow rule."""
@@ -219,17 +231,22 @@ class MailboxChannel(Generic[M]):
         if self._parking is None:
             self._parking = running_loop().new_parking()
         self.is_awaited = True
-        return self._parking.park(self._end_wait)
+        return self._parking.park(self.suspend_wait)
 
-    def _end_wait(self) -> None:
+    def suspend_wait(self) -> None:
+        """Let nothing wake the actor: its wait is cancelled, or another task handles a message for it."""
         self.is_awaited = False
+
+    def continue_wait(self) -> None:
+        """Undo `suspend_wait`, unless the wait was cancelled meanwhile. The caller has to `wake` the actor for new items."""
+        self.is_awaited = self._parking is not None and self._parking.is_parked
 
     @delay_ctrl_c
     def wake(self) -> None:
         """End the `wait` of the actor, if it waits."""
-        if self._parking is not None:
+        if self.is_awaited and self._parking is not None:
             self._parking.unpark()  # first, because it raises near the recursion limit
-        self.is_awaited = False
+            self.is_awaited = False
 
     def take(self) -> M:
         """Remove the first item from the queue. It keeps its place until `release`."""
@@ -238,7 +255,7 @@ class MailboxChannel(Generic[M]):
     def put_back(self, items: Sequence[M]) -> None:
         """Put items that still have their places before all others."""
         self._items.extendleft(reversed(items))
-        if self.is_awaited and items:
+        if items:
             self.wake()
 
     def put_front(self, items: Sequence[M]) -> None:
@@ -273,9 +290,12 @@ class MailboxChannel(Generic[M]):
             self.release(item)
         return removed
 
-    def replace(self, old: M, new: M) -> None:
-        """Let an item take the position and the place of a queued one that contains the same message."""
-        self._items[next(index for index, item in enumerate(self._items) if item is old)] = new
+    def detach(self, slot: ReplySlot) -> None:
+        """Keep the message of an ask in its position, but without the ask."""
+        for index, item in enumerate[object](self._items):
+            if type(item) is AskedMessage and item.slot is slot:
+                self._items[index] = cast("M", item.message)
+                return
 
     def drop_ended_asks(self) -> None:
         """Drop the messages whose askers have given up."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Generic, Protocol, Self, TypeVar
 
 from anyio.lowlevel import checkpoint
@@ -120,8 +119,7 @@ class MailboxSendChannel(SendChannel[M_contra]):
         with suppress(WouldBlock):
             self.send_nowait(value)
             return
-        channel = self._shared.channel
-        await channel.wait_to_put(partial(channel.put, value), self)
+        await self._shared.channel.wait_for_room(value, self)
 
     def clone(self) -> MailboxSendChannel[M_contra]:
         """Another send side. The receivers come to the end of the channel when all send sides are closed.
@@ -250,11 +248,11 @@ class SharedMailbox(Generic[M]):
         if not self.open_receivers:
             raise BrokenResourceError
         if self._receivers:
-            self._receivers.serve().value = message
+            self._receivers.serve().message = message
         elif self._load.is_full:
             raise WouldBlock
         else:
-            self.channel.put(message)
+            self.channel.accept(message)
 
     def receive_nowait(self) -> M:
         if self._senders and not self.channel.items:  # the capacity is 0
@@ -275,14 +273,14 @@ class SharedMailbox(Generic[M]):
             await self._receivers.wait(waiter)
         except BaseException:
             if waiter.is_served:
-                self._give_back(waiter.value)
+                self._give_back(waiter.message)
             raise
-        message: M = waiter.value
+        message: M = waiter.message
         return message
 
     def _give_back(self, message: M) -> None:
         if self._receivers:
-            self._receivers.serve().value = message
+            self._receivers.serve().message = message
         else:
             self.channel.put_front([message])
 

@@ -1,13 +1,10 @@
 """References to actors, and the reply refs of asks.
 
-`LocalRef.tell` is called more often than anything else: it counts the message, appends it to the actor's queue, and wakes
-the actor if it waits. Bounded mailboxes have a ref class of their own, `mailbox.BoundedRef`, so that other actors do not pay
-for the check.
+`LocalRef.tell` is called more often than anything else: it offers the message to the actor's mailbox.
 """
 
 from __future__ import annotations
 
-import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias, TypeVar
@@ -17,7 +14,8 @@ from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import running_task
 from casty_trio.env import running_thread
-from casty_trio.errors import ActorStoppedError, AskError
+from casty_trio.errors import ActorStoppedError, AskError, MailboxFullError, SelfAskError
+from casty_trio.event_loop import delay_ctrl_c
 from casty_trio.held_calls import (
     HeldCall,
 )
@@ -26,6 +24,7 @@ from casty_trio.model.ref import ActorRef
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import ActorView, RuntimeView
+    from casty_trio.actors.mailbox_channel import MailboxChannel
 
 M = TypeVar("M", contravariant=True)
 
@@ -235,36 +234,19 @@ class WatchableRef(AskableRef[M]):
 
 
 class LocalRef(WatchableRef[M]):
-    """A ref to an actor of this system with an unbounded mailbox."""
+    """A ref to an actor of this system. Implements `MailboxOwner`."""
 
-    __slots__ = ("__weakref__", "_queue", "cell", "incarnation", "mask", "sent", "thread")
+    __slots__ = ("__weakref__", "_mailbox", "cell", "incarnation", "mask", "thread")
 
     forwards_messages: ClassVar[bool] = False
     """Whether the ref passes messages on to other actors. True for refs of sharded types and singletons."""
 
-    is_bounded: ClassVar[bool] = False
-    """Whether the mailbox has a limit. Then the ref is a `BoundedRef`, which overrides the next three members."""
-
-    def release_place(self, item: object) -> None:
-        """A message has left the mailbox."""
-
-    def hurry(self, slot: ReplySlot) -> None:
-        """An ask for this actor has become urgent: the move of a shard waits for it."""
-
-    def add_unstashed(self, items: Iterable[object]) -> None:
-        """Stashed messages have returned to the mailbox."""
-
-    @property
-    def max_bytes(self) -> float:
-        """The limit for the memory of the mailbox, and for that of the stash."""
-        return math.inf
-
     def __init__(self, cell: ActorView, incarnation: int) -> None:
         self.cell: ActorView = cell
         self.thread: int = cell.runtime.thread
-        self._queue = cell.queue
+        self._mailbox: MailboxChannel[Any] = cell.mailbox
+        self._mailbox.owner = self
         self.incarnation: int = incarnation
-        self.sent: int = 0
         self.mask: int = cell.runtime.high_water_mask
 
     @property
@@ -279,16 +261,28 @@ class LocalRef(WatchableRef[M]):
     def _tell_now(self, message: M) -> None:
         if running_thread() != self.thread:
             self.cell.runtime.check_thread()
-        self.sent = sent = self.sent + 1
-        self._queue.append(message)
-        if self.cell.needs_wake:
-            self._wake()
-        if not sent & self.mask:
+        mailbox = self._mailbox
+        mailbox.offer(message)
+        if not mailbox.sent & self.mask:
             self.cell.check_queue()
+
+    @delay_ctrl_c
+    async def send(self, message: M) -> None:
+        self.cell.runtime.check_thread()
+        await checkpoint()
+        if self._mailbox.make_room():
+            self.tell(message)
+        elif self.cell.task is not None and running_task() is self.cell.task:
+            raise SelfAskError(f"{self.path} waits for room in its own mailbox: tell() itself, or bound it less tightly")
+        else:
+            await self._mailbox.wait_for_room(message, self)
+
+    def hurry(self, slot: ReplySlot) -> None:
+        """An ask for this actor has become urgent: the move of a shard waits for it."""
 
     def takes_messages(self) -> bool:
         """Whether the mailbox takes a new message, instead of dropping it."""
-        return True
+        return self._mailbox.make_room() or self._mailbox.overflow == "drop_oldest"
 
     def belongs_to(self, runtime: object) -> bool:
         return self.cell.runtime is runtime
@@ -310,38 +304,47 @@ class LocalRef(WatchableRef[M]):
 
     def put(self, item: object) -> None:
         """Put an internal item, such as a timer, into the mailbox."""
-        self._queue.append(item)
-        self.cell.wake()
-
-    def _wake(self) -> None:
-        """Wake the actor for the message that was just queued, or discard the message if the actor has ended."""
-        if self.cell.ended:
-            self.cell.discard(self._queue.pop(), "the actor has stopped")
-        else:
-            self.cell.wake()
+        self._mailbox.put(item)
 
     def accept(self, item: Any) -> None:
         """Deliver a message that was accepted before and has waited elsewhere: a full mailbox does not refuse it."""
-        self.tell(item)
+        self._mailbox.accept(item)
+        if not self._mailbox.sent & self.mask:
+            self.cell.check_queue()
+
+    def drop(self, item: object, reason: str, error: type[AskError]) -> None:
+        """Turn a counted message into a dead letter, and fail its ask with ``error``."""
+        self.cell.discard(item, reason, error)
+        if error is MailboxFullError:
+            self.cell.check_queue()  # `tell` checks only at some values of ``sent``, which dropped messages do not change
+
+    def is_abandoned(self, item: object) -> bool:
+        """Whether nobody waits for the reply to an item. An ask that the present handler has answered does not count."""
+        return type(item) is AskedMessage and item.slot.closed and item.slot is not self.cell.slot  # see `ActorStash.detach`
 
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
-        item: Any = message
-        if slot is not None:
-            cell = self.cell
-            # The ref may belong to a system of another thread. Then `tell` raises an error below.
-            if cell.needs_wake and slot.may_call and not cell.ended and running_thread() == self.thread:
-                self.sent += 1
-                slot.callee = cell
-                slot.called_with = message
-                return
-            self.refuse_circular_ask()
-            slot.held_by = self
-            item = AskedMessage(message, slot)
-            if running_thread() == self.thread and (reason := cell.refusal):
-                self.sent += 1
-                cell.discard(item, reason)
-                return
-        self.tell(item)
+        if slot is None:
+            self.tell(message)
+            return
+        cell = self.cell
+        if running_thread() != self.thread:  # the ref belongs to a system of another thread
+            cell.runtime.check_thread()
+        if self._mailbox.is_awaited and slot.may_call:
+            self._mailbox.sent += 1
+            slot.callee = cell
+            slot.called_with = message
+            return
+        self.refuse_circular_ask()
+        slot.held_by = self
+        item: Any = AskedMessage(message, slot)
+        if reason := cell.refusal:
+            self._mailbox.sent += 1
+            cell.discard(item, reason)
+            return
+        try:  # noqa: SIM105 - faster than `suppress`
+            self.tell(item)
+        except MailboxFullError:
+            pass  # the ask has failed with the same error
 
     def refuse_circular_ask(self) -> None:
         """Raise if this actor cannot answer because it waits for the caller.

@@ -330,8 +330,8 @@ class ActorRuntime:
         slot.caller_deadline = caller_deadline
         try:
             message = msg_factory(slot)
-            if kind is LocalRef and (cell := target.cell).needs_wake and cell.runtime is self and not cell.ended:
-                target.sent += 1  # as `LocalRef.deliver` does for an idle actor, without the cost of a call
+            if kind is LocalRef and (cell := target.cell).mailbox.is_awaited and cell.runtime is self:
+                cell.mailbox.sent += 1  # as `LocalRef.deliver` does for an idle actor, without the cost of a call
                 slot.callee, slot.called_with = cell, message
             elif is_askable:
                 target.deliver(message, slot)
@@ -424,7 +424,7 @@ class ActorRuntime:
         cells = list(self._root.descendants())
         return SystemStatistics(
             actors=len(cells),
-            sent=self._retired_sent + self._dead_letters.sent + sum(cell.ref.sent for cell in cells),
+            sent=self._retired_sent + self._dead_letters.sent + sum(cell.mailbox.sent for cell in cells),
             handled=self._retired_handled + sum(cell.handled for cell in cells),
             dead=self._dead_letters.sent,
             queued=sum(cell.queued for cell in cells),

@@ -587,7 +587,7 @@ class DurableActor:
     def lose(self, error: AskError) -> None:
         """The changes cannot be stored. All asks that wait fail, and the actor stops, or restarts if it is a singleton."""
         self._loss = error
-        for item in self.cell.queue:
+        for item in self.cell.mailbox.items:
             if type(item) is AskedMessage:
                 repeat_or_fail(item.slot, error)
         self.inbox.timers.clear()

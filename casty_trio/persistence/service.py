@@ -629,14 +629,15 @@ class PersistenceService:
             now = current_time()
             if self._calls.problem:
                 error = StoreUnavailableError(self._calls.problem)
-                cells = [cell for cell in (*self._loading, *(actor.cell for actor in self._actors.values())) if cell.queue]
+                cells = [*self._loading, *(actor.cell for actor in self._actors.values())]
+                cells = [cell for cell in cells if cell.mailbox.items]
                 asks = [slot for actor in self._changed for change in actor.changes for slot in change.asks]
-                asks += [item.slot for cell in cells for item in cell.queue if type(item) is AskedMessage]
+                asks += [item.slot for cell in cells for item in cell.mailbox.items if type(item) is AskedMessage]
                 for slot in asks:
                     if slot.deadline <= now + FAIL_EARLY:
                         slot.fail(error)
                 for cell in cells:
-                    cell.discard_ended_asks(cell.queue)
+                    cell.mailbox.drop_ended_asks()
             await anyio.sleep(max(DEADLINE_INTERVAL, 10 * (current_time() - now)))  # full mailboxes take long
 
     async def _wait_stored(self) -> None:

@@ -57,7 +57,7 @@ from casty_trio.model.context import Mailbox
 from casty_trio.model.entity import EntityInfo, EntityStore, Passivation, daemon_id
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.refs import EncodedMessage
-from casty_trio.sharding.entity_mailbox import EntityMailbox, entity_bound
+from casty_trio.sharding.entity_mailbox import EntityActorRef, EntityMailbox, entity_bound
 from casty_trio.sharding.held_messages import (
     AcceptedMessage,
     EntityMessage,
@@ -126,8 +126,9 @@ class EntityCell(HostedCell):
     """
 
     __slots__ = ("_lost_changes", "cancelled", "cluster", "entity_id", "fencing_token", "in_use_at", "paused", "shard")
-    ref_type: ClassVar[type[LocalRef[Any]]] = EntityMailbox
-    ref: EntityMailbox  # pyright: ignore[reportIncompatibleVariableOverride] # only the constructor sets it
+    ref_type: ClassVar[type[LocalRef[Any]]] = EntityActorRef
+    ref: EntityActorRef  # pyright: ignore[reportIncompatibleVariableOverride] # only the constructor sets it
+    mailbox: EntityMailbox  # pyright: ignore[reportIncompatibleVariableOverride] # the same
     context_type: ClassVar[type[Context[Any]]] = EntityContext
 
     def __init__(self, entities: EntityChildren, entity_id: str, name: str, shard: int) -> None:
@@ -144,6 +145,9 @@ class EntityCell(HostedCell):
         self._lost_changes: bool = False
         self.in_use_at: float = -math.inf  # when `has_open_work` has last found messages that may cancel the stop
 
+    def _open_mailbox(self, bound: Mailbox | None) -> EntityMailbox:
+        return EntityMailbox(self, self.entities.mailbox, has_burst=self.entities.behavior.mailbox is None)
+
     @property
     def entities(self) -> EntityChildren:
         """The entities of the same type on this node."""
@@ -156,7 +160,7 @@ class EntityCell(HostedCell):
 
     @property
     def blocks_sender(self) -> bool:
-        return self.ref.has_urgent_query
+        return self.mailbox.has_urgent_query
 
     @property
     def has_failed(self) -> bool:
@@ -187,7 +191,7 @@ class EntityCell(HostedCell):
         stash = None if self._extras is None else self._extras.stash
         if stash:
             stash.discard_ended_asks()
-        return bool(self.queue or stash or self.deferred) or self.has_busy_children
+        return bool(self.mailbox.items or stash or self.deferred) or self.has_busy_children
 
     def has_open_work(self, waited: float = 0.0) -> bool:
         """As in `HostedCell`. If the entity need not stop, unfinished messages count, too.
@@ -238,7 +242,7 @@ class EntityCell(HostedCell):
         self.paused.unhandled += later
 
     def put_next(self, items: Sequence[object]) -> None:
-        self.ref.protect(items)
+        self.mailbox.protect(items)
         super().put_next(items)
 
     def _handle_special(self, item: object) -> Any:
@@ -254,7 +258,7 @@ class EntityCell(HostedCell):
 
     def _look_at_work(self, request: StopAfterQueue) -> bool:
         waits = super()._look_at_work(request)
-        is_idle = not self.queue and self.busy_since is None and not self.is_storing  # else it may be about to reply
+        is_idle = not self.mailbox.items and self.busy_since is None and not self.is_storing  # else it may be about to reply
         if self.paused is not None and self.paused.has_messages and (is_idle or not waits):
             self.entities.use_again(self.paused)
         return waits or self.paused is None  # `use_again` sets it to None if the actor continues with these messages
@@ -286,7 +290,7 @@ class EntityCell(HostedCell):
         elif self.paused is None or self._ends_unused or type(message) is AdaptedMessage:  # an adapter ends with its actor
             super()._leave_queued(item, failure)
         else:
-            self.ref.sent -= 1  # the next actor counts the message
+            self.mailbox.sent -= 1  # the next actor counts the message
             self.paused.unhandled.append((self.entity_id, message, slot))
 
 
@@ -334,7 +338,8 @@ class PausedEntity:
         self.cell.ref.admit(message, slot, self._keep)
 
     def _keep(self, item: object) -> None:
-        self.cell.ref.load.add(item)
+        self.cell.mailbox.sent -= 1  # the actor that gets the message counts it
+        self.cell.mailbox.reserve(item)
         self._queued.append((self.cell.entity_id, *content_of(item)))
         if self.cell.waits_for_work:
             self.cell.entities.use_again(self)
@@ -344,7 +349,7 @@ class PausedEntity:
         messages = self.unhandled + self._queued
         self.unhandled, self._queued = [], []
         for _, message, _ in messages:
-            self.cell.ref.load.remove(message)
+            self.cell.mailbox.load.remove(message)
         return messages
 
     def take_oldest(self) -> list[object]:
@@ -353,7 +358,7 @@ class PausedEntity:
         if not messages:
             return []
         _, message, slot = messages.pop(0)
-        self.cell.ref.load.remove(message)
+        self.cell.mailbox.sent += 1  # as for any message that the mailbox drops
         return [mailbox_item(message, slot)]
 
 
@@ -438,7 +443,7 @@ class EntityChildren(Children):
     def has_room(self, entity_id: str) -> bool:
         """Whether an entity has an actor here whose mailbox takes a message of `send` now."""
         target = self.targets.get(entity_id)
-        return target is not None and cast("EntityMailbox", target.cell.ref).has_room
+        return target is not None and cast("EntityMailbox", target.cell.mailbox).has_room
 
     def deliver(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
         target = self.targets.get(entity_id)
@@ -644,7 +649,7 @@ class EntityChildren(Children):
                     self.outgoing.add(shard, message)
                 else:
                     self.deliver_accepted(*message, has_moved=False)  # which starts the next actor
-        cell.ref.dismiss_senders()
+        cell.mailbox.dismiss_senders()
         if self.remembering is not None and entity_id not in self.targets and entity_id not in self._unstored:
             self._update_remembered(cell, self.remembering)
         if not running:
@@ -685,7 +690,7 @@ class EntityChildren(Children):
                 if cell.ended or cell.paused is not None:
                     continue
                 last_count, checks = before.get(cell, (-1, 0))
-                count = cell.ref.sent - cell.own_messages
+                count = cell.mailbox.sent - cell.own_messages
                 is_used = count != last_count or cell.busy_since is not None or cell.has_unfinished_messages()
                 if is_used or checks + 1 < CHECKS:
                     unchanged[cell] = count, 0 if is_used else checks + 1

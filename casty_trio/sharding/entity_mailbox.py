@@ -2,16 +2,14 @@
 
 | Message | If the mailbox is full |
 | --- | --- |
-| `tell`, ask | the overflow rule decides; except with ``"reject"``, one ask may follow each `send` that has filled it |
-| `AcceptedMessage`; `MessagesWaiting`; `tell` of the entity to itself | it is taken, up to the hard limit |
+| `tell`, ask | the overflow rule decides, unless the message may exceed the bound |
+| `AcceptedMessage` | it may exceed the bound |
 | `RoomQuery` | it is answered when there is room; see `sharding.send_windows` |
 | timer, result of `pipe_to_self`, stored message, stop message | it is taken, and needs no room |
 
-A sender with credit may exceed the bound by a few messages. These stay encoded until their turn, so they take only their
-size on the wire. The hard limit stops peers that ignore their credit.
-
-Messages that wait for a move do not show that the entity is too slow. So a `tell` or an ask is also taken, up to the hard
-limit, if the mailbox would have room without them. Only ``drop_oldest`` applies in any case.
+A message may exceed the bound, up to a hard limit, if it does not show that the entity is too slow; see
+`EntityMailbox._may_exceed`. The hard limit stops peers that ignore their credit. Messages of senders with credit stay
+encoded while they exceed the bound, so they take only their size on the wire.
 
 While the actor stops, `PausedEntity` keeps new messages. They count towards the same bound.
 """
@@ -25,9 +23,10 @@ from dataclasses import replace
 from typing import Any, Final
 
 from casty_trio.actors.actor_task import running_task
-from casty_trio.actors.interfaces import ActorView
-from casty_trio.actors.mailbox import BoundedRef, MessagesWaiting
-from casty_trio.actors.refs import AskedMessage, ReplySlot
+from casty_trio.actors.mailbox import UNCOUNTED, MessagesWaiting
+from casty_trio.actors.mailbox_channel import MailboxChannel
+from casty_trio.actors.message_size import MessageLoad
+from casty_trio.actors.refs import AskedMessage, LocalRef, ReplySlot
 from casty_trio.errors import MailboxFullError
 from casty_trio.model.context import Mailbox
 from casty_trio.sharding.held_messages import AcceptedMessage, mailbox_item
@@ -53,29 +52,17 @@ def entity_bound(mailbox: Mailbox | None) -> Mailbox:
     return replace(mailbox, max_bytes=DEFAULT_BYTES) if mailbox.max_bytes is None and mailbox.is_bounded else mailbox
 
 
-class EntityMailbox(BoundedRef[Any]):
-    """The ref to the present actor of an entity."""
+class EntityActorRef(LocalRef[Any]):
+    """The ref to the present actor of an entity. The router passes the entity's messages to it."""
 
-    __slots__ = ("_burst", "_delayed", "_extra_asks", "_queries", "_stored")
-    sent: int
-
-    def __init__(self, cell: ActorView, incarnation: int) -> None:
-        super().__init__(cell, incarnation, cell.parent.mailbox)
-        self._burst = DEFAULT_BURST if cell.parent.behavior.mailbox is None else 0
-        self._delayed = 0  # how many of the oldest messages have waited for a move
-        self._queries: dict[int, ReplySlot] = {}  # by `id`, the oldest first
-        self._extra_asks = 0  # so that a sender can ask for a confirmation after its last message
-        self._stored: set[int] | None = None  # the `id` of each waiting message that was taken out of the store
-
-    # --- Messages -----------------------------------------------------------------------------------------------------
+    __slots__ = ()
+    _mailbox: EntityMailbox  # pyright: ignore[reportIncompatibleVariableOverride] # only the constructor sets it
 
     def deliver(self, message: Any, slot: ReplySlot | None) -> None:
         """As for any ref, but ``overflow="reject"`` raises nothing: the caller may be a connection."""
         kind: object = type(message)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
-        if kind is AcceptedMessage or kind is RoomQuery or (slot is None and self._is_full):
-            self.admit(message, slot, self.accept)
-        elif slot is None:
-            self.accept(message)
+        if slot is None or kind is AcceptedMessage or kind is RoomQuery:
+            self.admit(message, slot, self._mailbox.put)
         else:
             super().deliver(message, slot)
 
@@ -84,58 +71,96 @@ class EntityMailbox(BoundedRef[Any]):
         if slot is not None:
             slot.held_by = self
         if type(message) is RoomQuery:
-            self._add_query(slot)
-        elif type(message) is not AcceptedMessage:
+            self._mailbox.add_query(slot)
+            return
+        self._mailbox.admit(message, slot, put)
+        if not self._mailbox.sent & self.mask:
+            self.cell.check_queue()
+
+    def hurry(self, slot: ReplySlot) -> None:
+        self._mailbox.hurry(slot)
+
+
+class EntityMailbox(MailboxChannel[Any]):
+    """The mailbox of the present actor of an entity.
+
+    Parameters:
+        cell: the actor.
+        bound: the limits and the overflow rule.
+        has_burst: whether the limits are the default; see `DEFAULT_BURST`.
+    """
+
+    __slots__ = ("_burst", "_cell", "_delayed", "_extra_asks", "_queries", "_stored")
+    load: MessageLoad  # pyright: ignore[reportIncompatibleVariableOverride] # only the constructor sets it
+
+    def __init__(self, cell: Any, bound: Mailbox, *, has_burst: bool) -> None:
+        super().__init__(MessageLoad(bound.capacity, bound.max_bytes or math.inf), bound.overflow)
+        self._cell = cell
+        self._burst = DEFAULT_BURST if has_burst else 0
+        self._delayed = 0  # how many of the oldest messages have waited for a move
+        self._queries: dict[int, ReplySlot] = {}  # by `id`, the oldest first
+        self._extra_asks = 0  # so that a sender can ask for a confirmation after its last message
+        self._stored: set[int] | None = None  # the `id` of each waiting message that was taken out of the store
+
+    # --- Messages -----------------------------------------------------------------------------------------------------
+
+    def admit(self, message: Any, slot: ReplySlot | None, put: Callable[[Any], None]) -> None:
+        """Count a message. Pass it to ``put``, as an item of a mailbox, or drop a message. Raises nothing."""
+        self.sent += 1
+        if type(message) is not AcceptedMessage:
+            item = message if slot is None else AskedMessage(message, slot)
+            if self._admits(item):
+                put(item)
+                return
             with suppress(MailboxFullError):
-                self.offer(mailbox_item(message, slot), put)
+                self._overflow(item, put)
         elif self._has_reserve:
             self._delayed += message.has_moved
             put(mailbox_item(message.message, slot))
-            is_filled = self.load.is_full and self._mailbox.overflow != "reject"
+            is_filled = self.load.is_full and self.overflow != "reject"
             self._extra_asks = min(self._extra_asks + 1, MOST_CREDIT) if is_filled else 0
         else:
-            self.cell.runtime.slow_actors.log_full_queue(self.cell)
-            self.refuse(mailbox_item(message.message, slot), "the mailbox is at its hard limit")
+            self._cell.runtime.slow_actors.log_full_queue(self._cell)
+            self.owner.drop(mailbox_item(message.message, slot), "the mailbox is at its hard limit", MailboxFullError)
 
-    @property
-    def _is_full(self) -> bool:
-        """Whether a tell or an ask finds no room."""
+    def _admits(self, item: object) -> bool:
         load = self.load
-        return load.bytes >= load.max_bytes or (load.count >= load.capacity and load.count >= self._burst)
-
-    def offer(self, item: Any, put: Callable[[Any], None]) -> None:
-        if self.load.is_full and not self._is_full:
-            put(item)
-        else:
-            super().offer(item, put)
+        if load.bytes < load.max_bytes and (load.count < load.capacity or load.count < self._burst):
+            return True
+        return self.make_room() or (self._has_reserve and self._may_exceed(item))
 
     @property
     def _has_reserve(self) -> bool:
         load = self.load
         return load.count < load.capacity + RESERVE_COUNT and load.bytes < load.max_bytes + RESERVE_BYTES
 
-    def _is_full_from_move(self) -> bool:
-        """Whether there would be room without the messages that wait, or have waited, for a move."""
-        cell: Any = self.cell
+    def _may_exceed(self, item: object) -> bool:
+        """Whether the full mailbox takes a tell or an ask. It does so in four cases.
+
+        - The entity or its open work sends it, and could not wait for room.
+        - It only reports that messages wait in the store.
+        - There would be room without the messages that wait, or have waited, for a move. ``drop_oldest`` applies anyway.
+        - It is the one ask that may follow a `send` that has filled the mailbox. ``reject`` allows none.
+        """
+        cell = self._cell
+        is_own = cell.runs_current_task or (cell.task is not None and running_task() is cell.task)
+        if is_own or type(item) is MessagesWaiting:
+            return True
         self._delayed = max(self._delayed, len(cell.deferred or ()))
-        has_room = self._delayed > 0 and self.load.count - self._delayed < self.load.capacity
-        return has_room and self._mailbox.overflow != "drop_oldest"
+        if self._delayed and self.load.count - self._delayed < self.load.capacity and self.overflow != "drop_oldest":
+            return True
+        if type(item) is AskedMessage and self._extra_asks:
+            self._extra_asks -= 1
+            return True
+        return False
 
     def _overflow(self, item: Any, put: Callable[[Any], None]) -> None:
-        cell: Any = self.cell
-        is_own = cell.runs_current_task or (cell.task is not None and running_task() is cell.task)
-        if (is_own or type(item) is MessagesWaiting or self._is_full_from_move()) and self._has_reserve:
-            put(item)
-        elif type(item) is AskedMessage and self._extra_asks and self._has_reserve:
-            self._extra_asks -= 1
-            put(item)
-        else:
-            cell.runtime.slow_actors.log_full_queue(cell)
-            super()._overflow(item, put)
+        self._cell.runtime.slow_actors.log_full_queue(self._cell)
+        super()._overflow(item, put)
 
     def hurry(self, slot: ReplySlot) -> None:
         """Let an urgent ask overtake the asks directly before it. Their senders wait, and send nothing meanwhile."""
-        queue, place = self.cell.queue, 0
+        queue, place = self._items, 0
         for index, item in enumerate(queue):
             if type(item) is AskedMessage and item.slot is slot:
                 del queue[index]
@@ -146,21 +171,22 @@ class EntityMailbox(BoundedRef[Any]):
 
     def protect(self, stored: Iterable[object]) -> None:
         """Keep ``drop_oldest`` from dropping messages that come from the store."""
-        if self._mailbox.overflow == "drop_oldest":
+        if self.overflow == "drop_oldest":
             self._stored = {*(self._stored or ()), *(id(item) for item in stored if self._may_drop(item))}
 
     def _may_drop(self, item: object) -> bool:
         return super()._may_drop(item) and id(item) not in (self._stored or ())
 
     def _take_oldest(self) -> list[object]:
-        cell: Any = self.cell
+        """Deferred messages are older than the queued ones, and those for the next actor are younger."""
+        cell = self._cell
         oldest: list[object] = [] if cell.deferred is None else cell.deferred.take_oldest(self._may_drop)
-        for item in oldest:
-            self.load.remove(item)
-        oldest = oldest or super()._take_oldest()
+        if not oldest and (queued := super()._take_oldest()):
+            return queued
         if not oldest and cell.paused is not None:
             oldest = cell.paused.take_oldest()
-            self.sent += len(oldest)  # they were not counted yet
+        for item in oldest:
+            self.load.remove(item)
         return oldest
 
     # --- Senders that wait --------------------------------------------------------------------------------------------
@@ -168,14 +194,15 @@ class EntityMailbox(BoundedRef[Any]):
     @property
     def has_room(self) -> bool:
         """Whether a message of `send` may come now, without overtaking a sender that waits."""
-        return not self._queries and self._make_room()
+        return not self._queries and self.make_room()
 
     @property
     def has_urgent_query(self) -> bool:
         """Whether the move of a shard waits for a sender that waits here."""
         return any(slot.is_urgent for slot in self._queries.values())
 
-    def _add_query(self, slot: ReplySlot | None) -> None:
+    def add_query(self, slot: ReplySlot | None) -> None:
+        """Answer a `RoomQuery` with credit, now or when there is room."""
         if slot is None or slot.closed:
             return
         if self.has_room:
@@ -188,9 +215,11 @@ class EntityMailbox(BoundedRef[Any]):
         """Forget a query that is over."""
         self._queries.pop(id(slot), None)
 
-    def release_place(self, item: object) -> None:
+    def release(self, item: object) -> None:
         """Give the free place to the sender that has waited longest. An empty mailbox lets no sender wait."""
-        super().release_place(item)
+        if type(item) in UNCOUNTED:
+            return
+        super().release(item)
         if not self.load.count:
             self._extra_asks = 0
         if self._delayed:
@@ -211,5 +240,3 @@ class EntityMailbox(BoundedRef[Any]):
         """The actor has ended. The senders that wait ask again, and so find the next actor, on this or another node."""
         for slot in list(self._queries.values()):
             slot.tell(0)
-        while self._waiting:  # their messages were for an adapter of this actor, and become dead letters
-            self._accept_waiting()

@@ -195,8 +195,8 @@ class SingletonInstanceCell(HostedCell):
 
     def _leave_queued(self, item: object, failure: Exception | None = None) -> None:
         if self.keeps_messages:
-            self.ref.release_place(item)
-            self.ref.sent -= 1  # the next actor counts the message
+            self.mailbox.release(item)
+            self.mailbox.sent -= 1  # the next actor counts the message
             self.manager.keep(*content_of(item))
         else:
             super()._leave_queued(item, failure)

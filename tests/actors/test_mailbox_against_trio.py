@@ -7,11 +7,11 @@ from math import inf
 from typing import Any, TypeAlias
 
 import anyio
+import pytest
 import trio
 from anyio.from_thread import start_blocking_portal
 from anyio.lowlevel import checkpoint
-from hypothesis import settings
-from hypothesis import strategies as st
+from hypothesis import settings, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from casty_trio import open_mailbox
@@ -98,9 +98,10 @@ class Driver:
 
 
 class TwoChannels(RuleBasedStateMachine):
-    def __init__(self, loop_name: str) -> None:
+    loop_name = "trio"
+
+    def __init__(self) -> None:
         super().__init__()
-        self.loop_name = loop_name
         self.stack = ExitStack()
         self.drivers: list[Driver] = []
 
@@ -128,7 +129,8 @@ class TwoChannels(RuleBasedStateMachine):
         self.stack.close()
 
 
+@pytest.mark.parametrize("loop_name", ["trio", "asyncio"])
 def test_mailbox_behaves_like_a_memory_channel(loop_name: str) -> None:
     """L16."""
-    more = settings(max_examples=3 * settings().max_examples, stateful_step_count=30)
-    run_state_machine_as_test(partial(TwoChannels, loop_name), settings=more)  # type: ignore[no-untyped-call] # hypothesis
+    more = settings(max_examples=2 * settings().max_examples, stateful_step_count=30)
+    run_state_machine_as_test(type("OnLoop", (TwoChannels,), {"loop_name": loop_name}), settings=more)

@@ -43,7 +43,7 @@ MUTANTS = [
         "L1",
         "unstashed messages are handled in the wrong order",
         "actors/test_stash.py::test_unstashed_messages_come_in_order_before_newer_ones",
-        ("ActorCell.put_front", "reversed(items)", "items"),
+        ("MailboxChannel.put_back", "reversed(items)", "items"),
     ),
     _mutant(
         "L2",
@@ -528,7 +528,7 @@ MUTANTS = [
         "S9",
         "a sender does not wait for a full mailbox",
         "sharding/test_bounded_entities.py::test_send_waits_for_a_full_mailbox_and_other_entities_answer",
-        ("EntityMailbox._add_query", "self.has_room", "True"),
+        ("EntityMailbox.add_query", "self.has_room", "True"),
     ),
     _mutant(
         "S9-memory",

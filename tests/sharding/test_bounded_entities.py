@@ -182,9 +182,9 @@ def test_default_bound_counts_decoded_memory() -> None:
             await trio.sleep(5)
             nursery.cancel_scope.cancel()
         mailbox = node.lookup("/sink/hot")
-        assert isinstance(mailbox, entity_mailbox.EntityMailbox)
+        assert isinstance(mailbox, entity_mailbox.EntityActorRef)
         assert producer.sent < 20
-        assert sum(isinstance(item, Item) for item in mailbox.cell.queue) < 10  # the others are still encoded
+        assert sum(isinstance(item, Item) for item in mailbox.cell.mailbox.items) < 10  # the others are still encoded
         sink.opened.set()
         await trio.sleep(1)
         assert sink.handled == list(range(producer.sent))

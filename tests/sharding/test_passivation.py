@@ -673,7 +673,7 @@ def test_entity_over_the_limit_finishes_the_work_that_its_stashed_messages_start
             await trio.sleep(60)
 
     simulate(scenario, 1)
-    assert saved == ["a", "b"]
+    assert sorted(saved) == ["a", "b"]  # both end at the same time
 
 
 def test_entity_over_the_limit_that_gives_up_leaves_its_stashed_messages_at_once() -> None:
