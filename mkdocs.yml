@@ -9,6 +9,7 @@ nav:
       - Cluster sharding: sharding.md
       - Durable state: persistence.md
       - Shared data: data.md
+      - Trio and asyncio: asyncio.md
       - Guides: guides.md
       - Testing: testing.md
   - Operate:

@@ -39,6 +39,7 @@ from casty_trio.errors import (
     MailboxFullError,
     NodeDownedError,
     OutcomeUnknownError,
+    SettingsError,
     UnknownActorError,
     UsageError,
 )
@@ -47,7 +48,7 @@ from casty_trio.model.allocation import AllocationStrategy, ExplicitShards, Leas
 from casty_trio.model.behavior import Behaviors, SnapshotEvery
 from casty_trio.model.context import ActorContext, Behavior, Mailbox, System
 from casty_trio.model.entity import EntityInfo, Passivation, ShardEnvelope, daemon_id
-from casty_trio.model.events import ActorStopped, ClusterState, EventStream, Signal, Terminated, TopologySnapshot
+from casty_trio.model.events import ActorStopped, ClusterState, EventStream, Lagged, Signal, Terminated, TopologySnapshot
 from casty_trio.model.lease import Lease
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.projection import PersistedEvent
@@ -119,6 +120,7 @@ __all__ = [
     "KeepLease",
     "KeepMajority",
     "KeepOldest",
+    "Lagged",
     "Lease",
     "LeastShards",
     "Listing",
@@ -146,6 +148,7 @@ __all__ = [
     "ServiceInstance",
     "ServiceKey",
     "Settings",
+    "SettingsError",
     "ShardEnvelope",
     "ShardHost",
     "ShardingSettings",

@@ -70,6 +70,12 @@ MUTANTS = [
         ("ActorCell._fail_ask", "....fail(failed)", "None"),
     ),
     _mutant(
+        "L18",
+        "a second cancellation on asyncio does not reach the handlers",
+        "event_loop/test_native_cancellation.py::test_later_cancels_of_the_holder_cancel_handlers_but_no_hooks",
+        ("HostTask._wait_for_host", "self._scope.cancel()", "None"),
+    ),
+    _mutant(
         "L5-replies",
         "an ask does not fail when the connection has no room for its reply",
         "remote/test_unsent_replies.py::test_replies_beyond_the_queue_fail_at_once",
