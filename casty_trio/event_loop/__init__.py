@@ -59,7 +59,7 @@ def current_time() -> float:
 
 
 def open_nursery() -> AbstractAsyncContextManager[Nursery]:
-    """Open a nursery. On Trio, it is a real one: a task group of anyio would double the memory of an idle actor."""
+    """Open a nursery. On Trio, it is a real one: a task group of anyio adds a cancel scope and an event to each task."""
     return trio.open_nursery() if in_trio_task() else AsyncioNursery()
 
 

@@ -7,7 +7,15 @@ import casty_trio
 
 PACKAGE = Path(casty_trio.__file__).parent
 LIBRARIES = {"trio", "asyncio", "anyio", "uvloop"}
-OF_OTHER_MODULES = {"_current_frames", "_fields", "_actions", "_group_actions", "_mutually_exclusive_groups"}
+OF_OTHER_MODULES = {
+    "_current_frames",
+    "_fields",
+    "_asdict",
+    "_replace",
+    "_actions",
+    "_group_actions",
+    "_mutually_exclusive_groups",
+}
 """Private names of ``sys``, named tuples and ``argparse``."""
 
 
