@@ -102,29 +102,24 @@ class GuardedCoroutine(WrappedCoroutine):
     def __init__(self, coroutine: Coroutine[Any, Any, None], gate: HandlerGate) -> None:
         super().__init__(coroutine)
         self._gate = gate
-        self._held: tuple[object] | None = None  # the result of the last wait, while the task is in the queue
+        self._held: tuple[Callable[[Any], Any], object] | None = None  # the next step, while the task is in the queue
 
     def send(self, value: object, /) -> Any:
-        if self._held is not None:
-            (value,), self._held = self._held, None
+        step, self._held = self._held or (self._coroutine.send, value), None
         gate = self._gate
         if gate.time_left <= 0:
-            self._held = (value,)
+            self._held = step
             return gate.enqueue()
         began = real_time()
         gate.closes_at = began + gate.time_left
         try:
-            return self._coroutine.send(value)
+            return step[0](step[1])
         finally:
             gate.charge(began)
-            del value  # it may contain an exception whose traceback refers to this frame: leave no cycle
+            del step, value  # they may contain an exception whose traceback refers to this frame: leave no cycle
 
-    def throw(self, *error: Any) -> Any:
-        """Continue with an exception, as asyncio does for a cancellation. Only the next step can wait at the gate."""
-        self._held = None
-        began = real_time()
-        try:
-            return self._coroutine.throw(*error)
-        finally:
-            self._gate.charge(began)
-            del error  # as in `send`
+    def throw(self, error: Any, /, *_: Any) -> Any:
+        """Continue with an exception, as asyncio does for a cancellation. It replaces the result that is held."""
+        self._held = self._coroutine.throw, error
+        del error  # as in `send`
+        return self.send(None)
