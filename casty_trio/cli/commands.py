@@ -20,13 +20,16 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any, Literal, NoReturn
 
+import anyio
 import msgspec
-import trio
+from anyio.abc import TaskGroup
+from outcome import acapture
 
 from casty_trio import leases
 from casty_trio.actors.system_shutdown import SIGNAL_RECEIVED, termination_signals
 from casty_trio.cli.freeze_monitor import BEAT, open_monitor
 from casty_trio.cli.imports import import_object, with_traceback
+from casty_trio.cli.loops import LOOPS, run_on
 from casty_trio.cli.passwords import check_passwords, hide_arguments
 from casty_trio.cli.state import STORE, add_state_commands, create_store, write_json, write_rows
 from casty_trio.cli.state_deletion import add_deletion_commands
@@ -50,6 +53,7 @@ from casty_trio.serialization.wrapped_types import wrapper_of
 from casty_trio.settings import Settings
 from casty_trio.system import ClusteredActorSystem, shutdown_on_signals
 from casty_trio.tls import Config
+from casty_trio.transport.event_loops import delay_ctrl_c
 from casty_trio.transport.session import LEAST_BYTES, secret_text
 from casty_trio.validation import import_extra, refuse
 
@@ -151,6 +155,8 @@ def _add_node(commands: Any) -> None:
     parser.set_defaults(run=_node)
     program = "function that is called with the running system; it may be async, and has to return"
     parser.add_argument("program", nargs="?", metavar="MODULE:FUNCTION", help=program)
+    loop = "event loop of the node; libraries for asyncio need asyncio or uvloop (default: %(default)s)"
+    parser.add_argument("--loop", choices=LOOPS, default="trio", help=loop)
     _add_cluster_options(parser, "--seed", "a seed node; may be repeated", "keeps durable actors and the members")
     host = f"address for other nodes, and to listen on (default: {LOOPBACK}; with --store alone, the one that reaches it)"
     parser.add_argument("--host", help=host)
@@ -265,7 +271,7 @@ def _run_client_command(
 ) -> int | None:
     if not options.contact and options.discovery is None and options.store is None:
         parser.error("one of the arguments --store --contact --discovery is required")
-    return trio.run(run, options, env)
+    return anyio.run(run, options, env, backend="trio")
 
 
 def _client(
@@ -482,7 +488,7 @@ def _discover(options: argparse.Namespace, env: Env) -> int:
     text = options.discovery or env.variable("CASTY_DISCOVERY")
     if not text:
         raise SettingsError("which discovery? Write KIND:NAME, or set CASTY_DISCOVERY")
-    found = trio.run(ask_once, from_text(text))
+    found = anyio.run(ask_once, from_text(text), backend="trio")
     if options.json:
         write_json({"nodes": [{"host": host, "port": port} for host, port in found]})
     else:
@@ -556,22 +562,29 @@ def _node(options: argparse.Namespace, env: Env) -> None:
         options.ready_file.unlink(missing_ok=True)  # a killed process leaves it, and the start may wait for other nodes
         TemporaryFile(dir=options.ready_file.parent).close()  # fails now if the folder is missing or read-only
     with open_monitor(options.frozen_after, options.ready_file) as beat:
-        trio.run(_run_node, system, program, options, env, beat)
+        run_on(options.loop, partial(_run_node, system, program, options, env, beat))
 
 
 async def _run_node(
     system: ClusteredActorSystem, program: Any, options: argparse.Namespace, env: Env, beat: Callable[[], None]
 ) -> None:
     """Start a node, and run it until it gets SIGTERM or SIGINT. ``beat`` shows the monitor that the event loop runs."""
-    trio.lowlevel.spawn_system_task(_call_regularly, beat)
-    with trio.CancelScope() as scope, ExitStack() as start:
-        # The start may wait for other nodes. Process 1 of a container ignores SIGTERM, unless something handles it.
-        signals = start.enter_context(env.signals(*termination_signals()))
-        trio.lowlevel.spawn_system_task(_cancel_at_signal, system.node_id, signals, start, scope)
-        async with system:
-            start.close()  # from here on, `shutdown_on_signals` handles them
-            async with shutdown_on_signals(system):
-                await _run_program(system, program, options)
+
+    async def run(tasks: TaskGroup) -> None:
+        with anyio.CancelScope() as scope, ExitStack() as start:
+            # The start may wait for other nodes. Process 1 of a container ignores SIGTERM, unless something handles it.
+            signals = start.enter_context(env.signals(*termination_signals()))
+            tasks.start_soon(_cancel_at_signal, system.node_id, signals, start, scope)
+            async with system:
+                start.close()  # from here on, `shutdown_on_signals` handles them
+                async with shutdown_on_signals(system):
+                    await _run_program(system, program, options)
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(_call_regularly, beat)
+        result = await acapture(run, tasks)  # the task group would put an error into a group
+        tasks.cancel_scope.cancel()
+    result.unwrap()
 
 
 async def _run_program(system: ClusteredActorSystem, program: Any, options: argparse.Namespace) -> None:
@@ -584,7 +597,7 @@ async def _run_program(system: ClusteredActorSystem, program: Any, options: argp
             await begun
     if options.ready_file is not None:
         await keep_ready_file(system, options.ready_file, must_join=options.store is not None)
-    await trio.sleep_forever()
+    await anyio.sleep_forever()
 
 
 async def keep_ready_file(system: ClusteredActorSystem, path: Path, *, must_join: bool = False) -> None:
@@ -605,18 +618,20 @@ async def keep_ready_file(system: ClusteredActorSystem, path: Path, *, must_join
         while True:
             must_join = must_join or bool(system.members)
             update(ready=bool(system.members) or not must_join)
-            await trio.sleep(BEAT)
+            await anyio.sleep(BEAT)
     finally:
         update(ready=False)
 
 
+@delay_ctrl_c
 async def _call_regularly(beat: Callable[[], None]) -> None:
     while True:
         beat()
-        await trio.sleep(BEAT)
+        await anyio.sleep(BEAT)
 
 
-async def _cancel_at_signal(node_id: str, signals: AsyncIterator[int], receiver: ExitStack, scope: trio.CancelScope) -> None:
+@delay_ctrl_c
+async def _cancel_at_signal(node_id: str, signals: AsyncIterator[int], receiver: ExitStack, scope: anyio.CancelScope) -> None:
     """Do during the start what `shutdown_on_signals` does later."""
     with suppress(RuntimeError):  # the signals were closed before this task began
         received = signal.Signals(await anext(signals))

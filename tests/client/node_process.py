@@ -50,4 +50,4 @@ class GreeterNode(Child):
 
 
 if __name__ == "__main__":
-    trio.run(GreeterNode(json.loads(sys.argv[1])).run)
+    GreeterNode.main()

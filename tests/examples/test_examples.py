@@ -4,6 +4,7 @@ The expected output of `examples/a.py` is in `examples/a.out`. A folder with a `
 processes: `run.py` starts the others, and `run.out` contains the output of all of them.
 """
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,6 +24,7 @@ from tests.cluster.simulated_clusters import cluster, run
 from tests.run_program import run_program
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
+SIMULATIONS = {"shipping_under_faults.py"}
 
 
 def programs() -> Iterator[Path]:
@@ -34,11 +36,26 @@ def programs() -> Iterator[Path]:
 
 @pytest.mark.slow
 @pytest.mark.long
-@pytest.mark.parametrize("program", list(programs()), ids=lambda path: str(path.relative_to(EXAMPLES)))
-def test_example_prints_the_expected_output(program: Path) -> None:
+@pytest.mark.parametrize(
+    ("program", "loop"),
+    [
+        pytest.param(program, loop, id=f"{program.relative_to(EXAMPLES)}-{loop}")
+        for program in programs()
+        for loop in (["trio"] if program.name in SIMULATIONS else ["trio", "asyncio"])
+    ],
+)
+def test_example_prints_the_expected_output(program: Path, loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CASTY_LOOP", loop)
     expected = program.with_suffix(".out")
     assert expected.exists(), f"{program.name} has no {expected.name} with its expected output"
     assert run_program(program) == expected.read_text(encoding="utf-8")
+
+
+def test_every_example_takes_its_event_loop_from_the_variable() -> None:
+    for path in EXAMPLES.rglob("*.py"):
+        text = path.read_text(encoding="utf-8")
+        assert text.count("anyio.run(") == text.count("backend=loop") + text.count('backend=os.environ.get("CASTY_LOOP"')
+        assert path.name in SIMULATIONS or not re.search(r"^(import|from) (trio|asyncio)\b", text, re.MULTILINE)
 
 
 def test_every_expected_output_belongs_to_an_example() -> None:

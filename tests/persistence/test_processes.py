@@ -1,4 +1,7 @@
-"""Durable entities on real processes: all nodes are killed, and the database server is restarted or replaced."""
+"""Durable entities on real processes: all nodes are killed, and the database server is restarted or replaced.
+
+The nodes of each cluster run on Trio, asyncio and uvloop.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +27,7 @@ from tests.remote.nodes import until
 async def test_no_confirmed_change_is_lost(store: StoreName, nodes: tuple[str, ...]) -> None:
     """D2, D3, D4, D5: each confirmed deposit is stored once, and each deposit with a failed ask at most once."""
     async with open_bank(store, Clients(ENTITIES), nodes=nodes) as bank:
+        assert bank.loops == {"trio", "asyncio", "uvloop"}
         async with bank.clients.load():
             await trio.sleep(2)
             await bank.kill(["n2"])

@@ -1,11 +1,11 @@
-"""A node for a process of its own. The argument is its port; the node prints the port on which it listens."""
+"""A node for a process of its own. The arguments are its port and its event loop. It prints the port on which it listens."""
 
 from __future__ import annotations
 
 import sys
 from typing import Any
 
-import trio
+import anyio
 
 from casty_trio import Behavior, Behaviors, ClusteredActorSystem
 from casty_trio.settings import LinkSettings
@@ -38,8 +38,8 @@ async def main(port: int) -> None:
     async with ClusteredActorSystem(NAME, "127.0.0.1", port, "child", messages=[Messages], link=LINK) as node:
         node.spawn(tally(), "tally")
         print(node.address.port, flush=True)
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
 
 if __name__ == "__main__":
-    trio.run(main, int(sys.argv[1]))
+    anyio.run(main, int(sys.argv[1]), backend=sys.argv[2])

@@ -7,7 +7,8 @@ import math
 import resource
 import socket
 
-import trio
+import anyio
+import sys
 
 from casty_trio import ClusterClient, ClusteredActorSystem
 from casty_trio.remote.node import ACCEPT_PAUSE
@@ -26,7 +27,11 @@ class ErrorLog(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
-        self._put, self.messages = trio.open_memory_channel[str](math.inf)
+        self._put, self.messages = anyio.create_memory_object_stream[str](math.inf)
+
+    def close(self) -> None:
+        self._put.close()
+        self.messages.close()
 
     def emit(self, record: logging.LogRecord) -> None:
         self._put.send_nowait(record.getMessage())
@@ -50,7 +55,7 @@ async def main() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 5, hard))
             assert "cannot accept connections: OSError: [Errno 24] Too many open files" in await errors.messages.receive()
             for _ in range(3):
-                await trio.sleep(ACCEPT_PAUSE)
+                await anyio.sleep(ACCEPT_PAUSE)
                 await client.ask(carts, entity_request("a", GetAll))
             assert errors.messages.statistics().current_buffer_used == 0  # it is logged once a minute
             print("meanwhile")
@@ -60,7 +65,8 @@ async def main() -> None:
             async with ClusterClient([("127.0.0.1", port)], NAME) as another:
                 await another.ask(another.entity_ref("cart", num_shards=SHARDS), entity_request("a", GetAll))
             print("again")
+    errors.close()
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    anyio.run(main, backend=sys.argv[1])

@@ -1,6 +1,6 @@
 """A cluster member in its own process.
 
-    python -m tests.cluster.chaos.child '{"node_id": "n1", "port": 25001, "seeds": [["127.0.0.1", 25002]], ...}'
+    python -m tests.cluster.chaos.child '{"node_id": "n1", "loop": "trio", "port": 25001, "seeds": [["127.0.0.1", 25002]], ...}'
 
 The process writes lines of JSON to standard output: when it has imported its modules, when it listens, its view of the
 cluster after each change, when its actors have stopped, and how it ended. Each line contains the monotonic time, which all
@@ -17,9 +17,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-import trio
+import anyio
 
 from casty_trio import Behavior, Behaviors, ClusteredActorSystem, ClusterState, NodeDownedError
+from casty_trio.cli.loops import run_on
 from casty_trio.settings import load_settings
 from tests.internals import runtime_of
 
@@ -30,6 +31,16 @@ HOST = "127.0.0.1"
 def emit(kind: str, **fields: Any) -> None:
     """Write a line for the process that started this one."""
     print(json.dumps({"kind": kind, "at": time.monotonic(), **fields}), flush=True)
+
+
+def running_loop_name() -> str:
+    """The package that implements the running event loop."""
+    return type(anyio.lowlevel.current_token().native_token).__module__.partition(".")[0]
+
+
+async def read_input() -> bytes:
+    await anyio.wait_readable(sys.stdin.fileno())
+    return os.read(sys.stdin.fileno(), 1024)
 
 
 def cluster_view(system: ClusteredActorSystem) -> dict[str, Any]:
@@ -88,15 +99,21 @@ class Child:
 
     def __init__(self, options: dict[str, Any]) -> None:
         self.options: dict[str, Any] = options
-        self._go = trio.Event()
+        self._go = anyio.Event()
         self._system: ClusteredActorSystem | None = None
-        self._leave = trio.Event()
+        self._leave = anyio.Event()
+
+    @classmethod
+    def main(cls) -> None:
+        """Run the node that the command line describes. The option `loop` names its event loop."""
+        options = json.loads(sys.argv[1])
+        run_on(options["loop"], cls(options).run)
 
     async def run(self) -> None:
         """Run until the node leaves on command, or ends by itself."""
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(self._read_commands)
-            emit("imported")
+            emit("imported", loop=running_loop_name())
             await self._go.wait()
             try:
                 async with self.make() as self._system:
@@ -126,9 +143,8 @@ class Child:
 
     async def _read_commands(self) -> None:
         commands: dict[str, Callable[[], object]] = {"go": self._go.set, "report": self._report, "leave": self._leave.set}
-        stream = trio.lowlevel.FdStream(os.dup(0))
         rest = b""
-        async for chunk in stream:
+        while chunk := await read_input():
             *lines, rest = (rest + chunk).split(b"\n")
             for line in lines:
                 commands[line.decode()]()
@@ -140,4 +156,4 @@ class Child:
 
 
 if __name__ == "__main__":
-    trio.run(Child(json.loads(sys.argv[1])).run)
+    Child.main()

@@ -17,6 +17,7 @@ from typing import Any
 
 import trio
 
+from casty_trio.cli.loops import LOOPS
 from tests.cluster.chaos.child import HOST
 from tests.fault_proxy import FaultProxy, fault_proxy
 
@@ -39,6 +40,7 @@ class Node:
     """One node, with all its processes.
 
     Attributes:
+        loop: the event loop that its last process has reported.
         state: its latest view of the cluster; empty before the first one, and after its end.
         reports: the number of requested reports that it has sent.
         how: how its last process ended; empty while it runs.
@@ -52,6 +54,7 @@ class Node:
         self.name, self.port = name, port
         self.process: trio.Process | None = None
         self.state: dict[str, Any] = {}
+        self.loop: str = ""
         self.reports: int = 0
         self.imported: bool = False
         self.listening_at: float = math.nan
@@ -75,7 +78,7 @@ class Node:
         self.output.append(line)
         match line["kind"]:
             case "imported":
-                self.imported = True
+                self.imported, self.loop = True, line["loop"]
             case "listening":
                 self.listening_at = line["at"]
             case "stopped":
@@ -122,8 +125,12 @@ class Processes:
     # --- Starts and ends ----------------------------------------------------------------------------------------------
 
     async def start(self, name: str, seeds: Iterable[str] = (), *, go: bool = True, **options: Any) -> None:
-        """Start a node on its port. Without ``go``, it imports its modules and then waits for that command."""
+        """Start a node on its port. Without ``go``, it imports its modules and then waits for that command.
+
+        Without the option ``loop``, the nodes take turns: ``n1`` runs on Trio, ``n2`` on asyncio, ``n3`` on uvloop.
+        """
         node = self.nodes[name]
+        options.setdefault("loop", LOOPS[self.all_names.index(name) % len(LOOPS)])
         proxy_ports = {
             self.nodes[target].port: proxy.port for (source, target), proxy in self.proxies.items() if source == name
         }

@@ -28,4 +28,4 @@ class DurableChild(Child):
 
 
 if __name__ == "__main__":
-    trio.run(DurableChild(json.loads(sys.argv[1])).run)
+    DurableChild.main()

@@ -62,6 +62,11 @@ class Bank(Generic[C]):
         self._store = store
         self._servers = list(servers)
 
+    @property
+    def loops(self) -> set[str]:
+        """The event loops on which the nodes run, as they report them."""
+        return {node.loop for node in self._cluster.nodes.values()}
+
     async def start(self, names: Sequence[str]) -> None:
         """Start nodes, and wait until all agree."""
         for name in names:

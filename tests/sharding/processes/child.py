@@ -23,4 +23,4 @@ class HostChild(Child):
 
 
 if __name__ == "__main__":
-    trio.run(HostChild(json.loads(sys.argv[1])).run)
+    HostChild.main()

@@ -5,7 +5,9 @@ from __future__ import annotations
 import sys
 from dataclasses import dataclass
 
-import trio
+import anyio
+from functools import partial
+from casty_trio.cli.loops import run_on
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, shutdown_on_signals
 
@@ -26,7 +28,7 @@ def echo(entity_id: str) -> Behavior[Echo]:
     """An entity that replies to `Echo`."""
 
     async def receive(ctx: ActorContext[Echo], message: Echo) -> None:
-        await trio.sleep(message.delay)
+        await anyio.sleep(message.delay)
         message.reply_to.tell(message.number)
 
     return Behaviors.receive(receive)
@@ -38,13 +40,14 @@ async def main(node_id: str, port: int, seeds: list[tuple[str, int]]) -> None:
         ClusteredActorSystem("loading", "127.0.0.1", port, node_id, seed_nodes=seeds) as system,
         shutdown_on_signals(system),
     ):
-        await trio.sleep(LOADING)
+        await anyio.sleep(LOADING)
         system.spawn(Behaviors.sharded(echo, num_shards=20), "echo")
         print("ready", flush=True)
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
 
 if __name__ == "__main__":
     from tests.sharding.processes.loading import main as imported  # names of message classes must not contain __main__
 
-    trio.run(imported, sys.argv[1], int(sys.argv[2]), [("127.0.0.1", int(port)) for port in sys.argv[3:]])
+    loop, node_id, port, *seeds = sys.argv[1:]
+    run_on(loop, partial(imported, node_id, int(port), [("127.0.0.1", int(seed)) for seed in seeds]))

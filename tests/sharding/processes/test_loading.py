@@ -9,6 +9,7 @@ from subprocess import PIPE, Popen
 
 import pytest
 import trio
+from casty_trio.cli.loops import LOOPS
 
 from casty_trio import ClusterClient, ShardEnvelope
 from tests.sharding.ask_load import AskLoad, MessageFactory
@@ -30,7 +31,8 @@ class Nodes:
         self._processes: dict[int, Popen[bytes]] = {}
 
     def start(self, port: int) -> None:
-        command = [sys.executable, "-m", MODULE, f"n{port}", str(port), *map(str, self.ports)]
+        loop = LOOPS[self.ports.index(port) % len(LOOPS)]
+        command = [sys.executable, "-m", MODULE, loop, f"n{port}", str(port), *map(str, self.ports)]
         self._processes[port] = Popen(command, stdout=PIPE)
 
     async def ready(self, port: int) -> None:
