@@ -16,6 +16,7 @@ R = TypeVar("R")
 
 only_on_trio = pytest.mark.parametrize("loop_name", ["trio"])
 only_on_asyncio = pytest.mark.parametrize("loop_name", ["asyncio"])
+long_on_asyncio = pytest.mark.parametrize("loop_name", ["trio", pytest.param("asyncio", marks=pytest.mark.long)])
 
 
 def run(program: Callable[[], Awaitable[R]], loop_name: str, clock: MockClock | None = None) -> R:

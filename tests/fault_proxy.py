@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager, suppress
 from typing import Literal
 
 import anyio
-import trio
 from anyio.abc import ByteStream, SocketAttribute
 
 from casty_trio.env import RealEnv
@@ -30,7 +29,7 @@ class _Pair:
 
     def __init__(self, source: ByteStream, target: ByteStream) -> None:
         self.ends: dict[Towards, ByteStream] = {"source": source, "target": target}
-        self.scope = trio.CancelScope()
+        self.scope = anyio.CancelScope()
         self.unread = False
 
 
@@ -50,7 +49,7 @@ class FaultProxy:
         self._held = False
         self._fuses: dict[Towards, int] = {"target": 0, "source": 0}
         self._pairs: set[_Pair] = set()
-        self._healed = trio.Event()
+        self._healed = anyio.Event()
 
     @property
     def open_connections(self) -> int:
@@ -74,7 +73,7 @@ class FaultProxy:
         """Forward held bytes again. Connections that were left unread stay unread."""
         self._held = False
         self._healed.set()
-        self._healed = trio.Event()
+        self._healed = anyio.Event()
 
     def reset(self) -> None:
         """Reset all connections now."""
@@ -100,7 +99,7 @@ class FaultProxy:
             try:
                 async with target:
                     with pair.scope:
-                        async with trio.open_nursery() as nursery:
+                        async with anyio.create_task_group() as nursery:
                             nursery.start_soon(self._forward, pair, source, "target")
                             nursery.start_soon(self._forward, pair, target, "source")
             finally:
@@ -145,7 +144,7 @@ class FaultProxy:
 async def fault_proxy(host: str, port: int) -> AsyncGenerator[FaultProxy]:
     """Run a proxy in front of an address while the block is active."""
     env = RealEnv()
-    async with await env.listen("127.0.0.1", 0) as listener, trio.open_nursery() as nursery:
+    async with await env.listen("127.0.0.1", 0) as listener, anyio.create_task_group() as nursery:
         proxy = FaultProxy(host, port, env.local_port(listener))
         nursery.start_soon(listener.serve, proxy.accept)
         yield proxy

@@ -6,14 +6,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
-import trio
 
 from casty_trio import leases
 from casty_trio.discovery.kubernetes import ApiResponse, KubernetesApi
 from tests.kubernetes import NEEDS_KUBERNETES, Namespace
 
-pytestmark = NEEDS_KUBERNETES
+pytestmark = [pytest.mark.anyio, NEEDS_KUBERNETES]
 
 LEASE = "leases/billing"
 
@@ -28,9 +28,9 @@ def lease_in(namespace: Namespace, ttl: float = 1.0) -> leases.KubernetesLease:
 
 
 async def take_over(namespace: Namespace, holder: str) -> None:
-    with trio.fail_after(15):
+    with anyio.fail_after(15):
         while not await lease_in(namespace).acquire(holder):  # noqa: ASYNC110 - only the server knows when it expires
-            await trio.sleep(0.2)
+            await anyio.sleep(0.2)
 
 
 def before_writes(monkeypatch: pytest.MonkeyPatch, interfere: Callable[[], object]) -> None:
@@ -67,21 +67,21 @@ async def test_lease_that_was_created_beforehand_needs_no_right_to_create(namesp
     ids=["no managedFields", "no time", "time in the future", "no duration"],
 )
 async def test_edited_lease_stays_with_its_holder_until_it_expires(namespace: Namespace, edit: dict[str, Any]) -> None:
-    began = trio.current_time()
+    began = anyio.current_time()
     assert await lease_in(namespace).acquire("crashed")
     namespace.call("PATCH", LEASE, edit)
     await take_over(namespace, "next")
-    assert trio.current_time() - began > 1
+    assert anyio.current_time() - began > 1
 
 
 async def test_lease_expires_although_a_tool_keeps_changing_its_labels(namespace: Namespace) -> None:
     assert await lease_in(namespace).acquire("crashed")
     label = ""
-    with trio.fail_after(15):
+    with anyio.fail_after(15):
         while not await lease_in(namespace).acquire("next"):
-            label = str(trio.current_time())
+            label = str(anyio.current_time())
             namespace.call("PATCH", LEASE, {"metadata": {"labels": {"seen": label}}})
-            await trio.sleep(0.2)
+            await anyio.sleep(0.2)
     assert namespace.call("GET", LEASE)["metadata"]["labels"] == {"seen": label}
 
 
@@ -115,7 +115,7 @@ async def test_attempts_to_write_a_lease_are_limited(namespace: Namespace, monke
     assert await lease_in(namespace).acquire("holder")
     monkeypatch.setattr(leases, "MOST_ATTEMPTS", 3)
     before_writes(
-        monkeypatch, lambda: namespace.call("PATCH", LEASE, {"metadata": {"labels": {"at": str(trio.current_time())}}})
+        monkeypatch, lambda: namespace.call("PATCH", LEASE, {"metadata": {"labels": {"at": str(anyio.current_time())}}})
     )
     with pytest.raises(OSError, match="the lease billing has changed during each of 3 attempts"):
         await lease_in(namespace).acquire("holder")

@@ -13,7 +13,6 @@ from typing import Any, TypeAlias
 
 import anyio
 import pytest
-import trio
 import trustme
 from anyio.abc import ByteStream
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
@@ -28,7 +27,7 @@ from tests.persistence.postgres import new_database
 
 MakeLease: TypeAlias = Callable[..., Lease]
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
 
 @asynccontextmanager
@@ -63,12 +62,12 @@ async def test_lease_has_one_holder_at_a_time(server: Any, tmp_path: Path) -> No
                 granted.append(holder)
 
         for _ in range(2):  # the holder renews the lease
-            async with trio.open_nursery() as nursery:
+            async with anyio.create_task_group() as nursery:
                 for number in range(5):
                     nursery.start_soon(acquire, f"node-{number}")
         first, second = granted
         assert first == second
-        async with trio.open_nursery() as nursery:  # the nodes of one side of a split network use one name
+        async with anyio.create_task_group() as nursery:  # the nodes of one side of a split network use one name
             for _ in range(5):
                 nursery.start_soon(acquire, first)
         assert len(granted) == 7
@@ -83,9 +82,9 @@ async def test_expired_lease_is_taken_over(server: Any, tmp_path: Path) -> None:
     async with server(tmp_path) as make:
         paused, other = make(ttl=2.0), make(ttl=60.0)
         assert await paused.acquire("paused")
-        with trio.fail_after(30):
+        with anyio.fail_after(30):
             while not await other.acquire("other"):  # noqa: ASYNC110 - only the server knows when the lease expires
-                await trio.sleep(0.1)
+                await anyio.sleep(0.1)
         assert not await paused.acquire("paused")  # it continues too late
         await paused.release("paused")
         assert await other.acquire("other")
@@ -95,7 +94,7 @@ async def test_expired_lease_is_taken_over(server: Any, tmp_path: Path) -> None:
 async def test_etcd_lease_is_acquired_in_time_if_the_first_server_is_silent(tmp_path: Path) -> None:
     with etcd_server(tmp_path) as url, closing(socket.create_server(("127.0.0.1", 0))) as silent:
         lease = leases.EtcdLease("billing", f"http://127.0.0.1:{silent.getsockname()[1]},{url}")
-        with trio.fail_after(LEASE_TIMEOUT):
+        with anyio.fail_after(LEASE_TIMEOUT):
             assert await lease.acquire("node-1")
 
 
@@ -111,7 +110,7 @@ async def test_etcd_lease_uses_the_renewed_certificate(tmp_path: Path) -> None:
             try:
                 await encrypted.handshake()
             except HandshakeError:
-                await trio.sleep_forever()  # the client may not read the reason from a closed connection
+                await anyio.sleep_forever()  # the client may not read the reason from a closed connection
             request = b""
             while not request.endswith(b"}"):
                 request += await encrypted.receive()
@@ -120,7 +119,7 @@ async def test_etcd_lease_uses_the_renewed_certificate(tmp_path: Path) -> None:
 
     expired = authority.issue_cert("node-1", not_after=datetime(2020, 1, 1, tzinfo=UTC))
     expired.private_key_and_cert_chain_pem.write_to_path(own)
-    async with await anyio.create_tcp_listener(local_host="127.0.0.1") as listener, trio.open_nursery() as nursery:
+    async with await anyio.create_tcp_listener(local_host="127.0.0.1") as listener, anyio.create_task_group() as nursery:
         nursery.start_soon(listener.serve, answer)
         url = f"https://127.0.0.1:{listener.extra(anyio.abc.SocketAttribute.local_port)}"
         lease = leases.EtcdLease("billing", url, ca=str(ca), cert=str(own))
@@ -138,7 +137,7 @@ async def test_postgres_lease_is_acquired_in_time_if_the_first_server_is_silent(
     with closing(socket.create_server(("127.0.0.1", 0))) as silent:
         hosts = f"127.0.0.1,{conninfo_to_dict(database)['host']}"
         dsn = make_conninfo(database, host=hosts, port=f"{silent.getsockname()[1]},5432")
-        with trio.fail_after(LEASE_TIMEOUT):
+        with anyio.fail_after(LEASE_TIMEOUT):
             assert await leases.PostgresLease("billing", dsn).acquire("node-1")
 
 

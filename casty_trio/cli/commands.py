@@ -631,7 +631,9 @@ async def _call_regularly(beat: Callable[[], None]) -> None:
 
 
 @delay_ctrl_c
-async def _cancel_at_signal(node_id: str, signals: AsyncIterator[int], receiver: ExitStack, scope: anyio.CancelScope) -> None:
+async def _cancel_at_signal(
+    node_id: str, signals: AsyncIterator[int], receiver: ExitStack, scope: anyio.CancelScope
+) -> None:
     """Do during the start what `shutdown_on_signals` does later."""
     with suppress(RuntimeError):  # the signals were closed before this task began
         received = signal.Signals(await anext(signals))

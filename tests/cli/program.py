@@ -7,6 +7,8 @@ import os
 import sys
 from dataclasses import dataclass
 
+import anyio
+
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, ServiceKey
 
 not_callable = 1
@@ -76,6 +78,19 @@ def spawn_many_counters(system: ClusteredActorSystem) -> None:
 
 def spawn(system: ClusteredActorSystem) -> None:
     system.spawn(Behaviors.sharded(echo, num_shards=2), "echo")
+
+
+def print_loop(system: ClusteredActorSystem) -> None:
+    print("the loop is", type(anyio.lowlevel.current_token().native_token).__module__.partition(".")[0], flush=True)
+
+
+def hang_in_shutdown(system: ClusteredActorSystem) -> None:
+    async def hang() -> None:
+        print("the hook hangs", flush=True)
+        await anyio.sleep_forever()
+
+    system.on_shutdown("before-leave", hang)
+    print("the hook is set", flush=True)
 
 
 def connect(system: ClusteredActorSystem) -> None:

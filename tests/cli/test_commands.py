@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,7 @@ import trio
 
 from casty_trio import MemoryStore
 from casty_trio.cli.commands import address, keep_ready_file, main
+from casty_trio.cli.loops import LOOPS
 from casty_trio.model.entity import shard_of
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import cluster
@@ -51,7 +53,8 @@ class Node:
 
 @pytest.fixture
 def start() -> Iterator[Start]:
-    """A function that starts nodes. Nodes that still run at the end are killed."""
+    """A function that starts nodes. Nodes that still run at the end are killed. The nodes of a test have different loops."""
+    loops = cycle(reversed(LOOPS))
     with ExitStack() as stack:
 
         def start_node(*arguments: str, secret: str = "") -> Node:
@@ -68,7 +71,7 @@ def start() -> Iterator[Start]:
                 "0",
                 *arguments,
             ]
-            environment = {**os.environ, "PYTHONPATH": str(ROOT), "SHOP_SECRET": secret}
+            environment = {**os.environ, "PYTHONPATH": str(ROOT), "SHOP_SECRET": secret, "CASTY_LOOP": next(loops)}
             process = stack.enter_context(
                 subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True)
             )

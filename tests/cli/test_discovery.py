@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from casty_trio.cli.commands import OptionParser, main
+from casty_trio.cli.loops import LOOPS
 from tests.discovery.azurite import azure_tables, connection_string_of, free_port
 
 ROOT = Path(__file__).parents[2]
@@ -120,6 +121,7 @@ def start_nodes(stack: ExitStack, generation: str, delay: float) -> list[subproc
     nodes: list[subprocess.Popen[str]] = []
     for number in range(SIZE):
         options = ["--port", "0", "--node-id", f"{generation}-{number}", "--required-quorum", "3"]
+        options += ["--loop", LOOPS[number % len(LOOPS)]]
         command = [sys.executable, "-m", "casty_trio", "node", *options]
         node = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
         nodes.append(stack.enter_context(node))

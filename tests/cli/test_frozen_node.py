@@ -30,15 +30,15 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reas
 class Node:
     """A node that can be started again, with the same port, store and ready file."""
 
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, folder: Path, stack: ExitStack, loop: str) -> None:
         self.ready, self.log, self.store = folder / "ready", folder / "log", str(folder / "db")
-        self._stack = stack
+        self._stack, self._loop = stack, loop
         with socket.create_server(("127.0.0.1", 0)) as listener:
             self.port: int = listener.getsockname()[1]
 
     def start(self, frozen_after: str) -> None:
         command = [sys.executable, "-m", "casty_trio", "node", "tests.cli.program:spawn_victim", "--system=shop"]
-        command += [f"--port={self.port}", f"--store={self.store}", f"--ready-file={self.ready}"]
+        command += [f"--port={self.port}", f"--store={self.store}", f"--ready-file={self.ready}", f"--loop={self._loop}"]
         with self.log.open("a") as log:
             self.process = self._stack.enter_context(
                 subprocess.Popen(
@@ -60,10 +60,10 @@ class Node:
             yield client
 
 
-@pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
+@pytest.fixture(params=["trio", *(pytest.param(loop, marks=pytest.mark.long) for loop in ("asyncio", "uvloop"))])
+def node(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Node]:
     with ExitStack() as stack:
-        yield Node(tmp_path, stack)
+        yield Node(tmp_path, stack, request.param)
 
 
 async def wait_until(is_true: Callable[[], bool]) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TypeVar
 
+import anyio
 import pytest
 import trio
 
@@ -21,6 +22,8 @@ from casty_trio.serialization.state_codec import encode
 from casty_trio.stores import StateStore
 from tests.persistence.notes import Do, ask, with_events
 from tests.persistence.postgres import new_database
+
+pytestmark = pytest.mark.anyio
 
 T = TypeVar("T")
 Capture = pytest.CaptureFixture[str]
@@ -155,7 +158,7 @@ async def test_running_entity_has_forgotten_when_the_command_ends(location: str,
         node.spawn(Behaviors.sharded(person, num_shards=1, remember_entities=True), "person")
         ann: ActorRef[Do] = node.entity_ref("person", "ann")
         await ask(node, ann, "note secret", "timer 100")
-        assert await trio.to_thread.run_sync(main, ("state", "delete", location, "person/ann")) == 0
+        assert await anyio.to_thread.run_sync(main, ("state", "delete", location, "person/ann")) == 0
         assert await ask(node, ann) == ()
         assert [each async for each in node.persisted_events(str, follow=False)] == []
     assert capsys.readouterr().err == ""

@@ -3,11 +3,7 @@ controlled."""
 
 from __future__ import annotations
 
-import json
-import sys
 from dataclasses import dataclass
-
-import trio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, ServiceKey
 from tests.cluster.chaos.child import Child

@@ -80,7 +80,7 @@ async def test_client_continues_after_its_contact_is_killed() -> None:
 async def test_client_reconnects_to_a_node_restarted_on_its_port() -> None:
     """K3: the client reports the loss and the new connection."""
     async with processes(1, module=MODULE) as cluster:
-        await cluster.start("n1", settings=QUICK)
+        await cluster.start("n1", settings=QUICK, loop="asyncio")
         await cluster.agreed("n1", within=AGREED)
         async with client_of(cluster, "n1") as client:
             client.send(PATH, Count())
@@ -90,7 +90,7 @@ async def test_client_reconnects_to_a_node_restarted_on_its_port() -> None:
                 await anext(connections)
                 await cluster.kill("n1")
                 await anext(disconnections)
-                await cluster.start("n1", settings=QUICK)
+                await cluster.start("n1", settings=QUICK, loop="asyncio")
                 with trio.fail_after(AGREED):
                     await anext(connections)
             assert await greet(client) == ("n1", 0)

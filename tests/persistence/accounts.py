@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, MemoryStore
 from casty_trio.persistence.store import StoredMessage
@@ -74,7 +74,7 @@ class FaultyStore(MemoryStore):
 
     def __init__(self) -> None:
         super().__init__()
-        self.open_gate: trio.Event = trio.Event()
+        self.open_gate: anyio.Event = anyio.Event()
         self.open_gate.set()
         self.unavailable = False
         self.failures: list[Literal["before", "after"]] = []

@@ -2,12 +2,15 @@
 
 from contextlib import AsyncExitStack
 
+import anyio
 import pytest
-import trio
 from trio.testing import MockClock
 
 from casty_trio import ActorSystem, MemoryStore
 from casty_trio.persistence.store import StateClaim, StateCommit
+from casty_trio.testing import wait_all_tasks_blocked
+
+pytestmark = pytest.mark.anyio
 
 
 async def store_with_reply() -> MemoryStore:
@@ -20,23 +23,23 @@ async def store_with_reply() -> MemoryStore:
 async def test_reply_stays_if_the_clock_of_the_store_jumps_forward(autojump_clock: MockClock) -> None:
     """D6."""
     store = await store_with_reply()
-    await trio.sleep(86_400)  # only the clock of the store sees this day
+    await anyio.sleep(86_400)  # only the clock of the store sees this day
     async with ActorSystem(store=store):
-        await trio.sleep(100)
+        await anyio.sleep(100)
     assert await store.answer("a.0.1") == b"yes"
 
 
 @pytest.mark.parametrize("nodes", [1, 4])
 async def test_reply_stays_for_ten_minutes_with_any_number_of_nodes(autojump_clock: MockClock, nodes: int) -> None:
     """D6."""
-    store, began = await store_with_reply(), trio.current_time()
+    store, began = await store_with_reply(), anyio.current_time()
     async with AsyncExitStack() as systems:
         for _ in range(nodes):
             await systems.enter_async_context(ActorSystem(store=store))
-            await trio.sleep(7)
-        await trio.sleep_until(began + 599)
+            await anyio.sleep(7)
+        await anyio.sleep_until(began + 599)
         assert await store.answer("a.0.1") == b"yes"
-        await trio.sleep(61)
+        await anyio.sleep(61)
         assert await store.answer("a.0.1") is None
 
 
@@ -44,7 +47,7 @@ async def test_programs_that_run_only_briefly_let_rows_age(autojump_clock: MockC
     store = MemoryStore()
     for _ in range(10):
         async with ActorSystem(store=store):
-            await trio.sleep(7)
+            await anyio.sleep(7)
     assert 35 <= await store.advance_age(0, 0) <= 70
 
 
@@ -54,7 +57,7 @@ async def test_system_that_may_only_read_finds_the_store_available(
     store = MemoryStore()
     store._database.connection.execute("PRAGMA query_only = ON")
     async with ActorSystem(store=store):
-        await trio.sleep(200)
+        await anyio.sleep(200)
     [warning] = caplog.messages
     assert "this node cannot remove old rows" in warning
 
@@ -62,7 +65,7 @@ async def test_system_that_may_only_read_finds_the_store_available(
 async def test_node_that_was_paused_adds_only_one_interval(mock_clock: MockClock) -> None:
     store = await store_with_reply()
     async with ActorSystem(store=store):
-        await trio.testing.wait_all_tasks_blocked()
+        await wait_all_tasks_blocked()
         mock_clock.jump(86_400)
-        await trio.testing.wait_all_tasks_blocked()
+        await wait_all_tasks_blocked()
     assert 0 < await store.advance_age(0, 0) <= 30

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import trio
-import trio.testing
+import anyio
+import pytest
+from trio.testing import MockClock
 
 from casty_trio import ActorSystem, MemoryStore
 from casty_trio.model.entity import ShardClaim
@@ -13,6 +14,8 @@ from casty_trio.persistence.entity_store import DurableEntityStore
 from casty_trio.persistence.service import PersistenceService
 from casty_trio.persistence.store_calls import BatchedCalls
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 
 async def test_concurrent_calls_with_the_same_argument_all_return() -> None:
@@ -25,29 +28,29 @@ async def test_concurrent_calls_with_the_same_argument_all_return() -> None:
     async def call() -> None:
         results.append(await calls.get(4))
 
-    with trio.fail_after(5):
-        async with trio.open_nursery() as nursery:
+    with anyio.fail_after(5):
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(call)
             nursery.start_soon(call)
     assert results == [8, 8]
 
 
 async def test_shards_that_start_together_do_not_read_the_remembered_entities_one_by_one(
-    autojump_clock: trio.testing.MockClock,
+    autojump_clock: MockClock,
 ) -> None:
     calls: list[Sequence[int]] = []
 
     class RecordingStore(MemoryStore):
         async def running(self, kind: str, shards: Sequence[int], num_shards: int) -> list[list[str]]:
             calls.append(shards)
-            await trio.sleep(1)  # there are many entities
+            await anyio.sleep(1)  # there are many entities
             return await super().running(kind, shards, num_shards)
 
     async with ActorSystem("shop", store=RecordingStore()) as system:
         actors = runtime_of(system).persistence
         assert isinstance(actors, PersistenceService)
         entities = DurableEntityStore(actors._runtime.log, actors._calls, "cart", 20)
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for shard in range(20):
                 nursery.start_soon(entities.claim, ShardClaim(shard, 1, (1, 1)))
     assert len(calls) <= 2

@@ -12,6 +12,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar
 
+import anyio
 import psycopg
 import pytest
 import trio
@@ -27,6 +28,8 @@ from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.store import MOST_ATTEMPTS, MOST_ERASED, MOST_FAILURES
 from casty_trio.stores import StateClaim, StateCommit, StateStore, StoredMessage
 from tests.persistence.postgres import new_database
+
+pytestmark = pytest.mark.anyio
 
 T = TypeVar("T")
 
@@ -242,11 +245,11 @@ async def test_copy_is_one_snapshot_while_a_node_commits(source: str, target: st
             return await system.ask(ref, lambda reply_to: reply_to)
 
         def commit_meanwhile(table: str, copied: int, total: int) -> None:
-            trio.from_thread.run(add)
+            anyio.from_thread.run(add)
 
         await add()
         before = content(source)
-        await trio.to_thread.run_sync(copy, source, target, commit_meanwhile)
+        await anyio.to_thread.run_sync(copy, source, target, commit_meanwhile)
         assert await add() > len(before)
     assert content(target) | {"casty_age": []} == before | {"casty_age": []}
     async with ActorSystem(store=target) as system:
@@ -269,7 +272,7 @@ async def test_cluster_on_the_copy_is_independent_of_the_running_original(target
     async with ClusteredActorSystem("shop", "127.0.0.1", 0, "n1", store=source) as original:
         original.spawn(Behaviors.sharded(counter, num_shards=2), "counter")
         assert await add(original) == 1
-        await trio.to_thread.run_sync(copy, source, target)
+        await anyio.to_thread.run_sync(copy, source, target)
         async with ClusteredActorSystem("shop", "127.0.0.1", 0, "n2", store=target) as test:
             test.spawn(Behaviors.sharded(counter, num_shards=2), "counter")
             assert [await add(node) for node in (test, test, original)] == [2, 3, 2]

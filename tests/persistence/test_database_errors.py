@@ -7,15 +7,17 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, LiteralString
 
+import anyio
 import psycopg
 import pytest
-import trio
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, PostgresStore, SqliteStore
 from casty_trio.events import DeadLetter
 from casty_trio.serialization.state_codec import encode
 from casty_trio.stores import StateClaim, StateCommit, StateStore, StoredMessage
 from tests.persistence.postgres import new_database
+
+pytestmark = pytest.mark.anyio
 
 CLAIM = StateClaim("", "diary", 1)
 
@@ -125,7 +127,7 @@ async def test_stored_message_whose_change_is_refused_is_set_aside(
             connection.execute("ALTER TABLE casty_entity ADD CONSTRAINT small CHECK (length(state) <= 100)")
     else:
         limit_states_in_sqlite(tmp_path)
-    with trio.fail_after(30):
+    with anyio.fail_after(30):
         async with ActorSystem(store=store) as system, system.events(DeadLetter) as letters:
             await system.wait_stopped(system.spawn(diary()))
             letter: Any = await anext(letters)

@@ -10,10 +10,9 @@ from inspect import CORO_CLOSED, getcoroutinestate
 from typing import Any
 from weakref import WeakSet
 
+import anyio
 import pytest
-import trio
-import trio.lowlevel
-from trio.testing import wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorContext,
@@ -29,8 +28,10 @@ from casty_trio import (
 )
 from casty_trio.errors import RequestRefusedError, StoreUnavailableError
 from casty_trio.events import StateRecovered, StoreAvailable, StoreUnavailable
-from casty_trio.testing import TestProbe
+from casty_trio.testing import TestProbe, wait_all_tasks_blocked
 from tests.persistence.accounts import Balance, Command, Deposit, Fail, FaultyStore, account, deposit
+
+pytestmark = pytest.mark.anyio
 
 
 @dataclass(frozen=True)
@@ -53,14 +54,14 @@ async def test_actor_continues_from_its_stored_state() -> None:
 async def test_reply_waits_for_the_commit() -> None:
     """D1: messages of a handler are sent after its state is stored."""
     store = FaultyStore()
-    async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=store) as system, anyio.create_task_group() as nursery:
         ann, replies = system.spawn(account("ann")), list[int]()
 
         async def ask(make: Any) -> None:
             replies.append(await system.ask(ann, make, timeout=100))
 
         await system.ask(ann, Balance)
-        store.open_gate = trio.Event()
+        store.open_gate = anyio.Event()
         nursery.start_soon(ask, deposit(5))
         await wait_all_tasks_blocked()
         nursery.start_soon(ask, Balance)  # the reply contains the new state, so it waits too
@@ -78,7 +79,7 @@ async def test_ask_that_a_handler_does_not_accept_fails_when_earlier_changes_are
         return True if message == "close" else Behaviors.unhandled()
 
     store = FaultyStore()
-    async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=store) as system, anyio.create_task_group() as nursery:
         shop = system.spawn(Behaviors.durable_state(initial_state=False, on_command=on_command, entity_id="shop"))
         errors = list[Exception]()
 
@@ -88,7 +89,7 @@ async def test_ask_that_a_handler_does_not_accept_fails_when_earlier_changes_are
             errors.append(caught.value)
 
         await ask()
-        store.open_gate = trio.Event()
+        store.open_gate = anyio.Event()
         shop.tell("close")
         nursery.start_soon(ask)
         await wait_all_tasks_blocked()
@@ -103,8 +104,8 @@ async def test_changes_during_a_commit_are_stored_together() -> None:
     async with ActorSystem(store=store) as system:
         ann = system.spawn(account("ann"))
         await system.ask(ann, Balance)
-        store.open_gate = trio.Event()
-        async with trio.open_nursery() as nursery:
+        store.open_gate = anyio.Event()
+        async with anyio.create_task_group() as nursery:
             for _ in range(300):  # more than the limit of waiting changes
                 nursery.start_soon(lambda: system.ask(ann, deposit(1), timeout=100))
             await wait_all_tasks_blocked()
@@ -125,8 +126,8 @@ async def test_cancelled_actor_stops_its_children_before_its_hooks_run() -> None
         return count + amount
 
     store = FaultyStore()
-    store.open_gate = trio.Event()
-    with trio.CancelScope() as scope:
+    store.open_gate = anyio.Event()
+    with anyio.CancelScope() as scope:
         async with ActorSystem(store=store) as system:
             durable = Behaviors.durable_state(initial_state=0, on_command=on_command, entity_id="counter")
             system.spawn(logged(durable, "parent")).tell(1)
@@ -157,10 +158,10 @@ async def test_piped_coroutine_that_cannot_start_is_closed(end: str) -> None:
         return count + 1
 
     store = FaultyStore()
-    async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=store) as system, anyio.create_task_group() as nursery:
         ref = system.spawn(Behaviors.durable_state(initial_state=0, on_command=on_command, entity_id="counter"))
         await wait_all_tasks_blocked()
-        store.open_gate = trio.Event()
+        store.open_gate = anyio.Event()
         ref.tell(end)
         await wait_all_tasks_blocked()
         nursery.start_soon(system.stop, ref)
@@ -203,29 +204,29 @@ def slow_account() -> Behavior[Command]:
     return Behaviors.durable_state(initial_state=0, on_command=on_command, entity_id="slow")
 
 
-async def test_timer_can_reply_to_an_ask(autojump_clock: trio.testing.MockClock) -> None:
+async def test_timer_can_reply_to_an_ask(autojump_clock: MockClock) -> None:
     async with ActorSystem(store=MemoryStore()) as system:
         assert await system.ask(system.spawn(slow_account()), deposit(5)) == 5
 
 
-async def test_reply_of_a_timer_is_a_dead_letter_after_a_restart(autojump_clock: trio.testing.MockClock) -> None:
+async def test_reply_of_a_timer_is_a_dead_letter_after_a_restart(autojump_clock: MockClock) -> None:
     store = MemoryStore()
     async with ActorSystem(store=store) as system:
-        with trio.move_on_after(0.5):
+        with anyio.move_on_after(0.5):
             await system.ask(system.spawn(slow_account()), deposit(5))
     async with ActorSystem(store=store) as system:
         system.spawn(slow_account())
-        await trio.sleep(3)
+        await anyio.sleep(3)
         assert system.statistics().dead_letters == 1
 
 
-async def test_message_of_a_timer_can_contain_the_ref_of_the_dead_letters(autojump_clock: trio.testing.MockClock) -> None:
+async def test_message_of_a_timer_can_contain_the_ref_of_the_dead_letters(autojump_clock: MockClock) -> None:
     """A message that returns from the store contains it in place of a reply_to whose asker is gone."""
     async with ActorSystem(store=MemoryStore()) as system:
         ref = system.spawn(slow_account())
         ref.tell(Deposit(5, system.dead_letters))
         assert await system.ask(ref, Balance) == 5
-        await trio.sleep(3)
+        await anyio.sleep(3)
         assert system.statistics().dead_letters == 1
 
 
@@ -272,7 +273,7 @@ async def test_timers_tasks_and_messages_wait_for_the_commit() -> None:
         ref = system.spawn(Behaviors.durable_state(initial_state=0, on_command=on_command, entity_id="all"))
         ref.tell("first")
         assert await probe.expect(str) == "first"
-        store.open_gate = trio.Event()
+        store.open_gate = anyio.Event()
         ref.tell("start")
         await wait_all_tasks_blocked()
         await probe.expect_none(within=0)
@@ -366,7 +367,7 @@ async def test_handler_receives_the_error_of_a_failed_task_as_a_message() -> Non
 
 
 async def wait() -> None:
-    await trio.lowlevel.checkpoint()
+    await anyio.lowlevel.checkpoint()
 
 
 @pytest.mark.parametrize(
@@ -436,11 +437,11 @@ async def test_unclear_commit_is_lost_if_another_owner_has_written() -> None:
     async with ActorSystem("one", store=store) as one, ActorSystem("two", store=store) as two:
         first = one.spawn(account("ann"))
         await one.ask(first, deposit(1))
-        store.open_gate = trio.Event()
-        async with trio.open_nursery() as nursery:
+        store.open_gate = anyio.Event()
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(_expect_unknown_outcome, one, first)
             await wait_all_tasks_blocked()
-            gate, store.open_gate = store.open_gate, trio.Event()
+            gate, store.open_gate = store.open_gate, anyio.Event()
             store.open_gate.set()
             second = two.spawn(account("ann"))
             assert await two.ask(second, deposit(5)) == 6
@@ -454,7 +455,7 @@ async def _expect_unknown_outcome(system: ActorSystem, ref: ActorRef[Any]) -> No
         await system.ask(ref, deposit(2))
 
 
-async def test_ask_fails_with_the_reason_while_the_store_is_unavailable(autojump_clock: trio.testing.MockClock) -> None:
+async def test_ask_fails_with_the_reason_while_the_store_is_unavailable(autojump_clock: MockClock) -> None:
     """D5: the ask fails before its own time-out, and the actor continues when the store is available again."""
     store = FaultyStore()
     async with ActorSystem(store=store) as system:
@@ -477,7 +478,7 @@ async def test_ask_fails_with_the_reason_while_the_store_is_unavailable(autojump
         assert await system.ask(bob, Balance) == 0
 
 
-async def test_ask_with_a_short_timeout_gets_the_same_reason(autojump_clock: trio.testing.MockClock) -> None:
+async def test_ask_with_a_short_timeout_gets_the_same_reason(autojump_clock: MockClock) -> None:
     """D5"""
     store = FaultyStore()
     async with ActorSystem(store=store) as system:
@@ -487,13 +488,13 @@ async def test_ask_with_a_short_timeout_gets_the_same_reason(autojump_clock: tri
         with pytest.raises(StoreUnavailableError):
             await system.ask(ann, deposit(1), timeout=1)
         for number in range(10):
-            await trio.sleep(0.03 * number)
+            await anyio.sleep(0.03 * number)
             with pytest.raises(StoreUnavailableError):
                 await system.ask(ann, deposit(1), timeout=0.1)
         store.unavailable = False
 
 
-async def test_ask_fails_with_the_reason_while_the_actor_reads_a_timer(autojump_clock: trio.testing.MockClock) -> None:
+async def test_ask_fails_with_the_reason_while_the_actor_reads_a_timer(autojump_clock: MockClock) -> None:
     """D5: the actor has no changes, and waits for the message of the timer."""
 
     def on_command(ctx: ActorContext[Any], count: int, message: str | ActorRef[int]) -> int:
@@ -509,21 +510,21 @@ async def test_ask_fails_with_the_reason_while_the_actor_reads_a_timer(autojump_
         actor.tell("set")
         assert await system.ask(actor, lambda reply_to: reply_to) == 0
         store.unavailable = True
-        await trio.sleep(2)
+        await anyio.sleep(2)
         with pytest.raises(StoreUnavailableError):
             await system.ask(actor, lambda reply_to: reply_to)
         store.unavailable = False
         assert await system.ask(actor, lambda reply_to: reply_to) == 1
 
 
-async def test_ask_fails_with_the_reason_while_the_store_hangs(autojump_clock: trio.testing.MockClock) -> None:
+async def test_ask_fails_with_the_reason_while_the_store_hangs(autojump_clock: MockClock) -> None:
     """D5: the store neither returns nor fails."""
     store = FaultyStore()
     async with ActorSystem(store=store) as system:
         ann = system.spawn(account("ann"))
         await system.ask(ann, deposit(1))
-        await trio.sleep(10)
-        store.open_gate = trio.Event()
+        await anyio.sleep(10)
+        store.open_gate = anyio.Event()
         for _ in range(2):
             with pytest.raises(StoreUnavailableError, match="has not answered for"):
                 await system.ask(ann, deposit(2), timeout=3)
@@ -532,7 +533,7 @@ async def test_ask_fails_with_the_reason_while_the_store_hangs(autojump_clock: t
 
 
 async def test_full_mailbox_does_not_refuse_the_request_to_read_stored_messages(
-    autojump_clock: trio.testing.MockClock,
+    autojump_clock: MockClock,
 ) -> None:
     """The system sends this request, and no program could handle the error."""
     store, handled = FaultyStore(), list[str]()
@@ -547,14 +548,14 @@ async def test_full_mailbox_does_not_refuse_the_request_to_read_stored_messages(
         durable = Behaviors.durable_state(initial_state=0, on_command=on_command, entity_id="ann")
         ann = system.spawn(durable, mailbox=Mailbox(1, overflow="reject"))
         ann.tell("set")
-        await trio.sleep(1)
-        store.open_gate = trio.Event()
+        await anyio.sleep(1)
+        store.open_gate = anyio.Event()
         ann.tell("first")
-        await trio.sleep(0.75)  # the timer has fired; before the actor reads its message, it waits until "first" is stored
+        await anyio.sleep(0.75)  # the timer has fired; before the actor reads its message, it waits until "first" is stored
         ann.tell("second")
-        await trio.sleep(2)
+        await anyio.sleep(2)
         store.open_gate.set()
-        await trio.sleep(1)
+        await anyio.sleep(1)
     assert handled == ["set", "first", "timer", "second"]
 
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, Directive, MemoryStore, OneForOneStrategy
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.persistence.accounts import FaultyStore
+
+pytestmark = pytest.mark.anyio
 
 Act: TypeAlias = Callable[[ActorContext[Any]], object]
 
@@ -59,7 +62,7 @@ async def results_before_the_commit(*acts: Act) -> list[object]:
         strategy = OneForOneStrategy(decider=lambda failure: Directive.resume)
         ref: ActorRef[Any] = system.spawn(Behaviors.supervise(scripted(results), strategy))
         await wait_all_tasks_blocked()
-        store.open_gate = trio.Event()
+        store.open_gate = anyio.Event()
         for act in acts:
             ref.tell(act)
         await wait_all_tasks_blocked()
@@ -99,12 +102,12 @@ async def test_timer_stays_cancelled_after_the_commit_that_has_set_it() -> None:
     async with ActorSystem(store=store) as system:
         ref: ActorRef[Any] = system.spawn(scripted(results))
         await wait_all_tasks_blocked()
-        store.open_gate = trio.Event()
+        store.open_gate = anyio.Event()
         ref.tell(set_timer)
         await wait_all_tasks_blocked()
         ref.tell(cancel)
         await wait_all_tasks_blocked()
-        first, store.open_gate = store.open_gate, trio.Event()
+        first, store.open_gate = store.open_gate, anyio.Event()
         first.set()
         await wait_all_tasks_blocked()
         assert store.commits == 1
@@ -119,12 +122,12 @@ async def test_periodic_timer_waits_for_the_commit(autojump_clock: MockClock) ->
     async with ActorSystem(store=store) as system:
         ref: ActorRef[Any] = system.spawn(scripted(results))
         await wait_all_tasks_blocked()
-        store.open_gate = trio.Event()
+        store.open_gate = anyio.Event()
         ref.tell(set_periodic)
-        await trio.sleep(5)
+        await anyio.sleep(5)
         assert results == [None]
         store.open_gate.set()
-        await trio.sleep(2.5)
+        await anyio.sleep(2.5)
         assert results == [None, "tick", "tick"]
 
 
@@ -133,10 +136,10 @@ async def test_cancelled_periodic_timer_sends_nothing_before_the_commit(autojump
     async with ActorSystem(store=store) as system:
         ref: ActorRef[Any] = system.spawn(scripted(results))
         ref.tell(set_periodic)
-        await trio.sleep(0.5)
-        store.open_gate = trio.Event()
+        await anyio.sleep(0.5)
+        store.open_gate = anyio.Event()
         ref.tell(cancel)
-        await trio.sleep(5)
+        await anyio.sleep(5)
         assert results == [None, True]
         store.open_gate.set()
 
@@ -165,7 +168,7 @@ async def test_timer_is_not_active_in_the_handler_of_its_message(autojump_clock:
     results = list[object]()
     async with ActorSystem(store=MemoryStore()) as system:
         system.spawn(scripted(results, on_timer=count_active)).tell(set_both)
-        await trio.sleep(100)
+        await anyio.sleep(100)
     assert results == [None, 1, 0]
 
 
@@ -183,6 +186,6 @@ async def test_timer_whose_message_waits_can_be_cancelled_after_a_restart_of_the
             ref: ActorRef[Any] = system.spawn(scripted(results, on_timer=cancel_both))
             if not results:
                 ref.tell(set_both)
-            await trio.sleep(1)
-        await trio.sleep(100)
+            await anyio.sleep(1)
+        await anyio.sleep(100)
     assert results == [None, 1]

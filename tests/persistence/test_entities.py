@@ -8,8 +8,9 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
+import anyio
 import pytest
-import trio
+from anyio.abc import TaskGroup
 
 from casty_trio import (
     ActorContext,
@@ -37,6 +38,8 @@ from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import cluster
 from tests.persistence.accounts import Balance, Command, Deposit, FaultyStore, account, account_entity, deposit
 from tests.sim.shop import make_node
+
+pytestmark = pytest.mark.anyio
 
 PORT = 25520
 NAMES = ("n1", "n2", "n3")
@@ -78,13 +81,13 @@ class Bank:
         ) as system:
             kind = Behaviors.sharded(account_entity, num_shards=3, passivation=self._passivation)
             self.systems[name], self.refs[name] = system, system.spawn(kind, "account")
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
 
-    async def start(self, nursery: trio.Nursery) -> None:
+    async def start(self, nursery: TaskGroup) -> None:
         for name in NAMES:
             nursery.start_soon(self._sim.host(name).run, self.run)
         while len(self.systems) < len(NAMES):  # noqa: ASYNC110 - in virtual time
-            await trio.sleep(0.1)
+            await anyio.sleep(0.1)
         await self.systems["n1"].wait_for(len(NAMES))
 
     async def ask(self, name: str, make: Callable[[ActorRef[int]], Command], timeout: float = 30.0) -> int:
@@ -104,14 +107,14 @@ def test_entity_keeps_its_state_on_another_node() -> None:
     """D3: the first node of the entity has crashed."""
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, MemoryStore())
             await bank.start(nursery)
             assert await bank.ask("n1", deposit(5)) == 5
             home = bank.home
             other = next(name for name in NAMES if name != home)
             sim.host(home).crash()
-            await trio.sleep(20)  # until the others have removed it
+            await anyio.sleep(20)  # until the others have removed it
             assert await bank.ask(other, deposit(5)) == 10
             nursery.cancel_scope.cancel()
 
@@ -154,13 +157,13 @@ def test_entities_of_a_killed_node_return_soon_although_the_coordinator_has_run_
 
     def slow_account(entity_id: str) -> Behavior[Command]:
         async def start(ctx: ActorContext[Command]) -> Behavior[Command]:
-            await trio.sleep(1)  # until the node has reported that its shard is in use
+            await anyio.sleep(1)  # until the node has reported that its shard is in use
             return account()
 
         return Behaviors.setup(start)
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, MemoryStore())
             await bank.start(nursery)
             for system in bank.systems.values():
@@ -176,14 +179,14 @@ def test_entities_of_a_killed_node_return_soon_although_the_coordinator_has_run_
 
             if first_entity == "before":
                 await ask_entity_of(other, asker=other)
-                await trio.sleep(1)
+                await anyio.sleep(1)
             sim.host(killed).crash(reset=True)
-            killed_at = trio.current_time()
+            killed_at = anyio.current_time()
             if first_entity == "after":
-                await trio.sleep(4)  # the node is down
+                await anyio.sleep(4)  # the node is down
                 nursery.start_soon(ask_entity_of, other, other)
             await ask_entity_of(killed, asker=oldest)
-            assert trio.current_time() - killed_at < 6.5  # it is removed after 7 s
+            assert anyio.current_time() - killed_at < 6.5  # it is removed after 7 s
             nursery.cancel_scope.cancel()
 
     simulate(scenario, 1)
@@ -191,11 +194,11 @@ def test_entities_of_a_killed_node_return_soon_although_the_coordinator_has_run_
 
 def test_passivated_entity_keeps_its_state() -> None:
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, MemoryStore(), Passivation(idle=1.0))
             await bank.start(nursery)
             assert await bank.ask("n1", deposit(5)) == 5
-            await trio.sleep(5)
+            await anyio.sleep(5)
             assert not any(bank.systems[bank.home].region_state("account").shards.values())
             assert await bank.ask("n1", Balance) == 5
             nursery.cancel_scope.cancel()
@@ -205,7 +208,7 @@ def test_passivated_entity_keeps_its_state() -> None:
 
 def test_entity_stores_a_last_change_on_its_stop_message_and_ends() -> None:
     """S7: the ask is answered by the next instance."""
-    got_stop_message = trio.Event()
+    got_stop_message = anyio.Event()
 
     def on_command(ctx: ActorContext[Any], stops: int, message: str | ActorRef[int]) -> int:
         if isinstance(message, ActorRef):
@@ -219,7 +222,7 @@ def test_entity_stores_a_last_change_on_its_stop_message_and_ends() -> None:
         return Behaviors.durable_state(initial_state=0, on_command=on_command)
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, MemoryStore())
             await bank.start(nursery)
             system = bank.systems["n1"]
@@ -246,7 +249,7 @@ def test_paused_owner_confirms_no_lost_change() -> None:
                 return
             confirmed.append(amount)
 
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store = MemoryStore()
             bank = Bank(sim, store)
             await bank.start(nursery)
@@ -256,10 +259,10 @@ def test_paused_owner_confirms_no_lost_change() -> None:
             host = sim.host(home)
             nursery.start_soon(pay, bank, home, 20)
             host.pause()
-            await trio.sleep(20)
+            await anyio.sleep(20)
             await pay(bank, other, 5)
             host.resume()
-            await trio.sleep(70)
+            await anyio.sleep(70)
             assert {100, 5} <= set(confirmed)
             assert await bank.ask(other, Balance) == sum(confirmed)
             nursery.cancel_scope.cancel()
@@ -336,7 +339,7 @@ def test_type_is_no_longer_durable_after_all_nodes_have_stopped() -> None:
 def test_durable_entity_that_fails_while_its_shard_moves_gets_its_stop_message() -> None:
     """S7: it restarts on the old node, although messages for it go to the new one."""
     stopped: list[str] = []
-    is_moving = trio.Event()
+    is_moving = anyio.Event()
 
     async def work() -> str:
         await is_moving.wait()
@@ -366,7 +369,7 @@ def test_durable_entity_that_fails_while_its_shard_moves_gets_its_stop_message()
             nodes.start("n2")
             await nodes.wait_formed("n1", "n2")
             sim.host("n1").terminate()
-            await trio.sleep(1)
+            await anyio.sleep(1)
             is_moving.set()
             await nodes.wait_ended("n1")
             assert stopped == ["ann"]
@@ -411,7 +414,7 @@ async def test_stored_ref_can_be_read_after_its_type_was_removed() -> None:
 
 def test_singleton_is_durable_with_an_id() -> None:
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, MemoryStore())
             await bank.start(nursery)
             central = Behaviors.singleton(account("central"))
@@ -420,7 +423,7 @@ def test_singleton_is_durable_with_an_id() -> None:
             oldest = min(bank.systems["n1"].members, key=lambda member: member.up_number).node_id
             other = next(name for name in NAMES if name != oldest)
             sim.host(oldest).crash()
-            await trio.sleep(20)
+            await anyio.sleep(20)
             assert await bank.systems[other].ask(refs[other], Balance) == 5
             nursery.cancel_scope.cancel()
 
@@ -455,9 +458,9 @@ def test_only_a_daemon_returns_after_an_operator_has_deleted_its_state(
         async with make_node(sim, store=store) as system:
             system.spawn(behavior, "clock")
             system.entity_ref("clock", entity_id).tell("tick")
-            await trio.sleep(10)
+            await anyio.sleep(10)
             assert await store.delete("clock", entity_id)
-            await trio.sleep(10)
+            await anyio.sleep(10)
             stored = await store.read("clock", entity_id)
             assert stored is not None
             assert (stored.state is not None) == returns
@@ -469,7 +472,7 @@ def with_central(program: Callable[[ClusteredActorSystem, ActorRef[Command], Mem
     """Simulate a bank with a durable singleton. The program gets a node, the ref of the singleton, and the store."""
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store = MemoryStore()
             bank = Bank(sim, store)
             await bank.start(nursery)
@@ -519,7 +522,7 @@ def test_timer_takes_effect_once_if_a_singleton_loses_its_state_meanwhile() -> N
         return ticks + (message == "tick")
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store = FaultyStore()
             bank = Bank(sim, store)
             await bank.start(nursery)
@@ -529,11 +532,11 @@ def test_timer_takes_effect_once_if_a_singleton_loses_its_state_meanwhile() -> N
             central.tell("set")
             assert await system.ask(central, lambda reply_to: reply_to, timeout=30) == 0
             await store.claim([StateClaim("", "central", 1)])
-            store.open_gate = trio.Event()
+            store.open_gate = anyio.Event()
             central.tell("change")
-            await trio.sleep(2)  # the timer has fired, and the actor waits for its change before it reads the message
+            await anyio.sleep(2)  # the timer has fired, and the actor waits for its change before it reads the message
             store.open_gate.set()
-            await trio.sleep(5)
+            await anyio.sleep(5)
             assert await system.ask(central, lambda reply_to: reply_to) == 1
             nursery.cancel_scope.cancel()
 
@@ -558,7 +561,7 @@ def test_singleton_outlives_a_stored_timer_whose_handler_keeps_failing(strategy:
         return count
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, MemoryStore())
             await bank.start(nursery)
             system = bank.systems["n1"]
@@ -566,7 +569,7 @@ def test_singleton_outlives_a_stored_timer_whose_handler_keeps_failing(strategy:
             supervised = Behaviors.supervise(durable, strategy)
             central: ActorRef[Any] = system.spawn(Behaviors.singleton(supervised), "central")
             central.tell("set")
-            await trio.sleep(20)
+            await anyio.sleep(20)
             assert await system.ask(central, lambda reply_to: reply_to) == 1
             nursery.cancel_scope.cancel()
 
@@ -588,16 +591,16 @@ def test_timer_is_not_active_after_the_change_that_has_set_it_is_lost() -> None:
         return Behaviors.durable_state(initial_state=0, on_command=on_command, entity_id="central")
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store = MemoryStore()
             bank = Bank(sim, store)
             await bank.start(nursery)
             central = bank.systems["n1"].spawn(Behaviors.singleton(Behaviors.setup(set_up)), "central")
-            await trio.sleep(5)
+            await anyio.sleep(5)
             await store.claim([StateClaim("", "central", 1)])  # another owner: the next change is refused
             for message in ("set", "look"):
                 central.tell(message)
-                await trio.sleep(5)
+                await anyio.sleep(5)
             nursery.cancel_scope.cancel()
 
     simulate(scenario, 1, quiet=True)

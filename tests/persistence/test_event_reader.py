@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+import anyio
 import pytest
-import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
@@ -16,6 +16,8 @@ from casty_trio.serialization import type_names
 from casty_trio.serialization.state_codec import encode
 from casty_trio.stores import StoredEvent
 from tests.persistence.accounts import FaultyStore
+
+pytestmark = pytest.mark.anyio
 
 
 @dataclass(frozen=True)
@@ -71,14 +73,14 @@ async def test_reader_yields_old_and_new_events_of_all_actors_in_order(autojump_
         reader = system.persisted_events(Sold)
         for till_ref, item in ((one, "tea"), (two, "jam"), (one, "-tea"), (two, "tea")):
             till_ref.tell(item)
-            await trio.sleep(1)
+            await anyio.sleep(1)
         found = await take(reader, 3)
         assert [(each.entity_id, each.event.item, each.position) for each in found] == [
             ("one", "tea", 1),
             ("two", "jam", 2),
             ("two", "tea", 4),
         ]
-        with trio.move_on_after(10) as waiting:
+        with anyio.move_on_after(10) as waiting:
             await anext(reader)
         assert waiting.cancelled_caught
         one.tell("bun")
@@ -101,7 +103,7 @@ async def test_reader_that_does_not_follow_ends_after_the_newest_event(autojump_
         ref = system.spawn(till("one"))
         for item in ("tea", "jam", "-tea"):
             ref.tell(item)
-        await trio.sleep(1)
+        await anyio.sleep(1)
         assert [each.event.item async for each in system.persisted_events(Sold, follow=False)] == ["tea", "jam"]
 
 
@@ -143,11 +145,11 @@ async def test_reader_waits_while_the_store_is_unavailable(autojump_clock: MockC
         store.unavailable = True
 
         async def recover() -> None:
-            await trio.sleep(10)
+            await anyio.sleep(10)
             store.unavailable = False
             system.spawn(till("two")).tell("jam")
 
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(recover)
             assert [each.event for each in await take(reader, 1)] == [Sold("jam")]
 
@@ -163,13 +165,13 @@ async def test_reader_in_another_program_decodes_the_given_classes() -> None:
 
 
 async def test_iteration_ends_when_the_system_stops(autojump_clock: MockClock) -> None:
-    has_read = trio.Event()
+    has_read = anyio.Event()
 
     async def follow(system: ActorSystem) -> None:
         async for _ in system.persisted_events(Sold):
             has_read.set()
 
-    async with trio.open_nursery() as nursery, ActorSystem(store=MemoryStore()) as system:
+    async with anyio.create_task_group() as nursery, ActorSystem(store=MemoryStore()) as system:
         system.spawn(till("one")).tell("tea")
         nursery.start_soon(follow, system)
         await has_read.wait()
@@ -181,7 +183,7 @@ async def test_reader_in_another_program_decodes_the_subclasses_of_the_given_cla
         system.spawn(door()).tell("ann")
         assert (await anext(system.persisted_events(Opened))).event == Opened("ann")
     async with ActorSystem(store=store) as system:
-        with trio.fail_after(5):
+        with anyio.fail_after(5):
             assert (await anext(system.persisted_events(DoorEvent))).event == Opened("ann")
 
 
@@ -269,7 +271,7 @@ async def test_reader_waits_at_an_event_of_a_newer_version_with_one_warning(
             system.spawn(till("a")).tell("tea")
             await anext(system.persisted_events(Sold))
         reader = system.persisted_events(Sold)
-        with trio.move_on_after(10) as waiting:
+        with anyio.move_on_after(10) as waiting:
             await anext(reader)
         assert waiting.cancelled_caught
     [warning] = [record.getMessage() for record in caplog.records if "readers wait" in record.getMessage()]

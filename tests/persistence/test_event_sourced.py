@@ -25,6 +25,8 @@ from casty_trio.events import StateRecovered
 from casty_trio.serialization import type_names
 from casty_trio.stores import StoredEvent
 
+pytestmark = pytest.mark.anyio
+
 
 @dataclass(frozen=True)
 class Deposited:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import trio
+import anyio
+import pytest
 
 from casty_trio import (
     ActorContext,
@@ -19,6 +20,8 @@ from casty_trio import (
     ServiceKey,
     ShardEnvelope,
 )
+
+pytestmark = pytest.mark.anyio
 
 SERVICE: ServiceKey[str] = ServiceKey("readers")
 
@@ -79,7 +82,7 @@ async def test_messages_of_a_failed_handler_are_not_delivered() -> None:
         singleton = near.spawn(Behaviors.singleton(reader("singleton", received)), "singleton")
         broadcast = near.spawn(Behaviors.broadcasted(reader("broadcast", received)), "broadcast")
         while near.pubsub.count_subscribers("news") < 4:  # noqa: ASYNC110 - until the subscriptions of the other node arrive
-            await trio.sleep(0.01)
+            await anyio.sleep(0.01)
 
         def send(message: str) -> None:
             for ref in (local, remote, singleton, broadcast, near.entity_ref("entity", "one"), *adapters):
@@ -92,9 +95,9 @@ async def test_messages_of_a_failed_handler_are_not_delivered() -> None:
         durable = near.spawn(sender(send))
         for message in ("bad", "good"):
             durable.tell(message)
-        with trio.fail_after(10):
+        with anyio.fail_after(10):
             while len(received) < 14:  # noqa: ASYNC110 - they come from two nodes
-                await trio.sleep(0.01)
+                await anyio.sleep(0.01)
     assert [each for each in received if "bad" in each] == []
     found = {each.partition(":")[0] for each in received}
     paths = {f"{each} {name}" for each in ("topic", "same topic", "path") for name in ("near", "far")}

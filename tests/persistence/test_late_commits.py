@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import anyio
 import pytest
-import trio
-from trio.testing import wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import ActorSystem, MemoryStore
 from casty_trio.data.storage import StoredRows
@@ -16,7 +16,10 @@ from casty_trio.persistence.entity_store import DurableEntityStore
 from casty_trio.persistence.service import PersistenceService
 from casty_trio.persistence.store import StateCommit
 from casty_trio.persistence.store_calls import StoreCalls
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.internals import runtime_of
+
+pytestmark = pytest.mark.anyio
 
 
 class LateStore(MemoryStore):
@@ -48,7 +51,7 @@ def entity_store(system: ActorSystem) -> DurableEntityStore:
     return DurableEntityStore(runtime_of(system).log, store_calls(system), "cart", 1)
 
 
-async def test_late_commit_does_not_restore_a_forgotten_entity(autojump_clock: trio.testing.MockClock) -> None:
+async def test_late_commit_does_not_restore_a_forgotten_entity(autojump_clock: MockClock) -> None:
     store = LateStore()
     async with ActorSystem("shop", store=store) as system:
         entities, claim = entity_store(system), ShardClaim(0, 1, (1, 1))
@@ -60,7 +63,7 @@ async def test_late_commit_does_not_restore_a_forgotten_entity(autojump_clock: t
         assert not await entities.claim(claim)
 
 
-async def test_former_owner_of_a_shard_does_not_take_it_back(autojump_clock: trio.testing.MockClock) -> None:
+async def test_former_owner_of_a_shard_does_not_take_it_back(autojump_clock: MockClock) -> None:
     """D2: a cluster has claimed the shard while another one waits after a failed commit."""
     store = LateStore()
     async with ActorSystem("shop", store=store) as system:
@@ -72,7 +75,7 @@ async def test_former_owner_of_a_shard_does_not_take_it_back(autojump_clock: tri
             with pytest.raises(StaleOwnerError):
                 await former.update(first, ["ann"], [])
 
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store.lose_next = True
             nursery.start_soon(update)
             await wait_all_tasks_blocked()
@@ -81,22 +84,22 @@ async def test_former_owner_of_a_shard_does_not_take_it_back(autojump_clock: tri
         assert await present.claim(second) == ["bob"]
 
 
-async def test_shard_may_be_released_while_its_changes_are_stored(autojump_clock: trio.testing.MockClock) -> None:
+async def test_shard_may_be_released_while_its_changes_are_stored(autojump_clock: MockClock) -> None:
     class SlowStore(MemoryStore):
         async def running(self, kind: str, shards: Sequence[int], num_shards: int) -> list[list[str]]:
-            await trio.sleep(2)
+            await anyio.sleep(2)
             return await super().running(kind, shards, num_shards)
 
     async with ActorSystem("shop", store=SlowStore()) as system:
         entities, claim = entity_store(system), ShardClaim(0, 1, (1, 1))
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(entities.update, claim, ["ann"], [])
-            await trio.sleep(1)
+            await anyio.sleep(1)
             entities.release(0)
         assert await entities.claim(claim) == ["ann"]
 
 
-async def test_late_commit_does_not_overwrite_newer_rows(autojump_clock: trio.testing.MockClock) -> None:
+async def test_late_commit_does_not_overwrite_newer_rows(autojump_clock: MockClock) -> None:
     store = LateStore()
     async with ActorSystem("shop", store=store) as system:
         rows = StoredRows(store_calls(system))

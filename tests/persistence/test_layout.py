@@ -11,6 +11,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+import anyio
 import psycopg
 import pytest
 import trio
@@ -27,7 +28,7 @@ from casty_trio.testing import check_state_store
 from tests.persistence.accounts import account, deposit
 from tests.persistence.postgres import new_database, query
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
 ROLES = count(1)
 
@@ -72,7 +73,7 @@ async def open_together(location: str) -> set[str]:
     async def start() -> None:
         identities.add(await identity_of(parse_store(location)))
 
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as nursery:
         for _ in range(6):
             nursery.start_soon(start)
     return identities
@@ -315,9 +316,9 @@ async def test_node_waits_for_another_one_that_prepares_a_new_file(tmp_path: Pat
     with closing(sqlite3.connect(path, isolation_level=None)) as other, io.FileIO(f"{path}-lock", "a") as turn:
         fcntl.flock(turn, fcntl.LOCK_EX)
         other.execute("BEGIN IMMEDIATE")
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(identity_of, parse_store(path))
-            with trio.move_on_after(0.2):  # the nursery ends the test earlier if the store fails
-                await trio.sleep_forever()
+            with anyio.move_on_after(0.2):  # the nursery ends the test earlier if the store fails
+                await anyio.sleep_forever()
             other.execute("COMMIT")
             fcntl.flock(turn, fcntl.LOCK_UN)

@@ -15,6 +15,7 @@ import trio
 
 from casty_trio import ClusterClient
 from casty_trio.cli.commands import main
+from casty_trio.cli.loops import LOOPS
 from casty_trio.model.member_table import MemberTable
 from casty_trio.persistence.locations import parse_store
 from tests.cli.program import Count
@@ -47,11 +48,12 @@ class Cluster:
         self.counts = [0] * ENTITIES
 
     async def start(self, count: int) -> None:
-        """Start nodes at once, and wait until they have printed their ids."""
+        """Start nodes at once, and wait until they have printed their ids. They run on each event loop in turn."""
         command = [sys.executable, "-m", "casty_trio", "node", "tests.cli.program:spawn_many_counters"]
         command += ["--system", "shop", "--store", self.store, "--frozen-after", "inf"]
         for _ in range(count):
-            self.started.append(subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True))  # noqa: ASYNC220 - quick
+            loop = ["--loop", LOOPS[len(self.started) % len(LOOPS)]]
+            self.started.append(subprocess.Popen(command + loop, cwd=ROOT, stdout=subprocess.PIPE, text=True))  # noqa: ASYNC220 - quick
         for process in self.started[-count:]:
             assert process.stdout is not None
             line = await trio.to_thread.run_sync(process.stdout.readline, abandon_on_cancel=True)

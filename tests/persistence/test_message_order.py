@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import anyio
 import pytest
-import trio
 from trio.testing import MockClock
 
 from casty_trio import (
@@ -23,6 +23,8 @@ from casty_trio.serialization.state_codec import encode
 from casty_trio.stores import StateClaim, StateCommit, StoredMessage
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import Carts, run_node_and_client
+
+pytestmark = pytest.mark.anyio
 
 
 class JumpingStore(MemoryStore):
@@ -62,7 +64,7 @@ def handled_after(prepare: Callable[[JumpingStore], Awaitable[None]], *, is_dura
         await prepare(store)
         async with ClusteredActorSystem("home", "n1", 25520, "n1", env=sim.env("n1"), store=store, insecure=True) as system:
             system.spawn(Behaviors.sharded(diary, num_shards=1), "diary")
-            await trio.sleep(10)
+            await anyio.sleep(10)
 
     simulate(scenario, 1)
     return handled
@@ -78,7 +80,7 @@ def test_overdue_timers_fire_in_the_order_of_their_due_times(*, is_durable: bool
     async def prepare(store: JumpingStore) -> None:
         for number in range(350):
             await store.send(str(number * 11 % 350), number * 11 % 350)
-        await trio.sleep(1_000)
+        await anyio.sleep(1_000)
 
     assert handled_after(prepare, is_durable=is_durable) == [str(number) for number in range(350)]
 
@@ -92,7 +94,7 @@ def test_timer_fires_between_the_messages_before_and_after_its_due_time(*, is_du
         await store.send("timer", 60)
         for text in before:
             await store.send(text)
-        await trio.sleep(61)
+        await anyio.sleep(61)
         await store.send("after")
 
     assert handled_after(prepare, is_durable=is_durable) == [*before, "timer", "after"]
@@ -103,7 +105,7 @@ def test_timer_waits_for_an_earlier_message_whose_handler_has_failed(delay: floa
     async def prepare(store: JumpingStore) -> None:
         await store.send("second", 2)
         await store.send("first!", delay)
-        await trio.sleep(3)
+        await anyio.sleep(3)
 
     assert handled_after(prepare) == ["first!", "second"]
 
@@ -126,7 +128,7 @@ def test_timer_does_not_overtake_a_message_from_before_a_jump_back() -> None:
         await store.send("message")
         store.offset = -3_600
         await store.send("timer", 1)
-        await trio.sleep(2)
+        await anyio.sleep(2)
 
     assert handled_after(prepare) == ["message", "timer"]
 
@@ -165,7 +167,7 @@ async def test_timers_in_the_past_fire_at_once(autojump_clock: MockClock, *, is_
     fired: list[str] = []
     async with ActorSystem(store=MemoryStore()) as system:
         system.spawn(late_planner(fired, is_durable=is_durable)).tell("plan")
-        await trio.sleep(0.01)
+        await anyio.sleep(0.01)
         assert fired == ["ever", "yesterday", "just now", "now"]
 
 
@@ -174,7 +176,7 @@ def test_timers_in_the_past_fire_at_once_in_a_client() -> None:
 
     async def scenario(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, carts: Carts) -> None:
         client.spawn(late_planner(fired)).tell("plan")
-        await trio.sleep(0.01)
+        await anyio.sleep(0.01)
 
     run_node_and_client(scenario)
     assert fired == ["ever", "yesterday", "just now", "now"]

@@ -10,8 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
+import anyio
 import pytest
-import trio
 
 from casty_trio import (
     ActorContext,
@@ -36,6 +36,8 @@ from casty_trio.stores import StateClaim, StateStore
 from casty_trio.testing import Simulation, simulate
 from tests.actors.supervised_actors import collect_events
 from tests.persistence.postgres import new_database
+
+pytestmark = pytest.mark.anyio
 
 T = TypeVar("T")
 PORT = 25520
@@ -73,9 +75,9 @@ class ProcessStore(MemoryStore):
         self.has_crashed = False
 
     async def _run(self, work: Callable[[Any], T]) -> T:
-        await trio.sleep(0.001)
+        await anyio.sleep(0.001)
         if self.has_crashed:
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
         return work(self._database)
 
     async def record_attempts(self, claim: StateClaim, message: MessageId, count: int) -> None:
@@ -97,7 +99,7 @@ class Office:
         self.dead_letters: list[list[Any]] = []
         self.systems: dict[str, ClusteredActorSystem] = {}
         self._stores: dict[str, ProcessStore] = {}
-        self._stop = trio.Event()
+        self._stop = anyio.Event()
 
     def crash(self, name: str) -> None:
         if not self._stores[name].has_crashed:
@@ -108,11 +110,11 @@ class Office:
     async def restart(self, pause: float) -> None:
         """Stop the nodes in order, and start them again after some seconds."""
         self._stop.set()
-        self._stop, self._pause = trio.Event(), pause
-        await trio.sleep(pause + 10)
+        self._stop, self._pause = anyio.Event(), pause
+        await anyio.sleep(pause + 10)
 
     async def reply_later(self, name: str, note: Note) -> None:
-        await trio.sleep(0.1 if "poison" in note.text else 5)
+        await anyio.sleep(0.1 if "poison" in note.text else 5)
         if "poison" in note.text:
             self.crash(name)
         elif note.reply_to is not None:
@@ -161,7 +163,7 @@ class Office:
         while True:
             self._pause = 1.0
             await self.sim.host(name).run(self._program)
-            await trio.sleep(self._pause)
+            await anyio.sleep(self._pause)
 
     def tell(self, entity_id: str, message: Command) -> None:
         self.systems["n1"].entity_ref("notes", entity_id).tell(message)
@@ -178,17 +180,17 @@ class Office:
         contacts = [(name, PORT) for name in self.names]
         async with ClusterClient(contacts, "office", env=self.sim.env("client"), messages=[Note]) as client:
             await ask(client, "first", "the client learns that the type is durable")
-            await trio.sleep(2)
+            await anyio.sleep(2)
             yield client
 
 
 @asynccontextmanager
 async def open_office(sim: Simulation, nodes: int = 1, proxy: str = "") -> AsyncGenerator[Office]:
     office = Office(sim, tuple(f"n{number + 1}" for number in range(nodes)), proxy)
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as nursery:
         for name in office.names:
             nursery.start_soon(office.supervise, name)
-        await trio.sleep(10)
+        await anyio.sleep(10)
         yield office
         nursery.cancel_scope.cancel()
 
@@ -207,11 +209,11 @@ def test_stored_message_that_ends_its_node_is_set_aside_after_three_crashes(node
         async with open_office(sim, nodes) as office:
             if is_running:
                 office.tell("ann", Remind("never", 1e6))
-                await trio.sleep(1)
+                await anyio.sleep(1)
             others = [(f"other-{number}", "healthy") for number in range(30)]
             own = [("ann", text) for text in ("a", "b", "poison", "c", "d")]
             office.tell("sender", Forward((*others[:15], *own, *others[15:])))
-            await trio.sleep(200)
+            await anyio.sleep(200)
             assert office.crashes == 3
             assert await office.set_aside() == ["poison"]
             assert await office.notes("ann") == ["a", "b", "c", "d"]
@@ -226,14 +228,14 @@ def test_poison_timer_is_reported_and_can_be_sent_again(caplog: pytest.LogCaptur
     async def scenario(sim: Simulation) -> None:
         async with open_office(sim) as office:
             office.tell("ann", Remind("poison", 5))
-            await trio.sleep(60)
+            await anyio.sleep(60)
             assert office.crashes == 3
             assert office.systems["n1"].store_statistics().poison_messages == 1
             assert [each.message for each in office.dead_letters[-1]] == [Note("poison")]
             office.is_corrected = True
             [aside] = await office.store.set_aside(0, 10)
             assert await office.store.resolve(aside.position, retry=True)
-            await trio.sleep(5)
+            await anyio.sleep(5)
             assert await office.notes("ann") == ["poison"]
 
     simulate(scenario, 1)
@@ -249,7 +251,7 @@ def test_each_of_several_poison_messages_costs_at_most_three_crashes() -> None:
         async with open_office(sim) as office:
             notes = [(name, text) for name in ("ann", "bob", "cat") for text in ("a", "poison", "b", "poison")]
             office.tell("sender", Forward(tuple(notes)))
-            await trio.sleep(200)
+            await anyio.sleep(200)
             assert office.crashes <= 3 * 6
             assert await office.set_aside() == ["poison"] * 6
             assert [await office.notes(name) for name in ("ann", "bob", "cat")] == [["a", "b"]] * 3
@@ -263,7 +265,7 @@ def test_ask_of_a_client_that_ends_its_node_fails_after_three_crashes(nodes: int
     """D9: slow asks that are open during all these crashes get their replies."""
 
     async def scenario(sim: Simulation) -> None:
-        async with open_office(sim, nodes) as office, office.client() as client, trio.open_nursery() as nursery:
+        async with open_office(sim, nodes) as office, office.client() as client, anyio.create_task_group() as nursery:
             for number in range(5):
                 nursery.start_soon(ask, client, f"other-{number}", "slow")
             with pytest.raises(PoisonMessageError, match=r"/notes/ann: the ask \S+ \(\S*Note\) is set aside"):
@@ -280,7 +282,7 @@ def test_ask_of_a_node_that_ends_other_nodes_fails_after_three_crashes() -> None
     async def scenario(sim: Simulation) -> None:
         async with open_office(sim, 3, proxy="n1") as office:
             await ask(office.systems["n1"], "first", "the node learns that the type is durable")
-            await trio.sleep(2)
+            await anyio.sleep(2)
             with pytest.raises(PoisonMessageError, match="/notes/ann"):
                 await ask(office.systems["n1"], "ann", "poison")
             assert office.crashes == 3
@@ -297,10 +299,10 @@ def test_messages_that_are_under_way_during_many_crashes_are_not_blamed() -> Non
             office.tell("sender", Forward(tuple(("ann", text) for text in texts)))
             for handled in range(0, 50, 5):
                 while len(await office.notes("ann")) <= handled:  # noqa: ASYNC110 - in virtual time
-                    await trio.sleep(0.0007)
+                    await anyio.sleep(0.0007)
                 office.crash("n1")
-                await trio.sleep(0.5)
-            await trio.sleep(30)
+                await anyio.sleep(0.5)
+            await anyio.sleep(30)
             assert office.records
             assert await office.notes("ann") == texts
 
@@ -313,9 +315,9 @@ def test_message_that_fails_after_a_crash_is_no_poison() -> None:
     async def scenario(sim: Simulation) -> None:
         async with open_office(sim) as office:
             office.tell("ann", Remind("fail", 0.5))
-            await trio.sleep(0.1)
+            await anyio.sleep(0.1)
             office.crash("n1")
-            await trio.sleep(200)
+            await anyio.sleep(200)
             [aside] = await office.store.set_aside(0, 10)
             assert office.records
             assert aside.attempts == 0
@@ -332,11 +334,11 @@ def test_nothing_is_recorded_without_a_crash() -> None:
                 await ask(client, "ann", "asked")
             for pause in (0.1, 5):  # before and after the release of the claim
                 office.tell("sender", Forward((("ann", "running"), ("ann", "stop"))))
-                await trio.sleep(pause)
+                await anyio.sleep(pause)
                 office.tell("sender", Forward((("ann", "stopped"),)))
-                await trio.sleep(5)
+                await anyio.sleep(5)
             office.tell("ann", Remind("overdue", 20))
-            await trio.sleep(1)
+            await anyio.sleep(1)
             await office.restart(pause=60)
             assert await office.notes("ann") == ["asked", *["running", "stopped"] * 2, "overdue"]
             assert office.records == []
@@ -350,13 +352,13 @@ def test_nothing_is_recorded_without_a_crash() -> None:
 async def test_blocking_handler_is_recorded_until_it_ends(database: str, outcome: str, tmp_path: Path) -> None:
     """D9: the next owner would set the message aside at once. But the handler ends, so the message takes effect."""
     store = SqliteStore(tmp_path / "db") if database == "sqlite" else PostgresStore(new_database())
-    observer, results, done = store.duplicate(), list[int](), trio.Event()
+    observer, results, done = store.duplicate(), list[int](), anyio.Event()
 
     async def wait_recorded(observer: StateStore) -> int:
         await observer.open()
-        with trio.move_on_after(20):
+        with anyio.move_on_after(20):
             while not await observer.attempts(1):  # noqa: ASYNC110 - another thread writes it
-                await trio.sleep(0.02)
+                await anyio.sleep(0.02)
         count = await observer.attempts(1)
         await observer.close()
         return count
@@ -366,7 +368,7 @@ async def test_blocking_handler_is_recorded_until_it_ends(database: str, outcome
             ctx.timers.once("work", 0, "work")
         elif not results:
             with ThreadPoolExecutor() as pool:
-                results.append(pool.submit(trio.run, wait_recorded, observer).result())
+                results.append(pool.submit(anyio.run, wait_recorded, observer).result())
             if outcome == "fails once":
                 raise ValueError("not now")
         if message == "work":
@@ -378,7 +380,7 @@ async def test_blocking_handler_is_recorded_until_it_ends(database: str, outcome
     durable = Behaviors.durable_state(initial_state=0, on_command=on_command, entity_id="ann")
     async with ActorSystem(store=store, settings=ActorSettings(blocked_after=0.1)) as system:
         system.spawn(Behaviors.supervise(durable, OneForOneStrategy())).tell("start")
-        with trio.fail_after(30):
+        with anyio.fail_after(30):
             await done.wait()
         assert system.store_statistics().poison_messages == 0
     assert results == [MOST_ATTEMPTS]

@@ -10,9 +10,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, LiteralString
 
+import anyio
 import psycopg
 import pytest
-import trio
+from anyio.abc import SocketStream, TaskStatus
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from casty_trio import PostgresStore
@@ -23,7 +24,7 @@ from casty_trio.testing import check_state_store
 from tests.persistence.postgres import crash, new_database, pgbouncer, query, with_standby
 from tests.remote.nodes import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
 ANN, BOB = StateClaim("ledger", "ann", 1), StateClaim("ledger", "bob", 2)
 
@@ -90,7 +91,7 @@ async def test_commit_that_has_waited_for_a_row_does_not_fail(database: str) -> 
     """With a stricter isolation level, it would."""
     async with opened(database) as store:
         await store.claim([ANN])
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             with psycopg.connect(database) as other:
                 other.execute("UPDATE casty_entity SET interrupted = true")
                 nursery.start_soon(store.commit, [event(ANN, 1)])
@@ -202,26 +203,24 @@ class PausingProxy:
         name = f".s.PGSQL.{parts.get('port', 5432)}"
         self.database = make_conninfo(database, host=folder)
         self.bytes_left = math.inf
-        self.paused = trio.Event()
+        self.paused = anyio.Event()
         self._path, self._server_path = str(Path(folder) / name), Path(str(parts["host"])) / name
 
-    async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        with trio.socket.socket(trio.socket.AF_UNIX) as listening:
-            await listening.bind(self._path)
-            listening.listen()
+    async def run(self, task_status: TaskStatus[None]) -> None:
+        async with await anyio.create_unix_listener(self._path) as listener:
             task_status.started()
-            node = await trio.SocketListener(listening).accept()
-        async with node, await trio.open_unix_socket(self._server_path) as server, trio.open_nursery() as nursery:
+            node = await listener.accept()
+        async with node, await anyio.connect_unix(self._server_path) as server, anyio.create_task_group() as nursery:
             nursery.start_soon(self._forward, node, server)
             nursery.start_soon(self._forward, server, node)
 
-    async def _forward(self, source: trio.SocketStream, target: trio.SocketStream) -> None:
+    async def _forward(self, source: SocketStream, target: SocketStream) -> None:
         async for data in source:
             self.bytes_left -= len(data)
             if self.bytes_left < 0:
                 self.paused.set()
                 return
-            await target.send_all(data)
+            await target.send(data)
 
 
 MANY = [StateClaim("ledger", f"{number:0900}", 1) for number in range(1_000)]
@@ -247,7 +246,7 @@ async def test_paused_node_locks_no_row(call: str, database: str) -> None:
         await other.commit([StateCommit(claim, 1, 1, bytes(1_000), 1) for claim in MANY])
     with TemporaryDirectory() as folder:
         proxy = PausingProxy(database, folder)
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             await nursery.start(proxy.run)
             store = PostgresStore(proxy.database)
             await store.open()
@@ -255,7 +254,7 @@ async def test_paused_node_locks_no_row(call: str, database: str) -> None:
             nursery.start_soon(call_until_disconnected, store)
             await proxy.paused.wait()
             lock_all = "SET LOCAL lock_timeout = '2s'; LOCK TABLE casty_entity, casty_message IN EXCLUSIVE MODE"
-            await trio.to_thread.run_sync(partial(query, database, lock_all))
+            await anyio.to_thread.run_sync(partial(query, database, lock_all))
             nursery.cancel_scope.cancel()
         await store.close()
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import Any
 
+import anyio
 import pytest
-import trio
 from trio.testing import MockClock
 
 from casty_trio import (
@@ -27,6 +27,8 @@ from tests.cluster.simulated_clusters import cluster
 from tests.persistence.accounts import FaultyStore
 from tests.persistence.tills import Sales, Sold, sell, till
 
+pytestmark = pytest.mark.anyio
+
 NODES = ("n1", "n2", "n3")
 
 
@@ -36,7 +38,7 @@ async def test_projection_continues_after_a_restart_without_repeating_events(aut
         async with ActorSystem(store=store) as system:
             system.spawn(sales.projection(), "sales")
             sell(system.spawn(till("a")), first, first + 149)
-            await trio.sleep(0.5)  # less than the time between two commits of the position
+            await anyio.sleep(0.5)  # less than the time between two commits of the position
     assert sales.numbers == list(range(1, 301))
 
 
@@ -48,10 +50,10 @@ async def test_projection_gets_the_event_again_at_which_its_handler_has_failed(
     async with ActorSystem(store=MemoryStore()) as system:
         system.spawn(sales.projection(), "sales")
         sell(system.spawn(till("a")), 1, 5)
-        await trio.sleep(600)
+        await anyio.sleep(600)
         assert sales.numbers == [1, 2]
         sales.refused = 0
-        await trio.sleep(60)
+        await anyio.sleep(60)
     assert sales.numbers == [1, 2, 3, 4, 5]
     assert "in the event of /a at position 3" in caplog.text
 
@@ -60,26 +62,26 @@ async def test_delays_between_restarts_grow(autojump_clock: MockClock) -> None:
     times: list[float] = []
 
     async def fail(stored: PersistedEvent[Sold]) -> None:
-        times.append(trio.current_time())
+        times.append(anyio.current_time())
         raise ValueError
 
     async with ActorSystem(store=MemoryStore()) as system:
         system.spawn(till("a")).tell(1)
         system.spawn(Behaviors.projection(fail, Sold, backoff=Backoff(1, 8, jitter=0)), "sales")
-        await trio.sleep(30)
+        await anyio.sleep(30)
     assert [round(later - earlier) for earlier, later in pairwise(times)] == [1, 2, 4, 8, 8]
 
 
 async def test_event_whose_handler_was_cancelled_is_handled_again(autojump_clock: MockClock) -> None:
     async def hang(stored: PersistedEvent[Sold]) -> None:
-        await trio.sleep(0 if stored.event.number < 3 else 1e6)
+        await anyio.sleep(0 if stored.event.number < 3 else 1e6)
 
     store, sales = MemoryStore(), Sales()
     for projection in (Behaviors.projection(hang, Sold), sales.projection()):
         async with ActorSystem(store=store) as system:
             system.spawn(projection, "sales")
             sell(system.spawn(till("a")), 1, 3)
-            await trio.sleep(5)
+            await anyio.sleep(5)
     assert sales.numbers == [3, 1, 2, 3]
 
 
@@ -91,7 +93,7 @@ async def test_projection_waits_while_the_store_is_unavailable(autojump_clock: M
         for number in (1, 2, 3):
             store.unavailable = number == 2
             ref.tell(number)
-            await trio.sleep(10)
+            await anyio.sleep(10)
     assert sales.numbers == [1, 2, 3]
 
 
@@ -101,14 +103,14 @@ async def test_projection_begins_again_after_a_reset_by_another_system(is_runnin
     async with ActorSystem(store=store) as system, ActorSystem(store=store) as other:
         ref = system.spawn(sales.projection(), "sales")
         sell(system.spawn(till("a")), 1, 3)
-        await trio.sleep(5)
+        await anyio.sleep(5)
         sales.numbers.append(99)
         if not is_running:
             await system.stop(ref)
         await other.reset_projection("sales")
         if not is_running:
             system.spawn(sales.projection(), "sales")
-        await trio.sleep(2)
+        await anyio.sleep(2)
     assert sales.numbers == [1, 2, 3]
 
 
@@ -116,16 +118,16 @@ async def test_projection_that_is_behind_cannot_overwrite_a_reset(autojump_clock
     sales = Sales()
 
     async def add_slowly(stored: PersistedEvent[Sold]) -> None:
-        await trio.sleep(0.1)
+        await anyio.sleep(0.1)
         sales.add(stored)
 
     async with ActorSystem(store=MemoryStore()) as system:
         sell(system.spawn(till("a")), 1, 50)
         system.spawn(Behaviors.projection(add_slowly, Sold, on_reset=sales.numbers.clear), "sales")
-        await trio.sleep(2.5)
+        await anyio.sleep(2.5)
         sales.numbers.append(99)
         await system.reset_projection("sales")
-        await trio.sleep(10)
+        await anyio.sleep(10)
     assert sales.numbers == list(range(1, 51))
 
 
@@ -137,7 +139,7 @@ async def test_second_system_with_the_same_projection_is_reported(
         one.spawn(till("a")).tell(1)
         for system in (one, other):
             system.spawn(Sales().projection(), "sales")
-            await trio.sleep(5)
+            await anyio.sleep(5)
     assert "another system runs the projection 'sales', too" in caplog.text
 
 
@@ -149,7 +151,7 @@ def test_projections_are_listed_with_position_and_lag() -> None:
             sell(system.spawn(till("a")), 1, 4)
             system.spawn(Sales(refused=3).projection(), "stuck")
             system.spawn(Sales().projection(tag="odd"), "odd")
-            await trio.sleep(100)
+            await anyio.sleep(100)
             odd, stuck = await system.projections()
             assert odd == ProjectionStatus("odd", 4, 0.0)
             assert (stuck.name, stuck.position, round(stuck.lag)) == ("stuck", 2, 100)
@@ -172,10 +174,10 @@ def test_one_projection_runs_in_a_cluster_and_continues_on_another_node(crashes:
             ref = nodes.systems["n3"].spawn(till("a"))
             for number in range(1, 301):
                 ref.tell(number)
-                await trio.sleep(0.1)
+                await anyio.sleep(0.1)
                 if number == 55:
                     (sim.host("n1").crash if crashes else sim.host("n1").terminate)()
-            await trio.sleep(5)
+            await anyio.sleep(5)
         first, second = [each.numbers for each in sales.values() if each.numbers]
         assert first == list(range(1, first[-1] + 1))
         assert second == list(range(second[0], 301))

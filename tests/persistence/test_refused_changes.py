@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
+import anyio
 import pytest
-import trio
 from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
@@ -19,6 +19,8 @@ from casty_trio.stores import StateClaim, StateCommit, StoredState
 from tests.internals import runtime_of
 from tests.persistence.accounts import Balance, Command, account, deposit
 from tests.persistence.test_late_commits import store_calls
+
+pytestmark = pytest.mark.anyio
 
 
 class RefusingStore(MemoryStore):
@@ -69,12 +71,12 @@ class RefusingStore(MemoryStore):
 
 async def deposit_often(system: ActorSystem, ref: ActorRef[Command], seconds: float) -> float:
     """Ask an account for some time. Returns the longest duration of an ask."""
-    end, longest = trio.current_time() + seconds, 0.0
-    while trio.current_time() < end:
-        started = trio.current_time()
+    end, longest = anyio.current_time() + seconds, 0.0
+    while anyio.current_time() < end:
+        started = anyio.current_time()
         await system.ask(ref, deposit(1), timeout=60)
-        longest = max(longest, trio.current_time() - started)
-        await trio.sleep(0.01)
+        longest = max(longest, anyio.current_time() - started)
+        await anyio.sleep(0.01)
     return longest
 
 
@@ -84,10 +86,10 @@ async def test_refused_change_does_not_delay_other_actors(autojump_clock: MockCl
     async def use(name: str) -> None:
         longest.append(await deposit_often(system, system.spawn(account(name)), 8))
 
-    async with ActorSystem(store=RefusingStore("bad")) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=RefusingStore("bad")) as system, anyio.create_task_group() as nursery:
         for number in range(5):
             nursery.start_soon(use, f"good-{number}")
-        await trio.sleep(1)
+        await anyio.sleep(1)
         system.spawn(account("bad")).tell(deposit(1)(system.dead_letters))
     assert max(longest) < 0.05
 
@@ -96,7 +98,7 @@ async def test_actor_whose_change_is_always_refused_stops(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = RefusingStore()
-    async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=store) as system, anyio.create_task_group() as nursery:
         nursery.start_soon(deposit_often, system, system.spawn(account("good")), 60)
         bad = system.spawn(account("bad"), "bad")
         assert await system.ask(bad, deposit(1)) == 1
@@ -118,12 +120,12 @@ async def test_store_that_fails_for_all_changes_stops_no_actor(autojump_clock: M
     async def ask(name: str) -> None:
         replies.append(await system.ask(system.spawn(account(name)), deposit(1), timeout=1_000))
 
-    async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=store) as system, anyio.create_task_group() as nursery:
         for name in names:
             nursery.start_soon(ask, name)
-        await trio.sleep(200)
+        await anyio.sleep(200)
         store.refused = set()
-        await trio.sleep(5)
+        await anyio.sleep(5)
         assert replies == [1] * 50
 
 
@@ -163,9 +165,9 @@ async def test_failing_change_delays_the_shutdown_only_until_its_limit(autojump_
     store.is_temporary = True
     async with ActorSystem(store=store) as system:
         system.spawn(account("bad")).tell(deposit(1)(system.dead_letters))
-        await trio.sleep(5)
-        started = trio.current_time()
-    assert trio.current_time() - started < 10.1  # `ActorSettings.grace` and `ShutdownSettings.actors`
+        await anyio.sleep(5)
+        started = anyio.current_time()
+    assert anyio.current_time() - started < 10.1  # `ActorSettings.grace` and `ShutdownSettings.actors`
 
 
 # --- Rows that cannot be read or written ------------------------------------------------------------------------------
@@ -175,10 +177,10 @@ async def start_accounts(system: ActorSystem, number: int) -> float:
     """Start new accounts one after the other, and ask each once. Returns the longest duration of an ask."""
     longest = 0.0
     for each in range(number):
-        started = trio.current_time()
+        started = anyio.current_time()
         assert await system.ask(system.spawn(account(f"good-{each}")), deposit(1)) == 1
-        longest = max(longest, trio.current_time() - started)
-        await trio.sleep(0.1)
+        longest = max(longest, anyio.current_time() - started)
+        await anyio.sleep(0.1)
     return longest
 
 
@@ -194,7 +196,7 @@ async def test_actor_whose_row_is_damaged_does_not_stop_others(autojump_clock: M
 async def test_actor_whose_row_is_damaged_fails(autojump_clock: MockClock) -> None:
     store = RefusingStore()
     store.damaged = {"bad"}
-    async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=store) as system, anyio.create_task_group() as nursery:
         nursery.start_soon(start_accounts, system, 1_000)
         with pytest.raises(
             ActorFailedError, match=r"/bad: .*the store refuses the row \('', 'bad'\): OSError: the row is dam"
@@ -210,7 +212,7 @@ async def test_many_damaged_rows_do_not_stop_others(autojump_clock: MockClock) -
     async with ActorSystem(store=store) as system:
         for name in store.damaged:
             system.spawn(account(name)).tell(deposit(1)(system.dead_letters))
-        await trio.sleep(20)
+        await anyio.sleep(20)
         assert await start_accounts(system, 100) < 0.5
 
 
@@ -240,10 +242,10 @@ async def test_actors_whose_events_are_damaged_fail_and_do_not_stop_others(autoj
         for entity_id in bad + good:
             assert await ask(system, entity_id) == 0
     store.damaged = {f"events of {entity_id}" for entity_id in bad}
-    async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=store) as system, anyio.create_task_group() as nursery:
         for entity_id in bad:
             nursery.start_soon(ask_damaged, system, entity_id)
-        await trio.sleep(1)
+        await anyio.sleep(1)
         for entity_id in good:
             assert await ask(system, entity_id) == 1
 
@@ -251,7 +253,7 @@ async def test_actors_whose_events_are_damaged_fail_and_do_not_stop_others(autoj
 async def test_running_actor_whose_row_is_damaged_stops_alone(autojump_clock: MockClock) -> None:
     """D4: a refused commit has had no effect."""
     store = RefusingStore()
-    async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=store) as system, anyio.create_task_group() as nursery:
         good, bad = system.spawn(account("good")), system.spawn(account("bad"), "bad")
         await system.ask(bad, deposit(1))
         store.damaged = {"bad"}
@@ -269,14 +271,14 @@ async def test_store_that_fails_for_all_claims_fails_no_actor(autojump_clock: Mo
     async def ask(name: str) -> None:
         replies.append(await system.ask(system.spawn(account(name)), deposit(1), timeout=1_000))
 
-    async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=store) as system, anyio.create_task_group() as nursery:
         await system.ask(system.spawn(account("running")), deposit(1))
         store.damaged = set(names)
         for name in names:
             nursery.start_soon(ask, name)
-        await trio.sleep(200)
+        await anyio.sleep(200)
         store.damaged = set()
-        await trio.sleep(5)
+        await anyio.sleep(5)
         assert replies == [1] * 100
 
 
@@ -288,16 +290,16 @@ async def test_actor_whose_stored_messages_are_damaged_does_not_stop_others(auto
         await system.ask(good, deposit(1))
         store.damaged = {"bad"}
         cast("ActorRef[Any]", bad).tell(MESSAGES_WAITING)
-        await trio.sleep(1)
+        await anyio.sleep(1)
         cast("ActorRef[Any]", good).tell(MESSAGES_WAITING)
         assert await system.ask(good, Balance) == 1
 
 
 async def test_shard_whose_ids_cannot_be_stored_does_not_stop_others(autojump_clock: MockClock) -> None:
-    async with ActorSystem(store=RefusingStore("0/2")) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=RefusingStore("0/2")) as system, anyio.create_task_group() as nursery:
         entities = DurableEntityStore(runtime_of(system).log, store_calls(system), "cart", 2)
         nursery.start_soon(entities.update, ShardClaim(0, 1, (1, 1)), ["ann"], [])
-        await trio.sleep(1)
-        with trio.fail_after(1):
+        await anyio.sleep(1)
+        with anyio.fail_after(1):
             await entities.update(ShardClaim(1, 1, (1, 1)), ["bob"], [])
         nursery.cancel_scope.cancel()

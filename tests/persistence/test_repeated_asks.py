@@ -8,9 +8,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Literal
 
+import anyio
 import pytest
-import trio
-import trio.lowlevel
 
 from casty_trio import (
     ActorContext,
@@ -41,6 +40,8 @@ from tests.persistence.accounts import Balance, Command, account, account_entity
 from tests.persistence.test_entities import NAMES, OWNERS, PORT, Bank
 from tests.sim.shop import make_client, small_link
 
+pytestmark = pytest.mark.anyio
+
 
 class WatchedStore(MemoryStore):
     """A store that calls a function after the next commit, or instead of it."""
@@ -54,18 +55,18 @@ class WatchedStore(MemoryStore):
         if self.before_commit is not None:
             crash, self.before_commit = self.before_commit, None
             crash()
-            await trio.sleep_forever()
+            await anyio.sleep_forever()
         accepted = await super().commit(commits)
         call, self.after_commit = self.after_commit, None
         if call is not None:
             call()
-            await trio.lowlevel.checkpoint()
+            await anyio.lowlevel.checkpoint()
         return accepted
 
 
 def test_ask_gets_the_first_reply_after_a_crash_of_the_node() -> None:
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store = WatchedStore()
             bank = Bank(sim, store)
             await bank.start(nursery)
@@ -85,7 +86,7 @@ def test_ask_whose_node_joins_again_changes_the_entity_once() -> None:
     """D6: the node is declared down when the entity has handled the message. It repeats the ask as a new member."""
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store = WatchedStore()
             bank = Bank(sim, store)
             await bank.start(nursery)
@@ -110,10 +111,10 @@ def test_ask_whose_connection_ends_while_the_entity_searches_for_a_reply_changes
                 searches.append(ask_id)
                 if len(searches) == 1:
                     sim.network.cut(other, bank.home)
-                    await trio.sleep(0.05)
+                    await anyio.sleep(0.05)
                 return await super().answer(ask_id)
 
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, SlowStore())
             await bank.start(nursery)
             await bank.ask("n1", deposit(1))
@@ -135,7 +136,7 @@ def test_ask_whose_entity_fails_while_it_searches_for_a_reply_changes_it_once() 
             async def answer(self, ask_id: str) -> bytes | None:
                 if not is_searching.is_set():
                     is_searching.set()
-                    await trio.sleep_forever()
+                    await anyio.sleep_forever()
                 return await super().answer(ask_id)
 
         async def fail() -> None:
@@ -150,8 +151,8 @@ def test_ask_whose_entity_fails_while_it_searches_for_a_reply_changes_it_once() 
         def failing(entity_id: str) -> Behavior[Command]:
             return Behaviors.setup(with_task)
 
-        async with trio.open_nursery() as nursery:
-            is_searching, store = trio.Event(), SlowStore()
+        async with anyio.create_task_group() as nursery:
+            is_searching, store = anyio.Event(), SlowStore()
             bank = Bank(sim, store)
             await bank.start(nursery)
             for name, system in bank.systems.items():
@@ -180,7 +181,7 @@ def test_repeated_asks_are_not_kept_after_their_timeout(asker: str) -> None:
         return ShardEnvelope("ann", deposit(1)(reply_to))
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store = WatchedStore()
             bank = Bank(sim, store)
             await bank.start(nursery)
@@ -191,10 +192,10 @@ def test_repeated_asks_are_not_kept_after_their_timeout(asker: str) -> None:
                 ask: Callable[..., Awaitable[int]] = client.ask if asker == "client" else bank.systems[other].ask
                 ref = client.entity_ref("account") if asker == "client" else bank.refs[other]
                 store.after_commit = partial(sim.network.cut, home, "client-1" if asker == "client" else other)
-                async with trio.open_nursery() as asking:
+                async with anyio.create_task_group() as asking:
                     for _ in range(10):
                         asking.start_soon(partial(ask, ref, make, timeout=60))
-                await trio.sleep(60)
+                await anyio.sleep(60)
                 gc.collect()
                 kept = [each for each in asks if each() is not None]
                 assert len(asks) == 10
@@ -218,7 +219,7 @@ def test_client_repeats_its_first_ask_of_a_durable_type() -> None:
         return Behaviors.durable_state(initial_state=0, on_command=on_command)
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, MemoryStore())
             await bank.start(nursery)
             for system in bank.systems.values():
@@ -229,7 +230,7 @@ def test_client_repeats_its_first_ask_of_a_durable_type() -> None:
             contact = next(name for name in NAMES if name != home.node_id)
 
             async def crash_soon() -> None:
-                await trio.sleep(1)
+                await anyio.sleep(1)
                 sim.host(home.node_id).crash()
 
             async with make_client(sim, contacts=[(contact, PORT)], system_name="bank") as client:
@@ -244,7 +245,7 @@ def test_client_repeats_an_ask_until_there_is_room_for_it() -> None:
     """The client has lost the first reply with its connection, and cannot buffer the message until it has a new one."""
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store = WatchedStore()
             await Bank(sim, store).start(nursery)
 
@@ -273,7 +274,7 @@ def test_client_repeats_an_ask_at_once_when_its_contact_is_removed_from_the_clus
     """K5: the contact has sent the message to a node that it cannot reach any more. It is down after 8 s."""
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, MemoryStore())
             await bank.start(nursery)
             await bank.ask("n1", deposit(1))
@@ -304,7 +305,7 @@ def test_client_repeats_asks_whose_node_goes_down_because_the_majority_is_lost()
     """D6: the last node has received the asks before it goes down. They are answered when another node is back."""
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, MemoryStore())
             await bank.start(nursery)
             async with make_client(sim, contacts=[("n3", PORT)], system_name="bank") as client:
@@ -317,13 +318,13 @@ def test_client_repeats_asks_whose_node_goes_down_because_the_majority_is_lost()
                 for owner in OWNERS:
                     await ask(owner, 1)
                 sim.host("n1").crash()
-                await trio.sleep(10)
+                await anyio.sleep(10)
                 sim.host("n2").crash()
-                await trio.sleep(7)
-                async with trio.open_nursery() as asks:
+                await anyio.sleep(7)
+                async with anyio.create_task_group() as asks:
                     for owner in OWNERS:
                         asks.start_soon(ask, owner, 2)
-                    await trio.sleep(10)
+                    await anyio.sleep(10)
                     nursery.start_soon(sim.host("n1").run, bank.run)
             nursery.cancel_scope.cancel()
 
@@ -337,7 +338,7 @@ def test_nodes_that_stop_together_do_not_wait_for_asks_of_their_entities(pause: 
     def asker(index: int, count: int) -> Behavior[str]:
         async def ask_all(ctx: ActorContext[str], message: str) -> None:
             for number in range(12):
-                await trio.sleep(0.02)
+                await anyio.sleep(0.02)
                 await ctx.ask(ctx.system.entity_ref("account", f"{number}"), Balance, timeout=20)
             ctx.self.tell("again")
 
@@ -355,11 +356,11 @@ def test_nodes_that_stop_together_do_not_wait_for_asks_of_their_entities(pause: 
         async with cluster(sim, store=MemoryStore()) as nodes:
             await nodes.form(*NAMES, begin=spawn)
             await nodes.systems["n1"].wait_for(len(NAMES))
-            await trio.sleep(1)
+            await anyio.sleep(1)
             for name in NAMES:
                 sim.host(name).terminate()
-                await trio.sleep(pause)
-            with trio.fail_after(1):
+                await anyio.sleep(pause)
+            with anyio.fail_after(1):
                 for name in NAMES:
                     await nodes.wait_ended(name)
 
@@ -373,7 +374,7 @@ def with_counters(
     """Simulate a client of a cluster with a sharded type. The program gets the client and its ref to the type."""
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, MemoryStore())
             await bank.start(nursery)
             for system in bank.systems.values():
@@ -419,10 +420,10 @@ def test_ask_of_an_id_that_the_factory_refuses_fails_at_once() -> None:
 
     async def program(client: ClusterClient, counters: ActorRef[ShardEnvelope[ActorRef[int]]]) -> None:
         assert await client.ask(counters, lambda r: ShardEnvelope("ann", r)) == 0
-        started = trio.current_time()
+        started = anyio.current_time()
         with pytest.raises(UnknownActorError):
             await client.ask(counters, lambda r: ShardEnvelope("unknown", r))
-        assert trio.current_time() - started < 0.1
+        assert anyio.current_time() - started < 0.1
 
     with_counters(counter, program)
 
@@ -439,7 +440,7 @@ def test_client_does_not_repeat_an_ask_whose_answer_may_be_deleted(monkeypatch: 
     shorten_times(monkeypatch)
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store = WatchedStore()
             bank = Bank(sim, store)
             await bank.start(nursery)
@@ -448,7 +449,7 @@ def test_client_does_not_repeat_an_ask_whose_answer_may_be_deleted(monkeypatch: 
                 for name in NAMES:
                     sim.network.cut("client-1", name)
                     sim.network.set_conditions(Conditions(stalled=True), between=("client-1", name))
-                await trio.sleep(75)
+                await anyio.sleep(75)
                 for name in NAMES:
                     sim.network.set_conditions(Conditions(), between=("client-1", name))
 
@@ -463,7 +464,7 @@ def test_client_does_not_repeat_an_ask_whose_answer_may_be_deleted(monkeypatch: 
                 store.after_commit = partial(nursery.start_soon, disconnect)
                 with pytest.raises(OutcomeUnknownError, match="too old"):
                     await ask(5)
-                await trio.sleep(75)
+                await anyio.sleep(75)
                 assert await ask(1) == 7
             nursery.cancel_scope.cancel()
 
@@ -475,7 +476,7 @@ def test_node_does_not_repeat_an_ask_whose_answer_may_be_deleted(monkeypatch: py
     shorten_times(monkeypatch)
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store = WatchedStore()
             bank = Bank(sim, store)
             await bank.start(nursery)
@@ -488,7 +489,7 @@ def test_node_does_not_repeat_an_ask_whose_answer_may_be_deleted(monkeypatch: py
                     if name != other:
                         sim.network.cut(other, name)
                         sim.network.set_conditions(Conditions(stalled=True), between=(other, name))
-                await trio.sleep(75)
+                await anyio.sleep(75)
                 for name in NAMES:
                     if name != other:
                         sim.network.set_conditions(Conditions(), between=(other, name))
@@ -496,7 +497,7 @@ def test_node_does_not_repeat_an_ask_whose_answer_may_be_deleted(monkeypatch: py
             store.after_commit = partial(nursery.start_soon, isolate)
             with pytest.raises(OutcomeUnknownError, match="too old"):
                 await bank.ask(other, deposit(5), timeout=600)
-            await trio.sleep(90)
+            await anyio.sleep(90)
             assert await bank.ask(other, deposit(1)) == 8
             nursery.cancel_scope.cancel()
 
@@ -521,7 +522,7 @@ def test_node_does_not_repeat_an_ask_whose_connection_breaks_after_a_long_time(
         return Behaviors.durable_state(initial_state=0, on_command=on_command)
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, MemoryStore())
             await bank.start(nursery)
             refs = {name: bank.systems[name].spawn(Behaviors.sharded(slow, num_shards=3), "slow") for name in NAMES}
@@ -533,12 +534,12 @@ def test_node_does_not_repeat_an_ask_whose_connection_breaks_after_a_long_time(
             assert await system.ask(jobs, lambda r: ShardEnvelope("ann", r)) == "done"
 
             async def disconnect() -> None:
-                await trio.sleep(75 if suspended == "never" else 1)
+                await anyio.sleep(75 if suspended == "never" else 1)
                 if suspended == "before the break":  # the scheduler's clock stands still meanwhile
                     sim.host(other).env.clock.jump(75)
                 sim.network.cut(other, home.node_id)
                 if suspended == "after the break":
-                    await trio.sleep(0.02)  # the repetition is about to be sent
+                    await anyio.sleep(0.02)  # the repetition is about to be sent
                     sim.host(other).env.clock.jump(75)
 
             nursery.start_soon(disconnect)
@@ -554,7 +555,7 @@ def test_node_repeats_an_ask_until_there_is_room_for_it() -> None:
     """The first reply was lost with the connection. Other messages wait for the next one, and leave no room."""
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store = WatchedStore()
             bank = Bank(sim, store, settings=Settings(link=small_link()))
             await bank.start(nursery)
@@ -569,7 +570,7 @@ def test_node_repeats_an_ask_until_there_is_room_for_it() -> None:
                 nursery.start_soon(fill_queue)
 
             async def fill_queue() -> None:
-                await trio.sleep(0.01)  # until the node has noticed the end of the connection
+                await anyio.sleep(0.01)  # until the node has noticed the end of the connection
                 for _ in range(2_000):
                     accounts.tell(ShardEnvelope("ann", Balance(system.dead_letters)))
 
@@ -600,7 +601,7 @@ def test_repeated_ask_replaces_its_first_message_in_the_stash() -> None:
         return Behaviors.durable_state(initial_state="closed", on_command=on_command)
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, MemoryStore())
             await bank.start(nursery)
             for system in bank.systems.values():
@@ -612,9 +613,9 @@ def test_repeated_ask_replaces_its_first_message_in_the_stash() -> None:
             front: ActorRef[str | ActorRef[str]] = bank.systems[other].entity_ref("door", "front")
 
             async def open_later() -> None:
-                await trio.sleep(1)
+                await anyio.sleep(1)
                 sim.network.cut(other, home.node_id)
-                await trio.sleep(5)
+                await anyio.sleep(5)
                 front.tell("open")
 
             nursery.start_soon(open_later)
@@ -635,7 +636,7 @@ def test_ask_of_a_nondurable_entity_is_not_repeated() -> None:
     handled: list[str] = []
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             bank = Bank(sim, MemoryStore())
             await bank.start(nursery)
             refs = {name: bank.systems[name].spawn(Behaviors.sharded(silent, num_shards=3), "silent") for name in NAMES}
@@ -645,13 +646,13 @@ def test_ask_of_a_nondurable_entity_is_not_repeated() -> None:
             other = next(name for name in NAMES if name != home.node_id)
 
             async def crash_soon() -> None:
-                await trio.sleep(1)
+                await anyio.sleep(1)
                 sim.host(home.node_id).crash()
 
             nursery.start_soon(crash_soon)
             with pytest.raises(OutcomeUnknownError):
                 await bank.systems[other].ask(refs[other], lambda r: ShardEnvelope("ann", r), timeout=60)
-            await trio.sleep(30)
+            await anyio.sleep(30)
             assert handled == ["ann"]
             nursery.cancel_scope.cancel()
 
@@ -665,7 +666,7 @@ def ask_around_crash(
     replies: list[int] = []
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store = WatchedStore()
             bank = Bank(sim, store)
             await bank.start(nursery)
@@ -748,7 +749,7 @@ def test_repeated_ask_of_an_entity_that_cannot_start_ends_with_the_reason(asker:
         return Behaviors.setup(setup)
 
     async def scenario(sim: Simulation) -> None:
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             store = WatchedStore()
             bank = Bank(sim, store)
             await bank.start(nursery)
@@ -806,7 +807,7 @@ async def test_second_copy_of_an_ask_that_arrives_before_the_commit_gets_the_fir
     async def ask() -> None:
         replies.append(await system.ask(ref, deposit_with_id))
 
-    async with ActorSystem(store=MemoryStore()) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=MemoryStore()) as system, anyio.create_task_group() as nursery:
         ref = system.spawn(account("ann"))
         nursery.start_soon(ask)
         nursery.start_soon(ask)

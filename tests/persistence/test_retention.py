@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import anyio
 import pytest
-import trio
 from trio.testing import MockClock
 
 from casty_trio import ActorSystem, Behaviors, MemoryStore, UsageError
@@ -16,6 +16,8 @@ from casty_trio.persistence.records import PROJECTIONS
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import cluster
 from tests.persistence.tills import Sales, Sold, sell, till, till_entity
+
+pytestmark = pytest.mark.anyio
 
 
 async def revisions(store: MemoryStore, entity_id: str, kind: str = "") -> list[int]:
@@ -28,7 +30,7 @@ async def test_events_after_the_last_snapshot_stay(autojump_clock: MockClock) ->
     async with ActorSystem(store=store) as system:
         sell(system.spawn(till("a", retention=0)), 1, 1_203)
         sell(system.spawn(till("other")), 1, 12)
-        await trio.sleep(60)
+        await anyio.sleep(60)
         assert system.store_statistics().deleted_events == 1_200
     assert await revisions(store, "a") == [1_201, 1_202, 1_203]
     assert len(await revisions(store, "other")) == 12
@@ -43,7 +45,7 @@ async def test_events_of_a_deleted_actor_are_deleted(autojump_clock: MockClock) 
         ref = system.spawn(till("a", retention=0))
         for number in (1, 2, 0, 3):
             ref.tell(number)
-        await trio.sleep(60)
+        await anyio.sleep(60)
     assert await revisions(store, "a") == [4]
 
 
@@ -62,12 +64,12 @@ def test_old_events_of_entities_that_never_run_again_are_deleted(monkeypatch: py
             for pause in (100, 1):
                 for entity_id in ids:
                     sell(system.entity_ref("till", entity_id), 1, 10)
-                await trio.sleep(pause)
+                await anyio.sleep(pause)
             await system.stop(ref)
             system.spawn(Behaviors.sharded(till_entity, num_shards=2, event_retention=90), "till")
-            await trio.sleep(30)
+            await anyio.sleep(30)
             assert [await revisions(store, each, "till") for each in ids] == [list(range(11, 21))] * 6
-            await trio.sleep(100)
+            await anyio.sleep(100)
             assert [await revisions(store, each, "till") for each in ids] == [[]] * 6
             assert len(await revisions(store, ids[0], "other")) == 10
 
@@ -82,13 +84,13 @@ async def test_retention_waits_for_a_projection_that_is_behind(
     async with ActorSystem(store=store) as system:
         ref = system.spawn(sales.projection(), "sales")
         sell(system.spawn(till("a", retention=0)), 1, 10)
-        await trio.sleep(5)
+        await anyio.sleep(5)
         await system.stop(ref)
-        await trio.sleep(60)
+        await anyio.sleep(60)
         assert await revisions(store, "a") == [5, 6, 7, 8, 9, 10]
         sales.refused = 0
         system.spawn(sales.projection(), "sales")
-        await trio.sleep(60)
+        await anyio.sleep(60)
     assert (sales.numbers, await revisions(store, "a")) == (list(range(1, 11)), [])
     assert "may miss events" not in caplog.text
 
@@ -98,13 +100,13 @@ async def test_projection_is_reset_only_by_force_after_events_were_deleted(autoj
     async with ActorSystem(store=MemoryStore()) as system:
         system.spawn(sales.projection(), "sales")
         sell(system.spawn(till("a", retention=0)), 1, 12)
-        await trio.sleep(60)
+        await anyio.sleep(60)
         with pytest.raises(UsageError, match="has deleted events, which a read model would lack after a reset: pass force"):
             await system.reset_projection("sales")
-        await trio.sleep(5)
+        await anyio.sleep(5)
         assert sales.numbers == list(range(1, 13))
         await system.reset_projection("sales", force=True)
-        await trio.sleep(5)
+        await anyio.sleep(5)
         assert sales.numbers == [11, 12]
 
 
@@ -115,11 +117,11 @@ async def test_running_projection_that_is_removed_keeps_its_read_model(autojump_
         system.spawn(sales.projection(), "sales")
         ref = system.spawn(till("a", retention=0))
         sell(ref, 1, 12)
-        await trio.sleep(60)
+        await anyio.sleep(60)
         await store.delete(PROJECTIONS, "sales")
-        await trio.sleep(5)
+        await anyio.sleep(5)
         ref.tell(13)
-        await trio.sleep(5)
+        await anyio.sleep(5)
     assert sales.numbers == list(range(1, 14))
 
 
@@ -130,7 +132,7 @@ async def test_projection_that_holds_back_the_retention_is_reported(
     async with ActorSystem(store=MemoryStore()) as system:
         system.spawn(Sales(refused=1).projection(), "sales")
         system.spawn(till("a", retention=0)).tell(1)
-        await trio.sleep(30)
+        await anyio.sleep(30)
     assert "because the projection 'sales' is" in caplog.text
 
 
@@ -139,7 +141,7 @@ async def test_projection_with_a_rare_tag_does_not_hold_back_the_retention(autoj
     async with ActorSystem(store=store) as system:
         system.spawn(Sales().projection(tag="rare"), "rare")
         sell(system.spawn(till("a", retention=0)), 1, 10)
-        await trio.sleep(60)
+        await anyio.sleep(60)
     assert await revisions(store, "a") == []
 
 
@@ -150,7 +152,7 @@ async def test_reader_warns_if_it_has_missed_deleted_events(
     """D13."""
     async with ActorSystem(store=MemoryStore()) as system:
         sell(system.spawn(till("a", retention=0)), 1, 12)
-        await trio.sleep(60)
+        await anyio.sleep(60)
         assert [each.event.number async for each in system.persisted_events(Sold, after=after, follow=False)] == [11, 12]
     assert caplog.text.count("may miss events") == warnings
 
@@ -179,9 +181,9 @@ async def test_nodes_that_delete_events_at_the_same_time_find_the_store_availabl
     async def run(entity_id: str) -> None:
         async with ActorSystem(store=store) as system:
             sell(system.spawn(till(entity_id, retention=0)), 1, 10)
-            await trio.sleep(60)
+            await anyio.sleep(60)
 
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as nursery:
         for entity_id in ids:
             nursery.start_soon(run, entity_id)
     assert [await revisions(store, each) for each in ids] == [[]] * len(ids)

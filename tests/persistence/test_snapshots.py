@@ -14,6 +14,8 @@ from casty_trio.events import StateRecovered
 from casty_trio.serialization.codec import Codec
 from casty_trio.stores import StateCommit, StoredEvent
 
+pytestmark = pytest.mark.anyio
+
 TOKYO = timezone(timedelta(hours=9))
 
 

@@ -15,6 +15,8 @@ from casty_trio import ActorSystem, SqliteStore
 from casty_trio.stores import StateClaim, StateCommit
 from tests.persistence.accounts import Balance, account, deposit
 
+pytestmark = pytest.mark.anyio
+
 CLAIM = StateClaim("account", "ann", 1)
 
 READ = """

@@ -14,10 +14,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
+import anyio
 import psycopg
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorFailedError,
@@ -42,11 +42,13 @@ from casty_trio.persistence.age import FIRST_STEP
 from casty_trio.persistence.store import DatabaseConnection, StateClaim, StateCommit, StoredState
 from casty_trio.settings import ActorSettings, ShutdownSettings
 from casty_trio.stores import StateStore
-from casty_trio.testing import Simulation, simulate
+from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import Panic
 from tests.cancelled_nursery import fail_when_cancelled
 from tests.persistence.accounts import Balance, FaultyStore, account, account_entity, deposit
 from tests.persistence.postgres import new_database, shared_server
+
+pytestmark = pytest.mark.anyio
 
 T = TypeVar("T")
 
@@ -96,7 +98,7 @@ def test_database_in_a_simulation_is_refused_with_the_reason(tmp_path: Path) -> 
 def test_system_with_an_idle_store_hardly_stops_the_virtual_clock() -> None:
     async def scenario(sim: Simulation) -> None:
         async with ActorSystem(env=sim.env("n1"), store=MemoryStore()):
-            await trio.sleep(1_000)
+            await anyio.sleep(1_000)
 
     assert simulate(scenario, 1).steps < 7_000
 
@@ -120,7 +122,7 @@ async def test_actor_continues_after_a_full_disk(tmp_path: Path) -> None:
         return text + "x" * 10_000
 
     store = SmallDisk(tmp_path / "bank.db")
-    async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=store) as system, anyio.create_task_group() as nursery:
         ref = system.spawn(Behaviors.durable_state(initial_state="", on_command=on_command, entity_id="text"))
         assert await system.ask(ref, lambda reply_to: reply_to) == 0
         store.is_full = True
@@ -157,7 +159,7 @@ async def test_calls_that_have_waited_for_a_hanging_one_fail_with_the_same_reaso
         except OSError as error:
             failures.append(error)
 
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as nursery:
         for _ in range(2):
             nursery.start_soon(call)
     release.set()
@@ -182,10 +184,10 @@ async def test_connection_is_closed_although_the_caller_does_not_wait_for_a_slow
     is_closed = threading.Event()
     connection = DatabaseConnection[Any]("SlowSQL", lambda read_only: SimpleNamespace(close=is_closed.set), 10)
     await connection.open(lambda connected: None)
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as nursery:
         nursery.start_soon(connection.run, lambda connected: threading.Event().wait(0.1))
         await wait_all_tasks_blocked()
-        with trio.move_on_after(0.01):
+        with anyio.move_on_after(0.01):
             await connection.close()
     assert is_closed.is_set()
 
@@ -223,7 +225,7 @@ async def test_call_of_a_hanging_store_is_cancelled(autojump_clock: MockClock) -
     async with ActorSystem(store=store) as system, system.events(StoreUnavailable) as failures:
         ann = system.spawn(account("ann"))
         await system.ask(ann, deposit(1))
-        store.open_gate = trio.Event()
+        store.open_gate = anyio.Event()
         with pytest.raises(StoreUnavailableError, match="has not answered for"):
             await system.ask(ann, deposit(2))
         await anext(failures)  # the call was cancelled
@@ -257,10 +259,10 @@ async def test_all_actors_continue_when_the_store_is_available_again(autojump_cl
 
     async with ActorSystem(store=store) as system:
         store.unavailable = True
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for number in range(200):
                 nursery.start_soon(ask, f"account-{number}")
-            await trio.sleep(60)
+            await anyio.sleep(60)
             store.unavailable = False
         assert replies == [1] * 200
 
@@ -292,11 +294,11 @@ async def test_store_that_reads_but_does_not_write_is_reported_once(
     store = ReadOnlyStore()
     async with ActorSystem(store=store) as system:
         ann = system.spawn(account("ann"))
-        await trio.sleep(30)
+        await anyio.sleep(30)
         assert [caplog.text.count(text) for text in ("is unavailable", "is available again")] == [1, 0]
         store.is_full = False
         assert await system.ask(ann, deposit(1)) == 1
-        await trio.sleep(10)
+        await anyio.sleep(10)
         assert caplog.text.count("is available again") == 1
 
 
@@ -314,9 +316,9 @@ async def test_later_reason_why_the_store_is_unavailable_is_logged(
     store = ClosedStore()
     async with ActorSystem(store=store) as system:
         system.spawn(account("ann"))
-        await trio.sleep(1)
+        await anyio.sleep(1)
         store.reason = "refused"
-        await trio.sleep(600)
+        await anyio.sleep(600)
     assert [caplog.text.count(reason) for reason in ("stopped", "refused")] == [1, 1]
 
 
@@ -338,10 +340,10 @@ async def test_store_that_accepts_claims_but_no_commits_is_reported_once(
             ref = system.spawn(account(name))
             with pytest.raises(StoreUnavailableError):
                 await system.ask(ref, deposit(1))
-        await trio.sleep(30)
+        await anyio.sleep(30)
         assert [caplog.text.count(text) for text in ("is unavailable", "is available again")] == [1, 0]
         store.is_full = False
-        await trio.sleep(10)
+        await anyio.sleep(10)
         assert caplog.text.count("is available again") == 1
 
 
@@ -351,7 +353,7 @@ async def test_asks_that_time_out_while_the_store_is_unavailable_leave_the_mailb
         running = system.spawn(account("ann"))
         await system.ask(running, deposit(1))
         store.unavailable = True
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for ref in (running, system.spawn(account("bob"), mailbox=Mailbox(1_000))):
                 for _ in range(1_000):
                     nursery.start_soon(_expect_unavailable, system, ref)
@@ -378,7 +380,7 @@ async def test_system_that_stops_while_the_store_is_unavailable_logs_how_many_ch
 async def test_few_asks_that_change_nothing_are_handled_while_the_store_is_unavailable(autojump_clock: MockClock) -> None:
     """Their replies would fill the memory."""
     store = FaultyStore()
-    async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=store) as system, anyio.create_task_group() as nursery:
         ann = system.spawn(account("ann"))
         await system.ask(ann, deposit(1))
         store.unavailable = True
@@ -386,7 +388,7 @@ async def test_few_asks_that_change_nothing_are_handled_while_the_store_is_unava
         await wait_all_tasks_blocked()
         for _ in range(1_000):
             nursery.start_soon(lambda: system.ask(ann, Balance, timeout=100))
-        await trio.sleep(10)
+        await anyio.sleep(10)
         queued, store.unavailable = system.statistics().queued, False
     assert queued > 700
 
@@ -534,8 +536,8 @@ async def test_cancelled_caller_does_not_cancel_the_change() -> None:
     async with ActorSystem(store=store) as system:
         ann = system.spawn(account("ann"))
         await system.ask(ann, deposit(1))
-        store.open_gate = trio.Event()
-        async with trio.open_nursery() as nursery:
+        store.open_gate = anyio.Event()
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(system.ask, ann, deposit(2))
             await wait_all_tasks_blocked()
             nursery.cancel_scope.cancel()
@@ -546,7 +548,7 @@ async def test_cancelled_caller_does_not_cancel_the_change() -> None:
 async def test_cancelled_system_leaves_a_usable_store(tmp_path: Path) -> None:
     confirmed = 0
     for _ in range(3):
-        with trio.move_on_after(0.1):
+        with anyio.move_on_after(0.1):
             async with ActorSystem(store=SqliteStore(tmp_path / "bank.db")) as system:
                 ann = system.spawn(account("ann"))
                 while True:
@@ -557,15 +559,15 @@ async def test_cancelled_system_leaves_a_usable_store(tmp_path: Path) -> None:
 
 async def test_system_shuts_down_while_its_store_is_unavailable(autojump_clock: MockClock) -> None:
     store = FaultyStore()
-    started = trio.current_time()
+    started = anyio.current_time()
     settings = Settings(shutdown=ShutdownSettings(actors=20))
-    async with trio.open_nursery() as nursery, ActorSystem(store=store, settings=settings) as system:
+    async with anyio.create_task_group() as nursery, ActorSystem(store=store, settings=settings) as system:
         ann = system.spawn(account("ann"))
         await system.ask(ann, deposit(1))
         store.unavailable = True
         nursery.start_soon(_expect_unavailable, system, ann)
         await wait_all_tasks_blocked()
-    assert trio.current_time() - started < 30
+    assert anyio.current_time() - started < 30
 
 
 async def _expect_unavailable(system: ActorSystem, ref: ActorRef[Any]) -> None:
@@ -580,13 +582,13 @@ async def test_system_ends_without_an_error_during_a_call_that_cannot_be_cancell
         ended = False
 
         async def forget_answers(self, age: float) -> None:
-            with trio.CancelScope(shield=True):  # as a call in a thread
-                await trio.sleep(2)
+            with anyio.CancelScope(shield=True):  # as a call in a thread
+                await anyio.sleep(2)
             self.ended = True
 
     store = SlowStore()
     async with ActorSystem(store=store):
-        await trio.sleep(FIRST_STEP + 1)
+        await anyio.sleep(FIRST_STEP + 1)
         assert not store.ended
     assert store.ended
 
@@ -597,7 +599,7 @@ async def test_store_that_fails_while_its_closing_is_cancelled_does_not_fail_the
             await fail_when_cancelled()
 
     async with ActorSystem(store=HangingStore()):
-        await trio.sleep(1)
+        await anyio.sleep(1)
 
 
 @pytest.mark.parametrize("error", [OSError, Panic])
@@ -617,7 +619,7 @@ async def test_store_that_fails_while_a_call_is_cancelled_does_not_fail_the_syst
 async def test_store_that_panics_does_not_fail_the_system(autojump_clock: MockClock) -> None:
     class PanickingStore(MemoryStore):
         async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
-            await trio.lowlevel.checkpoint()
+            await anyio.lowlevel.checkpoint()
             raise Panic
 
     async with ActorSystem(store=PanickingStore()) as system:
@@ -654,7 +656,7 @@ async def test_store_that_returns_a_wrong_value_counts_as_unavailable(
     method: str, result: object, autojump_clock: MockClock
 ) -> None:
     async def answer(*_: object) -> object:
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
         return result
 
     store = MemoryStore()
@@ -662,7 +664,7 @@ async def test_store_that_returns_a_wrong_value_counts_as_unavailable(
     async with (
         ClusteredActorSystem("bank", "127.0.0.1", 0, "n1", store=store) as system,
         system.events(StoreUnavailable) as failures,
-        trio.open_nursery() as nursery,
+        anyio.create_task_group() as nursery,
     ):
         setattr(store, method, answer)
         nursery.start_soon(anext, system.persisted_events(int))
@@ -683,10 +685,10 @@ async def test_asks_succeed_just_after_a_short_failure(autojump_clock: MockClock
         store.failures = ["before"]
         assert await system.ask(ann, deposit(1)) == 1
         for _ in range(20):
-            store.open_gate = trio.Event()
-            async with trio.open_nursery() as nursery:
+            store.open_gate = anyio.Event()
+            async with anyio.create_task_group() as nursery:
                 nursery.start_soon(lambda: system.ask(ann, deposit(1), timeout=0.2))
-                await trio.sleep(0.1)
+                await anyio.sleep(0.1)
                 store.open_gate.set()
-        await trio.sleep(10)
+        await anyio.sleep(10)
     assert "is available again after 0.0 s" in caplog.text

@@ -7,9 +7,8 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 from unittest.mock import patch
 
+import anyio
 import pytest
-import trio
-import trio.lowlevel
 from trio.testing import MockClock
 
 from casty_trio import (
@@ -35,6 +34,8 @@ from casty_trio.serialization import type_names
 from casty_trio.serialization.state_codec import encode
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import Panic
+
+pytestmark = pytest.mark.anyio
 
 Handler: TypeAlias = Callable[[ActorContext[str], tuple[str, ...], str], Any]
 
@@ -68,10 +69,10 @@ class Node:
                 await system.wait_for(1)
                 await use(system)
                 done.set()
-                await trio.sleep_forever()
+                await anyio.sleep_forever()
 
-        done = trio.Event()
-        async with trio.open_nursery() as nursery:
+        done = anyio.Event()
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(self._sim.host("n1").run, program)
             await done.wait()
             self._sim.host("n1").crash()
@@ -93,7 +94,7 @@ class Node:
 
 def sleep(seconds: float) -> Callable[[ClusteredActorSystem], Any]:
     async def wait(system: ClusteredActorSystem) -> None:
-        await trio.sleep(seconds)
+        await anyio.sleep(seconds)
 
     return wait
 
@@ -103,7 +104,7 @@ def tell(entity_id: str, message: str, seconds: float) -> Callable[[ClusteredAct
 
     async def send(system: ClusteredActorSystem) -> None:
         system.entity_ref("diary", entity_id).tell(message)
-        await trio.sleep(seconds)
+        await anyio.sleep(seconds)
 
     return send
 
@@ -120,7 +121,7 @@ def test_message_is_delivered_once_after_a_crash() -> None:
         async def send(system: ClusteredActorSystem) -> None:
             system.entity_ref("diary", "ann").tell("for bob")
             while not await node.read("ann"):
-                await trio.lowlevel.checkpoint()  # stop when the message is stored, before it is delivered
+                await anyio.lowlevel.checkpoint()  # stop when the message is stored, before it is delivered
 
         await node.run(send)
         assert await node.read("bob") == []
@@ -149,7 +150,7 @@ def test_timer_fires_after_a_crash() -> None:
         async def send(system: ClusteredActorSystem) -> None:
             for message in ("set", "change"):
                 system.entity_ref("diary", "ann").tell(message)
-            await trio.sleep(1)
+            await anyio.sleep(1)
 
         await node.run(send)
         await node.run(sleep(50))
@@ -401,9 +402,9 @@ def test_stashed_message_survives_a_crash() -> None:
         node = Node(sim, diary(on_command))
 
         async def make_ready(system: ClusteredActorSystem) -> None:
-            await trio.sleep(3)
+            await anyio.sleep(3)
             system.entity_ref("diary", "bob").tell("ready")
-            await trio.sleep(3)
+            await anyio.sleep(3)
 
         await node.run(tell("ann", "send", 3))
         await node.run(make_ready)
@@ -459,7 +460,7 @@ async def test_failed_handler_of_a_stored_message_leaves_an_equal_one_in_the_sta
     strategy = OneForOneStrategy(decider=lambda failure: Directive.resume)
     async with ActorSystem(store=MemoryStore()) as system:
         system.spawn(Behaviors.supervise(durable, strategy)).tell(7)
-        await trio.sleep(10)
+        await anyio.sleep(10)
     assert handled == [7, 7, 7, 7]
 
 
@@ -583,7 +584,7 @@ def test_deletion_cancels_the_timers_of_earlier_messages(*, crashes: bool) -> No
             system.entity_ref("diary", "ann").tell("set")
             if not crashes:
                 system.entity_ref("diary", "ann").tell("delete")
-            await trio.sleep(1)
+            await anyio.sleep(1)
 
         await node.run(send)
         await node.run(tell("ann", "delete" if crashes else "note", 20))
@@ -623,7 +624,7 @@ def run_timer(on_command: Handler, recipient: str) -> list[str]:
             plain = Behaviors.durable_state(initial_state=tuple[str, ...](), on_command=on_command, entity_id=recipient)
             ref = system.spawn(plain) if recipient == "$plain" else system.entity_ref("diary", recipient)
             ref.tell("set")
-            await trio.sleep(60)
+            await anyio.sleep(60)
 
         await node.run(send)
         kind = "" if recipient == "$plain" else "diary"
@@ -639,7 +640,7 @@ def test_later_ask_does_not_overtake_a_message() -> None:
 
     class SlowStore(MemoryStore):
         async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
-            await trio.sleep(0.5)
+            await anyio.sleep(0.5)
             return await super().messages(keys, limit)
 
     def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
@@ -664,7 +665,7 @@ def test_later_ask_does_not_overtake_messages_that_are_read_in_several_parts() -
 
     class SlowStore(MemoryStore):
         async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
-            await trio.sleep(0.5)
+            await anyio.sleep(0.5)
             return await super().messages(keys, limit)
 
     def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
@@ -781,7 +782,7 @@ def test_nondurable_entity_gets_a_stored_message_once() -> None:
         async def send(system: ClusteredActorSystem) -> None:
             for text in "123":
                 system.entity_ref("diary", "ann").tell(text)
-            await trio.sleep(3)
+            await anyio.sleep(3)
 
         await node.run(send)
         assert received == ["1", "2", "3"]
@@ -800,7 +801,7 @@ def test_unreadable_message_for_a_nondurable_entity_becomes_a_dead_letter() -> N
         await node.store_unannounced("ann", b"damaged", encode(("str", 1, "good")))
 
         async def check(system: ClusteredActorSystem) -> None:
-            await trio.sleep(5)
+            await anyio.sleep(5)
             assert (received, system.statistics().dead_letters) == (["good"], 1)
 
         await node.run(check)
@@ -852,12 +853,12 @@ def test_stored_timer_of_a_type_that_is_no_longer_durable_fires_at_its_time() ->
     def entity(entity_id: str) -> Behavior[str]:
         if is_durable or entity_id == "sender":
             return diary(on_command)(entity_id)
-        return Behaviors.receive(lambda ctx, message: received.append((message, trio.current_time())))
+        return Behaviors.receive(lambda ctx, message: received.append((message, anyio.current_time())))
 
     async def scenario(sim: Simulation) -> None:
         nonlocal is_durable
         node = Node(sim, entity)
-        due = trio.current_time() + 100
+        due = anyio.current_time() + 100
         await node.run(tell("ann", "open", 1))
         is_durable = False
         for text in "12":
@@ -914,7 +915,7 @@ def test_stored_message_arrives_while_the_store_deletes_old_answers(monkeypatch:
     """After a long stop of the cluster, there may be millions of them."""
 
     async def forget_slowly(store: MemoryStore, age: float) -> None:
-        await trio.sleep(50)
+        await anyio.sleep(50)
 
     monkeypatch.setattr(MemoryStore, "forget_answers", forget_slowly)
 
@@ -922,9 +923,9 @@ def test_stored_message_arrives_while_the_store_deletes_old_answers(monkeypatch:
         node = Node(sim, diary(lambda ctx, texts, message: (*texts, message)))
 
         async def use(system: ClusteredActorSystem) -> None:
-            await trio.sleep(35)
+            await anyio.sleep(35)
             await node.store_unannounced("bob", encode(("str", 1, "hello")))
-            await trio.sleep(5)
+            await anyio.sleep(5)
 
         await node.run(use)
         assert await node.read("bob") == ["hello"]
@@ -944,7 +945,7 @@ def test_entity_that_was_busy_soon_gets_a_message_whose_sender_has_crashed() -> 
         async def receive(ctx: ActorContext[str], message: str) -> None:
             received.append(message)
             if message == "work":
-                await trio.sleep(15.5)  # ends between two searches
+                await anyio.sleep(15.5)  # ends between two searches
 
         return Behaviors.receive(receive) if entity_id == "busy" else diary(on_command)(entity_id)
 
@@ -956,9 +957,9 @@ def test_entity_that_was_busy_soon_gets_a_message_whose_sender_has_crashed() -> 
             await tell("ann", "note", 0.1)(system)
             [note] = await node.store.messages([("diary", "busy")], 10)
             while "note" not in received:  # noqa: ASYNC110 - virtual time costs nothing
-                await trio.sleep(0.01)
+                await anyio.sleep(0.01)
             await node.store_unannounced("busy", note.message)
-            await trio.sleep(3)
+            await anyio.sleep(3)
 
         await node.run(send)
         assert received == ["work", "note", "note"]
@@ -982,7 +983,7 @@ def test_entity_with_a_stashed_message_soon_gets_another_whose_sender_has_crashe
             await tell("ann", "early", 15)(system)
             [early] = await node.store.messages([("diary", "bob")], 10)
             await node.store_unannounced("bob", early.message.replace(b"early", b"later"))
-            await trio.sleep(3)
+            await anyio.sleep(3)
 
         await node.run(send)
         assert await node.read("bob") == ["later"]
@@ -996,7 +997,7 @@ def test_stashed_message_is_not_read_again_while_it_waits() -> None:
 
     class WatchedStore(MemoryStore):
         async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
-            reads.append(trio.current_time())
+            reads.append(anyio.current_time())
             return await super().messages(keys, limit)
 
     def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> Any:
@@ -1013,7 +1014,7 @@ def test_stashed_message_is_not_read_again_while_it_waits() -> None:
         async def send(system: ClusteredActorSystem) -> None:
             await tell("ann", "early", 3)(system)
             reads.clear()
-            await trio.sleep(60)
+            await anyio.sleep(60)
 
         await node.run(send)
         assert reads == []
@@ -1031,7 +1032,7 @@ def test_recipients_that_cannot_start_delay_the_messages_of_others_by_a_second_p
     def entity(entity_id: str) -> Behavior[str]:
         if entity_id != "good":
             raise ValueError("no such diary")
-        return Behaviors.receive(lambda ctx, message: received_at.append(trio.current_time()))
+        return Behaviors.receive(lambda ctx, message: received_at.append(anyio.current_time()))
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, entity)
@@ -1042,7 +1043,7 @@ def test_recipients_that_cannot_start_delay_the_messages_of_others_by_a_second_p
         async def store_messages(system: ClusteredActorSystem) -> None:
             await node.store.claim([claim])
             await node.store.commit([StateCommit(claim, 0, 1, messages=messages)])
-            await trio.sleep(60)
+            await anyio.sleep(60)
 
         await node.run(store_messages)
 
@@ -1059,7 +1060,7 @@ def test_failing_recipient_is_started_less_and_less_often() -> None:
 
     def entity(entity_id: str) -> Behavior[str]:
         if entity_id == "broken":
-            starts.append(trio.current_time())
+            starts.append(anyio.current_time())
             raise ValueError("no such diary")
         return Behaviors.durable_state(initial_state=tuple[str, ...](), on_command=on_command)
 
@@ -1106,9 +1107,9 @@ def test_message_is_found_behind_others_that_nobody_takes(delay: float, seconds:
         await store_for_removed_type(node.store)
 
         async def use(system: ClusteredActorSystem) -> None:
-            await trio.sleep(10)
+            await anyio.sleep(10)
             await node.store_unannounced("bob", encode(("str", 1, "hello")), delay=delay)
-            await trio.sleep(seconds)
+            await anyio.sleep(seconds)
 
         await node.run(use)
         assert await node.read("bob") == ["hello"]
@@ -1123,9 +1124,9 @@ def test_message_that_was_set_aside_is_found_like_a_new_one_when_it_is_retried()
         await store.commit([StateCommit(claim, 0, 1, messages=(StoredMessage("diary", "bob", b""),))])
         for _ in range(MOST_FAILURES):
             await store.commit([StateCommit(claim, 0, 1, failed=(1,))])
-        await trio.sleep(5)
+        await anyio.sleep(5)
         await store.commit([StateCommit(claim, 0, 1, messages=(StoredMessage("diary", "ann", b""),))])
-        await trio.sleep(5)
+        await anyio.sleep(5)
         await store.resolve(1, retry=True)
         assert [message.entity_id for message in await store.waiting(None, 10)] == ["ann", "bob"]
 
@@ -1146,9 +1147,9 @@ def test_type_that_is_spawned_later_soon_gets_its_messages() -> None:
         await node.store.commit([StateCommit(claim, 0, 1, messages=messages)])
 
         async def use(system: ClusteredActorSystem) -> None:
-            await trio.sleep(10)
+            await anyio.sleep(10)
             system.spawn(Behaviors.sharded(entity), "letters")
-            await trio.sleep(5)
+            await anyio.sleep(5)
 
         await node.run(use)
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, LiteralString, cast
 from unittest.mock import patch
 
+import anyio
 import psycopg
 import pytest
-import trio
 from trio.testing import MockClock
 
 from casty_trio import MemoryStore, PostgresStore, SqliteStore
@@ -23,7 +23,10 @@ from casty_trio.persistence.sqlite_store import Database
 from casty_trio.persistence.store import SqlStore, StoredEvent, StoredMessage
 from casty_trio.stores import StateClaim, StateCommit, StoredState
 from casty_trio.testing import check_state_store
+from tests.event_loops import run
 from tests.persistence.postgres import new_database
+
+pytestmark = pytest.mark.anyio
 
 if TYPE_CHECKING:
     import sqlite3
@@ -126,7 +129,7 @@ class UnorderedStore(MemoryStore):
         self._hidden |= new
         accepted = await super().commit(commits)
         for _ in new:
-            await trio.lowlevel.checkpoint()
+            await anyio.lowlevel.checkpoint()
         self._hidden -= new
         return accepted
 
@@ -333,7 +336,7 @@ async def test_deletion_in_postgres_includes_a_commit_that_it_has_waited_for(for
         await store.claim([claim])
         if former_events:
             await store.commit([StateCommit(claim, 1, 1, events=(b"1",), tags=(("money",),))])
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             with connection.transaction():
                 connection.execute("UPDATE casty_entity SET revision = revision + 1, last_commit = 2")
                 connection.execute("INSERT INTO casty_event SELECT 1, kind, id, revision, 0, '' FROM casty_entity")
@@ -343,7 +346,7 @@ async def test_deletion_in_postgres_includes_a_commit_that_it_has_waited_for(for
                 )
                 nursery.start_soon(store.delete, "ledger", "ann")
                 while not connection.execute("SELECT FROM pg_locks WHERE NOT granted").fetchall():
-                    await trio.lowlevel.checkpoint()
+                    await anyio.lowlevel.checkpoint()
         assert await store.replay("ledger", "ann", 0, 10) == []
         for table in ("tag", "message"):
             assert connection.execute(f"SELECT * FROM casty_{table}").fetchall() == []
@@ -465,7 +468,7 @@ async def test_node_connects_to_postgres_while_others_commit() -> None:
     identity = await stores[0].open()
     with psycopg.connect(database) as connection:
         connection.execute("LOCK TABLE casty_message IN ROW EXCLUSIVE MODE")
-        with trio.fail_after(5):
+        with anyio.fail_after(5):
             assert await stores[1].open() == identity
     for store in stores:
         await store.close()
@@ -516,11 +519,11 @@ async def test_postgres_store_can_be_used_after_its_tables_were_emptied() -> Non
         assert len(await store.events(None, 0, 10)) == 1
 
 
-def test_timer_in_a_memory_store_keeps_its_delay_in_the_next_run_of_trio() -> None:
+def test_timer_in_a_memory_store_keeps_its_delay_in_the_next_event_loop(loop_name: str) -> None:
     store, claim = MemoryStore(), StateClaim("", "reminder", 1)
 
     async def set_timer() -> None:
-        await trio.sleep(1_000)
+        await anyio.sleep(1_000)
         await store.claim([claim])
         timer = StoredMessage("", "reminder", b"", "timer", 60)
         await store.commit([StateCommit(claim, 0, 1, messages=(timer,))])
@@ -529,27 +532,27 @@ def test_timer_in_a_memory_store_keeps_its_delay_in_the_next_run_of_trio() -> No
         [timer] = await store.messages([("", "reminder")], 10)
         return timer.delay
 
-    trio.run(set_timer, clock=MockClock(autojump_threshold=0))
-    assert trio.run(read_delay, clock=MockClock(autojump_threshold=0)) == 60
+    run(set_timer, loop_name)
+    assert run(read_delay, loop_name) == 60
 
 
 async def test_sqlite_store_waits_for_its_file_lock(tmp_path: Path) -> None:
     fcntl = pytest.importorskip("fcntl")
     store, path = SqliteStore(tmp_path / "state.db"), tmp_path / "state.db-lock"
     await store.open()
-    finished = trio.Event()
+    finished = anyio.Event()
 
     async def take() -> None:
         await store.claim([StateClaim("cart", "ann", 1)])
         finished.set()
 
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as nursery:
         with path.open("ab") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # as another process would do
             nursery.start_soon(take)
-            await trio.sleep(0.2)
+            await anyio.sleep(0.2)
             assert not finished.is_set()
-        with trio.fail_after(5):
+        with anyio.fail_after(5):
             await finished.wait()
     await store.close()
 
@@ -575,7 +578,7 @@ def test_sqlite_files_get_the_permissions_of_an_existing_database(tmp_path: Path
 async def test_cancelled_caller_starts_no_database_call(tmp_path: Path) -> None:
     store = SqliteStore(tmp_path / "state.db")
     await store.open()
-    with trio.CancelScope() as scope:
+    with anyio.CancelScope() as scope:
         scope.cancel()
         await store.states(None, ("", ""), 10)
     assert scope.cancelled_caught

@@ -11,6 +11,8 @@ from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Be
 from casty_trio.errors import SettingsError
 from casty_trio.events import StateRecoveryFailed
 
+pytestmark = pytest.mark.anyio
+
 
 @dataclass(frozen=True)
 class Paid:

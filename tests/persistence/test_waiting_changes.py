@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import anyio
 import pytest
-import trio
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import MockClock
 
 from casty_trio import (
     ActorContext,
@@ -22,7 +22,10 @@ from casty_trio import (
 )
 from casty_trio.persistence.durable_actor import MOST_CHANGES
 from casty_trio.stores import StateClaim, StateCommit, StoredState
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.persistence.accounts import Balance, Command, Fail, FaultyStore, account, deposit
+
+pytestmark = pytest.mark.anyio
 
 
 class StrictStore(MemoryStore):
@@ -93,10 +96,10 @@ async def test_deleted_events_stay_deleted_after_a_failure() -> None:
 
 async def test_watching_ask_gets_its_reply_before_the_actor_stops() -> None:
     store = FaultyStore()
-    async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
+    async with ActorSystem(store=store) as system, anyio.create_task_group() as nursery:
         ann, replies = system.spawn(account("ann")), list[int]()
         await system.ask(ann, Balance)
-        store.open_gate = trio.Event()
+        store.open_gate = anyio.Event()
 
         async def ask() -> None:
             replies.append(await system.ask(ann, deposit(5), watch=True))
@@ -121,8 +124,8 @@ async def test_ask_gets_its_reply_if_its_actor_is_cancelled_while_too_many_chang
         ctx.start_soon(fail)
         return account("ann")
 
-    is_full, store = trio.Event(), FaultyStore()
-    async with ActorSystem(store=store) as system, trio.open_nursery() as nursery:
+    is_full, store = anyio.Event(), FaultyStore()
+    async with ActorSystem(store=store) as system, anyio.create_task_group() as nursery:
         ann, replies = system.spawn(Behaviors.setup(with_task)), list[int]()
         await system.ask(ann, Balance)
 

@@ -6,9 +6,9 @@ import logging
 import math
 import resource
 import socket
+import sys
 
 import anyio
-import sys
 
 from casty_trio import ClusterClient, ClusteredActorSystem
 from casty_trio.remote.node import ACCEPT_PAUSE

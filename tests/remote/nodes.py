@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
 from casty_trio.events import Event
@@ -134,6 +134,6 @@ def quick_link(**settings: Any) -> LinkSettings:
 
 async def until(condition: Callable[[], object], within: float = 60.0) -> None:
     """Wait until a condition holds."""
-    with trio.fail_after(within):
+    with anyio.fail_after(within):
         while not condition():  # noqa: ASYNC110 - no event announces most conditions
-            await trio.sleep(0.01)
+            await anyio.sleep(0.01)

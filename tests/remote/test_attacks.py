@@ -16,6 +16,7 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient
+from tests.event_loops import long_on_asyncio
 from tests.remote.attacker import ATTACKS
 from tests.sim.shop import NAME, SHARDS, Carts, GetAll, entity_request
 
@@ -47,7 +48,7 @@ def command(program: str, *arguments: object) -> list[str]:
 
 
 @contextmanager
-def node() -> Iterator[Node]:
+def node(loop: str) -> Iterator[Node]:
     """Run a node in its own process."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("COVERAGE")}  # too slow
     environment["PYTHONPATH"] = str(ROOT)
@@ -56,7 +57,7 @@ def node() -> Iterator[Node]:
         with (
             log.open("w", encoding="utf-8") as errors,
             subprocess.Popen(
-                command("attacked_node"), cwd=ROOT, env=environment, stdin=-1, stdout=-1, stderr=errors, text=True
+                command("attacked_node", loop), cwd=ROOT, env=environment, stdin=-1, stdout=-1, stderr=errors, text=True
             ) as process,
         ):
             try:
@@ -103,7 +104,7 @@ class Outcome(NamedTuple):
     logs: list[str]
 
 
-def measure_attack(attack: str) -> Outcome:
+def measure_attack(attack: str, loop: str) -> Outcome:
     """Run an attack against a new node, and measure the asks of another client meanwhile."""
     durations = list[float]()
 
@@ -114,7 +115,7 @@ def measure_attack(attack: str) -> Outcome:
             await trio.sleep(0.1)  # the node still handles the last frames
             nursery.cancel_scope.cancel()
 
-    with node() as attacked:
+    with node(loop) as attacked:
         before = attacked.memory()
         trio.run(ask_during_attack)
         growth = attacked.memory() - before
@@ -124,8 +125,9 @@ def measure_attack(attack: str) -> Outcome:
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_attacked_node_serves_other_clients(attack: str) -> None:
-    outcome = measure_attack(attack)
+@long_on_asyncio
+def test_attacked_node_serves_other_clients(attack: str, loop_name: str) -> None:
+    outcome = measure_attack(attack, loop_name)
     assert outcome.longest < MAX_DURATION
     assert outcome.growth <= MAX_GROWTH
     for text in EXPECTED_LOGS[attack]:

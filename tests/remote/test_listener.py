@@ -236,10 +236,10 @@ async def test_system_cannot_be_entered_twice() -> None:
 
 
 @pytest.mark.slow
-def test_node_accepts_again_after_a_lack_of_file_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_accepts_again_after_a_lack_of_file_descriptors(loop_name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """W6: the node logs the reason, and serves its connected clients meanwhile."""
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
-    assert run_program(Path(__file__).with_name("file_limit.py")).split() == ["served", "meanwhile", "again"]
+    assert run_program(Path(__file__).with_name("file_limit.py"), loop_name).split() == ["served", "meanwhile", "again"]
 
 
 # --- Shutdown ------------------------------------------------------------

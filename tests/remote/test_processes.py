@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import signal
-import subprocess
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -13,36 +12,39 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import anyio
 import pytest
-import trio
-import trio.testing
+from anyio.abc import Process
+from casty_trio.event_loop import running_loop
 
 from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, OutcomeUnknownError
 from casty_trio.errors import NodeGoneError
 from casty_trio.events import DeadLetter, Event, LinkLost
+from tests.event_loops import long_on_asyncio
 from tests.fault_proxy import FaultProxy, fault_proxy
 from tests.remote.child import LINK
 from tests.remote.nodes import Messages, Note, watcher
 from tests.sim.shop import NAME, GetAll, Ignore, request
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, long_on_asyncio]
 
 ROOT = Path(__file__).parents[2]
 
 
 class Child:
-    """A node in another process."""
+    """A node in another process, on the other event loop."""
 
     def __init__(self) -> None:
         self.port = 0
-        self._process: trio.Process | None = None
+        self._process: Process | None = None
 
     async def start(self) -> None:
         """Start the process. After a restart, it has the same port."""
-        command = [sys.executable, "-m", "tests.remote.child", str(self.port)]
-        self._process = await trio.lowlevel.open_process(command, stdout=subprocess.PIPE, cwd=ROOT)
+        loop = "asyncio" if running_loop().name == "trio" else "trio"
+        command = [sys.executable, "-m", "tests.remote.child", str(self.port), loop]
+        self._process = await anyio.open_process(command, stdin=None, stderr=None, cwd=ROOT)
         assert self._process.stdout is not None
-        self.port = int(await self._process.stdout.receive_some(100))
+        self.port = int(await self._process.stdout.receive(100))
 
     def signal(self, number: signal.Signals) -> None:
         assert self._process is not None
@@ -52,7 +54,7 @@ class Child:
         """Kill the process, so that it sends no goodbye."""
         assert self._process is not None
         self._process.kill()
-        await self._process.wait()
+        await self._process.aclose()
 
     def uri(self, path: str) -> str:
         return f"casty://{NAME}@127.0.0.1:{self.port}{path}"
@@ -69,7 +71,7 @@ async def node_and_child(proxied: bool = False) -> AsyncIterator[tuple[Clustered
             node = ClusteredActorSystem(
                 NAME, "127.0.0.1", 0, "here", messages=[Messages], link=LINK, address_map=lambda host, port: (host, near)
             )
-            with trio.fail_after(50):
+            with anyio.fail_after(50):
                 async with node:
                     yield node, child, proxy
     finally:
@@ -81,12 +83,12 @@ class EventList(list[Any]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._more = trio.Event()
+        self._more = anyio.Event()
 
     def append(self, item: Any) -> None:
         super().append(item)
         self._more.set()
-        self._more = trio.Event()
+        self._more = anyio.Event()
 
     async def wait_for_items(self, count: int) -> None:
         """Wait until the list has so many items."""
@@ -110,7 +112,7 @@ async def expect_unknown_outcome(node: ClusteredActorSystem, ref: ActorRef[Any],
     """Ask an actor that never replies, without a time-out, and store the time at which the ask fails."""
     with pytest.raises(OutcomeUnknownError):
         await node.ask(ref, request(Ignore), timeout=math.inf)
-    failed_at.append(trio.current_time())
+    failed_at.append(anyio.current_time())
 
 
 async def ask_until_answered(node: ClusteredActorSystem, ref: ActorRef[Any]) -> tuple[int, ...]:
@@ -125,7 +127,7 @@ async def ask_until_answered(node: ClusteredActorSystem, ref: ActorRef[Any]) -> 
 
 async def test_killed_node_ends_its_asks_and_watches() -> None:
     """L6, K5: each watch ends once. The process that starts at the same address is another node."""
-    async with node_and_child() as (node, child, _), trio.open_nursery() as nursery:
+    async with node_and_child() as (node, child, _), anyio.create_task_group() as nursery:
         ref: ActorRef[Any] = node.resolve(child.uri("/tally"))
         assert await node.ask(ref, request(GetAll)) == ()
         received, failed_at, lost_links = EventList(), EventList(), collect_events(node, LinkLost)
@@ -134,7 +136,7 @@ async def test_killed_node_ends_its_asks_and_watches() -> None:
             nursery.start_soon(expect_unknown_outcome, node, ref, failed_at)
         ref.tell(Note(1))
         assert await node.ask(ref, request(GetAll)) == (1,)
-        killed_at = trio.current_time()
+        killed_at = anyio.current_time()
         await child.kill()
         await failed_at.wait_for_items(3)
         assert max(failed_at) - killed_at < 1
@@ -153,26 +155,26 @@ async def test_killed_node_ends_its_asks_and_watches() -> None:
 
 async def test_paused_process_continues_as_the_same_node() -> None:
     """L6, W6: the pause is longer than ``dead_after``. After it, the process does not give up its peers."""
-    async with node_and_child() as (node, child, _), trio.open_nursery() as nursery:
+    async with node_and_child() as (node, child, _), anyio.create_task_group() as nursery:
         ref: ActorRef[Any] = node.resolve(child.uri("/tally"))
         ref.tell(Note(1))
         assert await node.ask(ref, request(GetAll)) == (1,)
         received, failed_at, lost_links = EventList(), EventList(), collect_events(node, LinkLost)
         node.spawn(watcher(received, ref))
         nursery.start_soon(expect_unknown_outcome, node, ref, failed_at)
-        await trio.testing.wait_all_tasks_blocked(0.1)
+        await anyio.sleep(0.1)
         child.signal(signal.SIGSTOP)
-        stopped_at = trio.current_time()
+        stopped_at = anyio.current_time()
         await lost_links.wait_for_items(1)
         await failed_at.wait_for_items(1)
-        assert 1 < trio.current_time() - stopped_at < 1.5 + 2 * 0.3 + 1
+        assert 1 < anyio.current_time() - stopped_at < 1.5 + 2 * 0.3 + 1
         ref.tell(Note(2))
         child.signal(signal.SIGCONT)
         assert await node.ask(ref, request(GetAll), timeout=20) == (1, 2)
         assert received == []
         for _ in range(2):
             child.signal(signal.SIGSTOP)
-            with trio.move_on_after(0.8):
+            with anyio.move_on_after(0.8):
                 await lost_links.wait_for_items(2)
             child.signal(signal.SIGCONT)
         assert await node.ask(ref, request(GetAll), timeout=20) == (1, 2)

@@ -29,7 +29,7 @@ async def form(cluster: Processes, names: list[str]) -> tuple[float, float]:
     """Start all nodes. Returns the seconds until all agree, from the start of the first process and of the last node."""
     start = time.monotonic()
     for name in names:
-        await cluster.start(name, names[:SEEDS])
+        await cluster.start(name, names[:SEEDS], loop="trio")
     agreed = await cluster.agreed(*names, within=TIMEOUT)
     return agreed - start, agreed - max(cluster.nodes[name].listening_at for name in names)
 
@@ -56,7 +56,7 @@ async def measure_idling() -> None:
         result["idle_bytes"] = increase(before, after, "bytes") / IDLE_NODES / seconds
         start = time.monotonic()
         for _ in range(TURNS):
-            await cluster.start(visitor, names[:SEEDS])
+            await cluster.start(visitor, names[:SEEDS], loop="trio")
             await cluster.agreed(*names, visitor, within=TIMEOUT)
             await cluster.say(visitor, "leave")
             await cluster.agreed(*names, within=TIMEOUT)

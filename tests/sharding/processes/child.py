@@ -2,11 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import sys
-
-import trio
-
 from casty_trio import Behaviors, ClusteredActorSystem
 from tests.cluster.chaos.child import Child
 from tests.sharding.processes.items import NUM_SHARDS, ROLE, SHARD_TYPE, item

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import sys
 from dataclasses import dataclass
+from functools import partial
 
 import anyio
-from functools import partial
-from casty_trio.cli.loops import run_on
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, shutdown_on_signals
+from casty_trio.cli.loops import run_on
 
 MODULE = "tests.sharding.processes.loading"
 LOADING = 2.0

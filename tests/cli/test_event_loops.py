@@ -1,0 +1,96 @@
+"""``python -m casty_trio node`` behaves the same on each event loop."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from casty_trio.cli.commands import main
+from casty_trio.cli.loops import LOOPS
+
+ROOT = Path(__file__).parents[2]
+NODE = ["node", "--system=shop", "--port=0"]
+
+on_each_loop = pytest.mark.parametrize("loop", LOOPS)
+
+
+@contextmanager
+def node(*arguments: str) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-W", "error", "-m", "casty_trio", *NODE, *arguments]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def read_until(process: subprocess.Popen[str], text: str) -> str:
+    assert process.stdout is not None
+    return next(line for line in iter(process.stdout.readline, "") if text in line)
+
+
+def end(process: subprocess.Popen[str], number: signal.Signals) -> tuple[int, str]:
+    """Send a signal, and return the exit code and the further output."""
+    assert process.stdout is not None
+    process.send_signal(number)
+    output = process.stdout.read()
+    return process.wait(30), output
+
+
+@pytest.mark.slow
+@on_each_loop
+@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
+def test_node_runs_on_its_loop_until_a_signal(loop: str, number: signal.Signals) -> None:
+    with node(f"--loop={loop}", "tests.cli.program:print_loop") as process:
+        assert read_until(process, "the loop is") == f"the loop is {loop}\n"
+        code, output = end(process, number)
+    assert code == 0
+    assert f"{number.name} received: shutting down" in output
+    assert "Traceback" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@on_each_loop
+@pytest.mark.parametrize(("number", "expected"), [(signal.SIGTERM, 0), (signal.SIGINT, -signal.SIGINT)])
+def test_signal_ends_a_node_that_waits_for_others(loop: str, number: signal.Signals, expected: int) -> None:
+    with node(f"--loop={loop}", "--required-quorum=2") as process:
+        read_until(process, "listening")
+        assert end(process, number)[0] == expected
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@on_each_loop
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_second_signal_ends_a_shutdown_that_hangs(loop: str, number: signal.Signals) -> None:
+    with node(f"--loop={loop}", "tests.cli.program:hang_in_shutdown") as process:
+        read_until(process, "the hook is set")
+        process.send_signal(number)
+        read_until(process, "the hook hangs")
+        assert end(process, number)[0] == -number
+
+
+@on_each_loop
+def test_error_of_the_start_is_printed_without_a_traceback(loop: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*NODE, f"--loop={loop}", "--host=192.0.2.1", "--insecure"]) == 1
+    assert "192.0.2.1" in capsys.readouterr().err
+
+
+@on_each_loop
+def test_error_of_the_start_function_is_in_no_group(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(ROOT)
+    with pytest.raises(RuntimeError, match="program:connect failed"):
+        main([*NODE, f"--loop={loop}", "tests.cli.program:connect"])
+
+
+def test_error_names_the_extra_for_uvloop(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "uvloop", None)
+    assert main([*NODE, "--loop=uvloop"]) == 1
+    assert "pip install 'casty-trio[uvloop]'" in capsys.readouterr().err
