@@ -18,8 +18,8 @@ import sys
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import AsyncIterator, Callable, Generator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from ipaddress import ip_address
@@ -237,7 +237,7 @@ class RealEnv(Env):
         return os.environ.get(name)
 
     def signals(self, *numbers: signal.Signals) -> AbstractContextManager[AsyncIterator[int]]:
-        return anyio.open_signal_receiver(*numbers)
+        return _receive_signals(numbers)
 
     def observe_thread(
         self, seconds: float, look: Callable[[Callable[[], FrameType | None]], bool], name: str
@@ -298,6 +298,17 @@ def _own_address(servers: Sequence[str]) -> str:
     if not sources:
         raise OSError(f"this machine does not reach {', '.join(servers)}: {failure or 'there is no route'}")
     return next((source for source in sources if not ip_address(source).is_loopback), LOOPBACK)
+
+
+@contextmanager
+def _receive_signals(numbers: Sequence[signal.Signals]) -> Generator[AsyncIterator[int]]:
+    """Receive signals, and then restore their former handlers. asyncio would replace these with the default ones."""
+    formers = {number: signal.getsignal(number) for number in numbers}
+    with ExitStack() as restore, anyio.open_signal_receiver(*numbers) as signals:
+        for number, former in formers.items():
+            if former is not None:  # it is not written in Python
+                restore.callback(signal.signal, number, former)
+        yield signals
 
 
 async def _no_signals() -> AsyncIterator[int]:

@@ -2,15 +2,28 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import cast
+from typing import Final, cast
 
 import anyio
 
 from casty_trio.event_loop import current_time, running_loop
 from casty_trio.logs import Log
 from casty_trio.model.failures import describe_error, ends_program, has_cancellation
+
+OTHER_LOOP: Final = {
+    "trio": (
+        "no running event loop|There is no current event loop|trio.run received unrecognized yield",
+        "This code needs asyncio, but runs on Trio. Start the program with asyncio.run, or the node with --loop asyncio.",
+    ),
+    "asyncio": (
+        "must be called from async context|Task got bad yield",
+        "This code needs Trio, but runs on asyncio. Start the program with trio.run, or the node with --loop trio.",
+    ),
+}
+"""For each event loop, the errors that code for the other one raises there, and the advice."""
 
 
 def is_cancelled() -> bool:
@@ -28,12 +41,22 @@ def as_failure(error: BaseException) -> Exception | None:
     then cancel all its tasks, and ignore the error. This function converts both into failures.
     """
     if isinstance(error, Exception):
+        _explain_other_loop(error)
         return error
     if ends_program(error) or (is_cancelled() and has_cancellation(error, anyio.get_cancelled_exc_class())):
         return None
     failure = RuntimeError(f"neither an Exception nor a cancellation of this task: {describe_error(error)}")
     failure.__cause__ = error
     return failure
+
+
+def _explain_other_loop(error: Exception) -> None:
+    """Add a note to the error of a library that needs the other event loop."""
+    if type(error) in (RuntimeError, TypeError) and not hasattr(error, "__notes__"):
+        with suppress(RuntimeError):  # `BehaviorTestKit` runs without an event loop
+            pattern, note = OTHER_LOOP[running_loop().name]
+            if re.match(pattern, describe_error(error).partition(": ")[2]):
+                error.add_note(note)
 
 
 def split_failure(error: BaseException) -> tuple[Exception | None, BaseException | None]:

@@ -41,6 +41,7 @@ from casty_trio.discovery import DISCOVERIES, from_text
 from casty_trio.discovery.lookups import DEFAULT_PORT, ask_once, parse_address
 from casty_trio.env import LOOPBACK, Env, RealEnv
 from casty_trio.errors import CastyError, DiscoveryError, SettingsError
+from casty_trio.event_loop import delay_ctrl_c
 from casty_trio.logs import PrefixedLog, library_logger
 from casty_trio.model.address import format_address
 from casty_trio.model.entity import shard_of
@@ -53,7 +54,6 @@ from casty_trio.serialization.wrapped_types import wrapper_of
 from casty_trio.settings import Settings
 from casty_trio.system import ClusteredActorSystem, shutdown_on_signals
 from casty_trio.tls import Config
-from casty_trio.transport.event_loops import delay_ctrl_c
 from casty_trio.transport.session import LEAST_BYTES, secret_text
 from casty_trio.validation import import_extra, refuse
 

@@ -22,7 +22,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 import anyio
-import trio
 
 from casty_trio.actors.refs import AskId, format_ask_id
 from casty_trio.model.failures import describe_error
@@ -160,7 +159,7 @@ class Attempts:
         try:
             store = self._calls.store.duplicate()
             if store is not None:
-                trio.run(self._record_with, store, actor.changes.claim, message_id)
+                anyio.run(self._record_with, store, actor.changes.claim, message_id, backend=self._runtime.loop.name)
         except Exception as error:  # noqa: BLE001 - the database has its own exceptions
             text = "the message that blocks the event loop cannot be recorded, so it may block other nodes, too: %s"
             self._runtime.log.warning(text, describe_error(error))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import subprocess
 import sys
@@ -9,10 +10,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import anyio
 import pytest
+import trio
 
+from casty_trio import ActorContext, ActorSystem, Behaviors, shutdown_on_signals
 from casty_trio.cli.commands import main
 from casty_trio.cli.loops import LOOPS
+from casty_trio.testing import wait_all_tasks_blocked
 
 ROOT = Path(__file__).parents[2]
 NODE = ["node", "--system=shop", "--port=0"]
@@ -88,6 +93,31 @@ def test_error_of_the_start_function_is_in_no_group(loop: str, monkeypatch: pyte
     monkeypatch.chdir(ROOT)
     with pytest.raises(RuntimeError, match="program:connect failed"):
         main([*NODE, f"--loop={loop}", "tests.cli.program:connect"])
+
+
+@pytest.mark.anyio
+async def test_log_names_the_loop_that_a_handler_needs(loop_name: str, caplog: pytest.LogCaptureFixture) -> None:
+    other, sleep = ("asyncio", asyncio.sleep) if loop_name == "trio" else ("trio", trio.sleep)
+
+    async def receive(ctx: ActorContext[str], message: str) -> None:
+        await sleep(1)
+
+    async with ActorSystem() as system:
+        system.spawn(Behaviors.receive(receive)).tell("go")
+        await wait_all_tasks_blocked()
+    assert f"--loop {other}" in caplog.text
+
+
+@pytest.mark.anyio
+async def test_former_handler_of_a_signal_is_active_after_the_block() -> None:
+    former = signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    try:
+        async with ActorSystem() as system, shutdown_on_signals(system) as scope:
+            signal.raise_signal(signal.SIGTERM)
+            await anyio.sleep_forever()
+        assert (scope.received, signal.getsignal(signal.SIGTERM)) == (signal.SIGTERM, signal.SIG_IGN)
+    finally:
+        signal.signal(signal.SIGTERM, former)
 
 
 def test_error_names_the_extra_for_uvloop(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,6 @@
 """A cluster member in its own process.
 
-    python -m tests.cluster.chaos.child '{"node_id": "n1", "loop": "trio", "port": 25001, "seeds": [["127.0.0.1", 25002]], ...}'
+    python -m tests.cluster.chaos.child '{"node_id": "n1", "loop": "trio", "port": 25001, "seeds": [], ...}'
 
 The process writes lines of JSON to standard output: when it has imported its modules, when it listens, its view of the
 cluster after each change, when its actors have stopped, and how it ended. Each line contains the monotonic time, which all
