@@ -13,7 +13,7 @@ from casty_trio import leases
 from casty_trio.discovery.kubernetes import ApiResponse, KubernetesApi
 from tests.kubernetes import NEEDS_KUBERNETES, Namespace
 
-pytestmark = [pytest.mark.anyio, NEEDS_KUBERNETES]
+pytestmark = [pytest.mark.anyio, *NEEDS_KUBERNETES]
 
 LEASE = "leases/billing"
 

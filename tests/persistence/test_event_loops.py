@@ -24,7 +24,7 @@ from casty_trio.settings import EntitySettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.event_loops import only_on_asyncio
 from tests.persistence.accounts import FaultyStore, account, deposit
-from tests.persistence.notes import ask, with_events, with_state
+from tests.persistence.notes import Do, ask, with_events, with_state
 
 pytestmark = pytest.mark.anyio
 
@@ -139,7 +139,9 @@ def test_store_serves_one_event_loop_after_the_other(kind: str, tmp_path: Path) 
 @asynccontextmanager
 async def open_node(store: MemoryStore) -> AsyncIterator[ClusteredActorSystem]:
     settings = EntitySettings(keep_deleted=10)
-    async with ClusteredActorSystem("office", "127.0.0.1", 0, "node-1", store=store, settings=settings) as node:
+    async with ClusteredActorSystem(
+        "office", "127.0.0.1", 0, "node-1", store=store, settings=settings, messages=[Do]
+    ) as node:
         node.spawn(Behaviors.sharded(lambda entity_id: with_state(), num_shards=2), "person")
         yield node
 
