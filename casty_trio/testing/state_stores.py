@@ -6,7 +6,8 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-import trio
+import anyio
+import pytest
 from msgspec.structs import replace
 
 from casty_trio.model.entity import shard_of
@@ -27,6 +28,8 @@ from casty_trio.persistence.store import (
     StoredState,
 )
 from casty_trio.validation import LONGEST_TIME
+
+pytestmark = pytest.mark.anyio
 
 
 async def check_state_store(create: Callable[[], StateStore]) -> None:
@@ -472,7 +475,7 @@ async def _check_due_messages(one: StateStore, other: StateStore) -> None:
     soon, now, aside = positions[b"soon"], positions[b"now"], positions[b"aside"]
     for number in range(MOST_FAILURES):
         await _commit(one, StateCommit(bob, 0, 2 + number, failed=(aside,)))
-    await trio.sleep(RETRY_DELAY + 0.1)  # until the first timer is due, and the failed message would be
+    await anyio.sleep(RETRY_DELAY + 0.1)  # until the first timer is due, and the failed message would be
     everything = await other.waiting(None, 1_000)
     found = [(each.entity_id, each.position) for each in everything if each.kind == "due"]
     _expect(found, [("bob", now), ("bob", soon)], "waiting() returns the messages that are due, the oldest first")
@@ -515,10 +518,10 @@ async def _check_failed_messages(one: StateStore, other: StateStore) -> None:
     for number in range(MOST_FAILURES):
         failing = (await other.messages([key], 1))[0]
         _expect((failing.position, failing.failures), (second, number), "a failed message stays the first")
-        least = RETRY_DELAY - (trio.current_time() - failed_at) - 0.01  # the clock of the store may be a little different
+        least = RETRY_DELAY - (anyio.current_time() - failed_at) - 0.01  # the clock of the store may be a little different
         is_due = least <= failing.delay <= RETRY_DELAY
         _require(is_due, f"a failed message is due again after {RETRY_DELAY:g} s, not after {failing.delay:g} s")
-        failed_at = trio.current_time()
+        failed_at = anyio.current_time()
         await _commit(one, StateCommit(bob, 0, 6 + number, failed=(second,)))
     _expect(await texts(), [b"3", b"timer", b"later"], "a message that fails too often is set aside")
     [aside] = await other.set_aside(0, 10)
@@ -651,7 +654,7 @@ async def _check_concurrent_members(one: StateStore, other: StateStore) -> None:
             accepted.append(uid)
 
     for version in range(10):
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(add, one, version, 100 + 2 * version)
             nursery.start_soon(add, other, version, 101 + 2 * version)
     found = [row.uid for row in (await one.members("contested")).rows]
@@ -672,7 +675,7 @@ async def _check_concurrent_claims(one: StateStore, other: StateStore) -> None:
     for number in range(20):
         first, second = _claim(f"contested-{number}", 1), _claim(f"contested-{number}", 2, token=2)
         await one.claim([first])
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             nursery.start_soon(commit, first)
             nursery.start_soon(take_over, second)
     committed = StoredState(1, 101, b"1", 1)
@@ -688,12 +691,12 @@ async def _check_concurrent_events(one: StateStore, other: StateStore) -> None:
     short, long = _claim("short", 1, kind="ledger"), _claim("long", 2, kind="ledger")
     await one.claim([short, long])
     seen: list[StoredEvent] = []
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as nursery:
         nursery.start_soon(write, one, short, 1)
         nursery.start_soon(write, other, long, 50)  # these commits take more time, so that others may overtake them
         is_writing = True
         while is_writing:
-            await trio.lowlevel.checkpoint()  # a store need not wait
+            await anyio.lowlevel.checkpoint()  # a store need not wait
             is_writing = bool(nursery.child_tasks)
             while events := await one.events(None, seen[-1].position if seen else 0, 100):
                 seen += events

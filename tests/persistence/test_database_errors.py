@@ -15,9 +15,10 @@ from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors,
 from casty_trio.events import DeadLetter
 from casty_trio.serialization.state_codec import encode
 from casty_trio.stores import StateClaim, StateCommit, StateStore, StoredMessage
+from tests.event_loops import long_on_asyncio
 from tests.persistence.postgres import new_database
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 CLAIM = StateClaim("", "diary", 1)
 

@@ -21,10 +21,11 @@ from casty_trio.leases import PostgresLease
 from casty_trio.model.member_table import MemberChange, MemberRow
 from casty_trio.stores import StateClaim, StateCommit, StoredMessage, StoredState
 from casty_trio.testing import check_state_store
+from tests.event_loops import long_on_asyncio
 from tests.persistence.postgres import crash, new_database, pgbouncer, query, with_standby
 from tests.remote.nodes import until
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, long_on_asyncio]
 
 ANN, BOB = StateClaim("ledger", "ann", 1), StateClaim("ledger", "bob", 2)
 
