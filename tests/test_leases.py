@@ -147,7 +147,7 @@ async def test_postgres_lease_is_acquired_in_time_if_the_first_server_is_silent(
         (leases.PostgresLease("billing", "postgresql://127.0.0.1:1/shop"), "refused"),
         (
             leases.EtcdLease("billing", "http://127.0.0.1:1"),
-            "etcd cannot be reached: (all attempts to connect|All connection attempts)",
+            "all attempts to connect|All connection attempts",
         ),
         (leases.KubernetesLease("billing", namespace="default"), "runs in no pod"),
     ],

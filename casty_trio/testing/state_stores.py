@@ -687,7 +687,9 @@ async def _check_concurrent_events(one: StateStore, other: StateStore) -> None:
         for number in range(1, 51):
             events, tags = (b"",) * size, ((),) * size
             await store.commit([StateCommit(claim, number * size, number, events=events, tags=tags)])
+        finished.append(claim)
 
+    finished: list[StateClaim] = []
     short, long = _claim("short", 1, kind="ledger"), _claim("long", 2, kind="ledger")
     await one.claim([short, long])
     seen: list[StoredEvent] = []
@@ -697,7 +699,7 @@ async def _check_concurrent_events(one: StateStore, other: StateStore) -> None:
         is_writing = True
         while is_writing:
             await anyio.lowlevel.checkpoint()  # a store need not wait
-            is_writing = bool(nursery.child_tasks)
+            is_writing = len(finished) < 2
             while events := await one.events(None, seen[-1].position if seen else 0, 100):
                 seen += events
     everything = await one.events(None, 0, 10_000)
