@@ -19,7 +19,7 @@ nox.options.reuse_venv = "yes"  # `nox -R` also skips the installation of packag
 os.environ.setdefault("UV_SYSTEM_CERTS", "1")  # as pip does: company proxies have their own certificates
 
 ROOT = Path(__file__).parent
-PYTHONS = ["3.11", "3.12", "3.13"]
+PYTHONS = ["3.11", "3.12", "3.13", "3.14"]
 PURE = [  # state machines and values; pyproject.toml lists them, too
     "casty_trio/model/*",
     "casty_trio/serialization/*",
@@ -80,7 +80,7 @@ def tests(session: nox.Session) -> None:
     pytest(session, *(session.posargs or USUAL_TESTS))
 
 
-@nox.session(python=[*PYTHONS, "3.14"])
+@nox.session(python=PYTHONS)
 def matrix(session: nox.Session) -> None:
     """Run the tests with each installed Python version, or with one: `nox -s matrix-3.12`."""
     session.install("-e", ".", *group("test"))
@@ -113,7 +113,7 @@ def tests_lowest(session: nox.Session) -> None:
     pytest(session, *(session.posargs or USUAL_TESTS))
 
 
-@nox.session(python=PYTHONS[-1])
+@nox.session(python=newest())
 def tests_newest(session: nox.Session) -> None:
     """Run the tests with the newest releases of all dependencies."""
     eager = () if session.venv_backend == "uv" else ("--upgrade-strategy", "eager")  # the default of uv
@@ -160,7 +160,7 @@ def examples(session: nox.Session) -> None:
     pytest(session, "tests/examples", *session.posargs)
 
 
-@nox.session(python=PYTHONS[-1])
+@nox.session(python=newest())
 def coverage(session: nox.Session) -> None:
     """Measure the coverage of lines and branches. The pure modules must have 100 %."""
     session.install("-e", ".", *group("coverage"))
@@ -273,7 +273,7 @@ def hostile(session: nox.Session) -> None:
     session.run("pytest", "-rP", "tests/remote/test_attacks.py", *session.posargs)
 
 
-@nox.session(python=PYTHONS[-1], default=False)
+@nox.session(python=newest(), default=False)
 def fuzz(session: nox.Session) -> None:
     """Search for harmful input, five minutes for each target. `nox -s fuzz -- frames --seconds 60` runs one target."""
     session.install("-e", ".", *group("fuzz"))

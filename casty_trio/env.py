@@ -271,16 +271,19 @@ def start_thread(function: Callable[[], object], name: str) -> None:
     threading.Thread(target=function, name=name, daemon=True).start()
 
 
+UNSENT_OPTION: int | None = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
+"""The socket option of `limit_unsent`. Linux also has it if Python was built with old headers, as for conda."""
+
+
 def limit_unsent(stream: ByteStream, most: int = MAX_UNSENT) -> None:
     """Limit the unsent bytes in the kernel, because heartbeats cannot overtake them there. 0 removes the limit.
 
     Not all systems can do this.
     """
     raw_socket = stream.extra(anyio.abc.SocketAttribute.raw_socket, None)  # simulated connections have none
-    option = getattr(socket, "TCP_NOTSENT_LOWAT", None)
-    if raw_socket is not None and option is not None:
+    if raw_socket is not None and UNSENT_OPTION is not None:
         with suppress(OSError):  # it is no TCP socket, or the connection is already lost
-            raw_socket.setsockopt(socket.IPPROTO_TCP, option, most)
+            raw_socket.setsockopt(socket.IPPROTO_TCP, UNSENT_OPTION, most)
 
 
 def _own_address(servers: Sequence[str]) -> str:

@@ -11,6 +11,7 @@ errors.
 from __future__ import annotations
 
 import math
+import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from os import PathLike, fspath
@@ -64,28 +65,12 @@ _LARGEST_CLIENT_BUFFER: Final = 10_000
 
 
 class SettingsSection:
-    """The base class of the sections of `Settings`.
-
-    `dataclass` could generate its methods for each section, but that would delay the start of each program.
-    """
+    """The base class of the sections of `Settings`."""
 
     __slots__ = ()
 
-    def __eq__(self, other: object) -> bool:
-        return type(other) is type(self) and _values(other) == _values(self)
 
-    def __hash__(self) -> int:
-        return hash(_values(self))
-
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}({', '.join(f'{name}={value!r}' for name, value in _values(self))})"
-
-
-def _values(section: Any) -> tuple[tuple[str, object], ...]:
-    return tuple((each.name, getattr(section, each.name)) for each in fields(section))
-
-
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, slots=True)
 class ActorSettings(SettingsSection):
     """Actors of a system: batches, limits and timeouts.
 
@@ -121,7 +106,7 @@ class ActorSettings(SettingsSection):
             check_seconds("ActorSettings.blocked_after", self.blocked_after, positive=True)
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, slots=True)
 class LinkSettings(SettingsSection):
     """Connections between nodes, and between clients and nodes: sizes, the queue, and detection of broken connections.
 
@@ -158,7 +143,7 @@ class LinkSettings(SettingsSection):
         check_number("LinkSettings.dead_after", self.dead_after, "seconds, keep_alive or more", self.keep_alive)
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, slots=True)
 class AccessSettings(SettingsSection):
     """Incoming connections of a node: how many it accepts, and what each client may use.
 
@@ -187,7 +172,7 @@ class AccessSettings(SettingsSection):
         check_choice("AccessSettings.client_data", self.client_data, ("change", "read", "none"))
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, slots=True)
 class ShutdownSettings(SettingsSection):
     """Timeouts for the hooks of each shutdown phase, in the order of the phases; see `ActorSystem.on_shutdown`.
 
@@ -213,7 +198,7 @@ class ShutdownSettings(SettingsSection):
         check_fields(self)
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, slots=True)
 class ClusterSettings(SettingsSection):
     """Membership: gossip, and the times for decisions about members. Use the same values on all nodes.
 
@@ -244,7 +229,7 @@ class ClusterSettings(SettingsSection):
                 check_number(f"ClusterSettings.{name}", value, "seconds, 0 or more, or 'auto'", 0, LONGEST_TIME)
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, slots=True)
 class DetectorSettings(SettingsSection):
     """The failure detector: when a node suspects another one. Use the same values on all nodes.
 
@@ -275,7 +260,7 @@ class DetectorSettings(SettingsSection):
         check_number("DetectorSettings.threshold", self.threshold, "a number from 0.1 to 1000", 0.1, 1000)
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, slots=True)
 class ReceptionistSettings(SettingsSection):
     """The receptionist: which nodes accept clients.
 
@@ -293,7 +278,7 @@ class ReceptionistSettings(SettingsSection):
             refuse("ReceptionistSettings.role", self.role, allowed)
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, slots=True)
 class ShardingSettings(SettingsSection):
     """Shards: how they move between nodes, and how many messages wait for them.
 
@@ -324,7 +309,7 @@ class ShardingSettings(SettingsSection):
         check_fields(self)
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, slots=True)
 class EntitySettings(SettingsSection):
     """Entities: how they stop, and how remembered ones start again.
 
@@ -352,7 +337,7 @@ class EntitySettings(SettingsSection):
             refuse("EntitySettings.restart_least", self.restart_least, f"at most restart_most, {self.restart_most:g} s")
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, slots=True)
 class SingletonSettings(SettingsSection):
     """Singletons: how they move between nodes, and how their leases are renewed.
 
@@ -382,7 +367,7 @@ class SingletonSettings(SettingsSection):
             refuse("SingletonSettings.lease_lost_after", self.lease_lost_after, "seconds, more than lease_interval")
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, slots=True)
 class ClientSettings(SettingsSection):
     """A `ClusterClient`: how it finds nodes, which messages it keeps, and when it gives up.
 
@@ -600,8 +585,6 @@ def _find_file(path: Path) -> tuple[Path, Mapping[str, object]]:
 
 def _read_sections(file: Path) -> Mapping[str, object] | None:
     """Return the sections in a file; None if it does not exist, or is a ``pyproject.toml`` without them."""
-    import tomllib  # only for programs with a file of settings
-
     try:
         values: Any = tomllib.loads(file.read_text(encoding="utf-8"))
     except FileNotFoundError:

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, 
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from os import PathLike
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
+from typing import Any, Literal, Self, TypeVar, overload
 
 import anyio
 import cattrs
@@ -18,6 +18,8 @@ from casty_trio.actors.refs import LocalRef, ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.system_shutdown import Phase, ShutdownHook, SignalScope, termination_signals
 from casty_trio.cluster.downing import DowningStrategy
+from casty_trio.cluster_runtime.runtime import ClusterRuntime
+from casty_trio.discovery.lookups import Addresses
 from casty_trio.env import Env
 from casty_trio.errors import DecodeError, UnknownActorError
 from casty_trio.event_loop import delay_ctrl_c, hosted
@@ -42,13 +44,18 @@ from casty_trio.model.statistics import (
     SystemStatistics,
 )
 from casty_trio.persistence.locations import parse_store
+from casty_trio.persistence.service import PersistenceService
 from casty_trio.persistence.store import StateStore
 from casty_trio.persistence.store_calls import StoreCalls
+from casty_trio.remote.addresses import NodeAddresses
+from casty_trio.remote.node import Node
 from casty_trio.serialization import refs
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.settings import ASK_TIMEOUT, AccessSettings, LinkSettings, Settings, SettingsSection, merge_settings
 from casty_trio.tls import Config
+from casty_trio.transport.connection import Connector
+from casty_trio.transport.session import Secrets, StoredSecret
 from casty_trio.validation import (
     check_count,
     check_event_classes,
@@ -59,10 +66,6 @@ from casty_trio.validation import (
     check_types,
     refuse,
 )
-
-if TYPE_CHECKING:
-    from casty_trio.discovery.lookups import Addresses
-    from casty_trio.transport.session import Secrets
 
 M = TypeVar("M")
 R = TypeVar("R")
@@ -109,8 +112,6 @@ class ActorSystem(System):
     ) -> None:
         self._runtime = ActorRuntime(self, name, settings, env)
         if store is not None:
-            from casty_trio.persistence.service import PersistenceService  # only for programs with a store
-
             codec = StateCodec(Codec(), lambda _: None, _refuse_ref, warn=self._runtime.log.warning)
             messages = _message_codec(self._runtime, codec.codec)
             calls = StoreCalls(self._runtime, parse_store(store))
@@ -529,13 +530,6 @@ class ClusteredActorSystem(ActorSystem):
         env: Env | None = None,
         store: StateStore | str | PathLike[str] | None = None,
     ) -> None:
-        # Programs with a local system do not need these, which are a third of the package.
-        from casty_trio.cluster_runtime.runtime import ClusterRuntime
-        from casty_trio.remote.addresses import NodeAddresses
-        from casty_trio.remote.node import Node
-        from casty_trio.transport.connection import Connector
-        from casty_trio.transport.session import StoredSecret
-
         store = None if store is None else parse_store(store)
         if node_id is None and isinstance(tls, Config):
             node_id = tls.node_id(check_name(name, "system"))

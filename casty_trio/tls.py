@@ -16,6 +16,7 @@ from hashlib import sha256
 from os import PathLike, fspath
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from urllib.parse import unquote
 
 import anyio
 import anyio.lowlevel
@@ -105,8 +106,6 @@ class Config:
 
     def node_id(self, system: str) -> str | None:
         """Return the id of the node that the certificate is for; None if it names no node of this system."""
-        from urllib.parse import unquote  # it would delay the start of all programs
-
         prefix = f"{certificate_uri(system, 'node')}/"
         return next((unquote(uri.removeprefix(prefix)) for uri in self._loaded.uris if uri.startswith(prefix)), None)
 
@@ -343,7 +342,7 @@ class TlsStream(ByteStream):
             except ssl.SSLWantReadError:
                 break
             except ssl.SSLError as error:
-                self._fault = anyio.BrokenResourceError(explain(error))
+                self._fault = anyio.BrokenResourceError(_explain_read(error))
                 self._fault.__cause__ = error
                 break
             if not part:
@@ -394,6 +393,13 @@ def _peer_uris(tls: ssl.SSLObject) -> tuple[str, ...]:
     except UnicodeDecodeError:
         return ()
     return tuple(value for kind, value in names if kind == "URI")
+
+
+def _explain_read(error: ssl.SSLError) -> str:
+    """Describe an error of TLS after the handshake."""
+    if error.reason in ("DECRYPTION_FAILED_OR_BAD_RECORD_MAC", "RECORD_LAYER_FAILURE"):  # depending on the OpenSSL
+        return "the bytes of the peer were changed on their way: they cannot be decrypted"
+    return explain(error)
 
 
 def explain(error: OSError) -> str:

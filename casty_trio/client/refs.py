@@ -37,7 +37,7 @@ from casty_trio.errors import (
 )
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.address import ActorAddress, quote_name
-from casty_trio.model.entity import ShardEnvelope, check_entity_message, is_envelope
+from casty_trio.model.entity import ShardEnvelope, check_entity_message
 from casty_trio.model.events import Connected
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.shared_data import DataAccess, Level, Position, ValueChange, ValueName, check_level
@@ -205,7 +205,7 @@ class ClientRegionRef(ClusterRef[ShardEnvelope[M]]):
         return ActorAddress(self.runtime.system_name, f"/{self.shard_type}")
 
     def frame(self, message: Any, ask: int, timeout: float | None) -> tuple[int, bytes]:
-        if not is_envelope(message):
+        if not isinstance(message, ShardEnvelope):
             raise UsageError(f"{self.path} takes ShardEnvelope(entity_id, message), not {type(message).__name__}")
         num_shards = self.runtime.num_shards[self.shard_type]
         return _entity_frame(self.refs, self.shard_type, num_shards, message.entity_id, message.message, ask, timeout)
@@ -217,7 +217,7 @@ class ClientRegionRef(ClusterRef[ShardEnvelope[M]]):
         return router.to_entity(shard_type, message.entity_id, ask)
 
     async def prepare_send(self, message: Any) -> tuple[int, bytes]:
-        if not is_envelope(message):
+        if not isinstance(message, ShardEnvelope):
             return self.frame(message, 0, None)  # which raises the error
         entity: ClientEntityRef[M] = ClientEntityRef(self.refs, self.shard_type, message.entity_id)
         return await entity.prepare_send(message.message)

@@ -34,6 +34,7 @@ import sys
 import zlib
 from collections import deque
 from collections.abc import Sequence
+from statistics import NormalDist
 from typing import Final
 
 import msgspec
@@ -80,8 +81,6 @@ class PhiDetector:
     __slots__ = ("_last", "_samples", "_silent_since", "_tolerance", "mean", "spread")
 
     def __init__(self, settings: DetectorSettings) -> None:
-        from statistics import NormalDist  # takes 3 ms, and local systems do not need it
-
         self._tolerance = -NormalDist().inv_cdf(max(10.0**-settings.threshold, sys.float_info.min))
         self._samples = deque[float]([settings.heartbeat] * ASSUMED_SAMPLES, maxlen=MOST_SAMPLES)
         self._silent_since = math.inf

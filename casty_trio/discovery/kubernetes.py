@@ -9,6 +9,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
+from email.utils import parsedate_to_datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
@@ -158,8 +159,6 @@ class KubernetesApi:
                 response = await client.request(method, base + path, json=body)
         except self._httpx.HTTPError as error:
             raise OSError(error_text(error)) from error
-        from email.utils import parsedate_to_datetime  # only for programs in Kubernetes
-
         date = response.headers.get("Date")
         time = parsedate_to_datetime(date).timestamp() if date else self._env.wall_time()
         return ApiResponse(response.status_code, response.content, time)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
+from urllib.parse import quote, unquote
 
 import msgspec
 
@@ -45,8 +46,6 @@ def check_name(name: str, what: str = "actor") -> str:
 
 def quote_name(text: str, safe: str = "_.~:@$+=,;!*'()&-") -> str:
     """Quote any text as one segment of a path, except for the ``safe`` characters. `urllib.parse.unquote` reverses it."""
-    from urllib.parse import quote  # it would delay the start of programs that have no entities
-
     return quote(text, safe)
 
 
@@ -83,8 +82,6 @@ class ActorAddress(msgspec.Struct, frozen=True, order=True):
     @property
     def name(self) -> str:
         """The unquoted last segment of the path."""
-        from urllib.parse import unquote  # see `quote_name`
-
         return unquote(self.path.rsplit("/", 1)[-1])
 
     @classmethod

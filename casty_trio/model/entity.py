@@ -37,11 +37,6 @@ class ShardEnvelope(msgspec.Struct, Generic[M_co], frozen=True):
     message: M_co
 
 
-def is_envelope(value: object) -> bool:
-    """Whether a value is an envelope. `isinstance` would take seven times as long."""
-    return type(value) is ShardEnvelope
-
-
 def is_entity_id(value: object) -> bool:
     """Whether a value can be the id of an entity: a text that is not empty and can be encoded as UTF-8.
 
@@ -65,7 +60,7 @@ def check_entity_message(shard_type: str, entity_id: Any, message: object = None
     """
     if not is_entity_id(entity_id):
         raise UsageError(f"/{shard_type}: an entity id is a text that is not empty, not {entity_id!r:.200}")
-    if is_envelope(message):
+    if isinstance(message, ShardEnvelope):
         path = f"/{shard_type}/{entity_id}"
         raise UsageError(f"{path} is one entity: tell it the message itself; a ShardEnvelope is for /{shard_type}")
 

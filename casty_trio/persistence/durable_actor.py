@@ -927,7 +927,7 @@ class ChangeQueue(list[Change]):
         """
         changes = [self[0], *takewhile(lambda change: not (self._singles or change.erases_until), self[1:])]
         self._number, self._sent, self.is_unclear = number, len(changes), True
-        change = self[0] if self._sent == 1 else combine(changes)
+        change = combine(changes)
         return StateCommit(
             self.claim,
             change.revision,

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import os
 import re
+import sqlite3
 import weakref
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Generator, Sequence
@@ -14,7 +15,7 @@ from contextvars import ContextVar
 from functools import partial
 from os import PathLike, fspath
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final, LiteralString, TypeVar
+from typing import IO, Any, Final, LiteralString, TypeVar
 
 from anyio import current_time
 from anyio.lowlevel import checkpoint, current_token
@@ -56,9 +57,6 @@ try:
     import fcntl
 except ImportError:  # Windows: SQLite's own lock is enough there, although it is less fair
     fcntl = None  # type: ignore[assignment]
-
-if TYPE_CHECKING:
-    import sqlite3
 
 T = TypeVar("T")
 
@@ -193,8 +191,6 @@ class SqliteTables(SqlStore):
         """Call a function with the open database."""
 
     def is_refusal(self, error: Exception) -> bool:
-        import sqlite3
-
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the higher bits contain details
         is_too_large = code == sqlite3.SQLITE_TOOBIG or isinstance(error, OverflowError)
         return is_too_large or code in (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_CORRUPT)
@@ -417,8 +413,6 @@ class Database:
     """
 
     def __init__(self, path: str, now: Callable[[], float], read_only: bool = False) -> None:
-        import sqlite3  # only for programs that use this store
-
         self.now: Callable[[], float] = now
         self._lock_file: IO[bytes] | None = None
         self._guard: FileGuard | None = None

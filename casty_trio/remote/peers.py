@@ -140,14 +140,10 @@ class RemoteRef(WatchableRef[Any]):
         if running_thread() != runtime.thread:
             runtime.check_thread()
         try:
-            if slot is None:  # faster than `encode_with_ask`
-                number, (name, body) = 0, peer.encode(message)
-                frame = messages.pack_actor(0, None, self._path, name, body, self._target_uid)
-            else:
-                number, budget, name, body = peer.encode_with_ask(message, slot)
-                frame = messages.pack_actor(number, budget, self._path, name, body, self._target_uid)
-                if slot.watched:
-                    frame = messages.with_fields(FrameKind.ACTOR, frame, watch=True)
+            number, budget, name, body = peer.encode_with_ask(message, slot)
+            frame = messages.pack_actor(number, budget, self._path, name, body, self._target_uid)
+            if slot is not None and slot.watched:
+                frame = messages.with_fields(FrameKind.ACTOR, frame, watch=True)
             peer.write(FrameKind.ACTOR, frame, self._uid, number)
         except (LinkFullError, LinkClosedError) as error:
             runtime.dead_letter(message, self, str(error))

@@ -26,19 +26,14 @@ encode_message: Final = msgspec.msgpack.Encoder(enc_hook=str.__str__).encode
 def strict_decoder(kind: Any, what: str, malformed: type[Exception] = ProtocolError) -> StrictDecoder[Any]:
     """Create a decoder for one type, or for a union of tagged types.
 
-    msgspec analyses the type for the first message, because a program without a cluster never receives one.
-
     Parameters:
         kind: the type.
         what: name of the message in error texts.
         malformed: class of the error for malformed bytes.
     """
-    decode: Callable[[memoryview | bytes], Any] | None = None
+    decode = msgspec.msgpack.Decoder[Any](kind).decode
 
     def unpack(body: memoryview | bytes) -> Any:
-        nonlocal decode
-        if decode is None:
-            decode = msgspec.msgpack.Decoder[Any](kind).decode
         try:
             return decode(body)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:  # also invalid UTF-8 and endless nesting

@@ -44,7 +44,7 @@ from casty_trio.held_calls import (
 )
 from casty_trio.model.address import ActorAddress, quote_name
 from casty_trio.model.behavior import Daemons, Sharded
-from casty_trio.model.entity import EntityStore, ShardEnvelope, check_entity_message, daemon_id, is_envelope
+from casty_trio.model.entity import EntityStore, ShardEnvelope, check_entity_message, daemon_id
 from casty_trio.model.events import HandOffAdvanced, ShardHomeChanged
 from casty_trio.model.failures import describe_error
 from casty_trio.model.ref import ActorRef, DaemonsRef
@@ -291,7 +291,7 @@ class Region:
         Raises:
             UsageError: the message is no envelope, and there is no such function, or it has failed.
         """
-        if is_envelope(message):
+        if isinstance(message, ShardEnvelope):
             return message.entity_id, message.message
         path, behavior, kind = self.cell.path, self.entities.behavior, type(message).__name__
         if behavior.extract_entity_id is None:

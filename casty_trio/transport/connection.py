@@ -8,10 +8,7 @@ Reading: all messages of one receive are handled before the next receive, in ord
 Errors of the peer or the network end `run` with a reason, and are not raised. `close` writes what is queued, a cancellation
 does not.
 
-Writing: `WriteQueue` has a lane for control frames, which go first, and a lane for messages, which keep their order.
-Everything that is queued is written at once, up to `SLICE` bytes of messages, so control frames never wait long. Bytes count
-as queued until the stream has taken them. `write` raises an error if there is no room, and `send` waits; waiting callers are
-served in order.
+Writing: one task takes bytes from the `WriteQueue` of the link, and gives them to the stream.
 
 While there is no connection, nodes and clients keep their messages in a `MessageBuffer`.
 """
@@ -20,7 +17,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -44,22 +41,16 @@ from casty_trio.errors import (
     MessageTooLargeError,
     ProtocolError,
 )
-from casty_trio.event_loop import Parking, running_loop
+from casty_trio.event_loop import running_loop
 from casty_trio.model.address import AddressMap, checked_address_map
 from casty_trio.model.failures import escaped, leaf_errors
 from casty_trio.model.restart_strategies import Backoff
 from casty_trio.settings import LinkSettings
 from casty_trio.tls import Config
 from casty_trio.transport.frames import (
-    CONTROL_KINDS,
     HEADER_SIZE,
-    LENGTH_SIZE,
-    MORE,
     Frame,
     FrameKind,
-    FrameReader,
-    kind_name,
-    pack_header,
 )
 from casty_trio.transport.session import (
     HANDSHAKING,
@@ -74,38 +65,8 @@ from casty_trio.transport.session import (
     SharedSecret,
     StoredSecret,
 )
+from casty_trio.transport.write_queue import WriteQueue
 from casty_trio.validation import check_instance
-
-SLICE: Final = 256 * 1024
-"""The largest number of bytes of messages in one write. A larger chunk is written without others."""
-
-CONTROL_FRAMES: Final = 4
-"""The room for control frames, as a multiple of the largest frame."""
-REPLIES: Final = 4
-"""The room for replies, as a multiple of the queue's limit: an actor that replies cannot wait, and its asker does."""
-RESERVED: Final = REPLIES + 1
-"""The room for messages that others depend on, as a multiple of the queue's limit: some is left when replies have used
-theirs."""
-ROOM: Final = {
-    FrameKind.REPLY: REPLIES,
-    FrameKind.NACK: RESERVED,
-    FrameKind.CANCEL: RESERVED,
-    FrameKind.WAIT_QUERY: RESERVED,
-    FrameKind.FORWARDED_MESSAGE: 2,  # less than for replies, because a shard may leave many messages
-    FrameKind.SERVICES: 2,
-    FrameKind.TOPICS: 2,
-    FrameKind.FOLLOW: 2,
-    FrameKind.FOLLOWING: 2,
-    FrameKind.STATE: 2,
-    FrameKind.DATA: 3,  # more than for forwarded messages: callers wait for the confirmation of their changes
-    FrameKind.PLACEMENT: RESERVED,
-    FrameKind.FLUSH_MARKER: RESERVED,
-    FrameKind.HAND_OFF_COMPLETE: RESERVED,
-    FrameKind.VIEW: RESERVED,
-}
-"""The room for some kinds of messages, as a multiple of the queue's limit; 1 for all others. These messages do not wait
-behind the callers of `send`. Otherwise, such callers could fill the connection for long. Then no shard could move, members
-could not agree, no ask could fail, and the lists of services and members would become outdated."""
 
 
 class LinkStatistics(msgspec.Struct, frozen=True):
@@ -132,285 +93,6 @@ class LinkStatistics(msgspec.Struct, frozen=True):
     waiting: int
     refused: int
     unconfirmed: int
-
-
-class _Waiter:
-    """A caller that waits for room, and the frames that it wants to queue, if any."""
-
-    __slots__ = ("chunks", "parking", "queued", "size")
-
-    def __init__(self, chunks: tuple[bytes, ...], size: int) -> None:
-        self.chunks = chunks
-        self.size = size
-        self.queued = False
-        self.parking: Parking = running_loop().new_parking()
-
-
-class WriteQueue:
-    """The write queue of one connection. `Link` inherits it, because a delegating call would make `write` a fifth slower.
-
-    The message lane is a list of chunks. The last one is open: a list of headers and bodies. It is sealed, which means
-    joined, when the writer takes it, or when it has the size of a frame. `_room` is the size that the next message may have,
-    and negative while nothing can be queued. So `write` needs only one comparison.
-
-    Parameters:
-        session: a session in state `READY`. It splits messages into frames, and has the limits.
-
-    Attributes:
-        peer: the offer of the other end, which contains its identity.
-        peer_name: the name of the peer, escaped for errors and logs.
-    """
-
-    def __init__(self, session: Session) -> None:
-        assert session.peer is not None  # the session is READY
-        self.peer: Offer = session.peer
-        self.peer_name: str = escaped(session.peer.node_id, NAME_LIMIT)
-        self._session = session
-        self._limit = session.limits.queue
-        self._chunk_limit = LENGTH_SIZE + session.max_frame  # one frame, so `write` need not check the size of frames
-        self._parts: list[bytes] = []  # the open chunk: header and body of each message
-        self._sealed: deque[bytes] = deque()  # the other chunks: whole messages, or one frame of a split message
-        self._control: list[bytes] = []
-        self._control_size = 0
-        self._sealed_bytes = 0  # bytes of messages that are sealed or being taken by the stream
-        self._in_flight = 0  # bytes of messages that the stream is taking
-        self._ends_split = False  # whether the last write ended within a split message, whose rest is sealed
-        self._room = 0
-        self._waiters: deque[_Waiter] = deque()
-        self._has_turn = False  # whether messages go ahead of waiting callers until the next `_take`; see `wait_for_room`
-        self._wake_writer: Callable[[], object] = tuple  # wakes the writer if it waits for something to write
-        self._ending = False  # the writer writes what is queued, and ends
-        self._is_faulty = False  # after a protocol error, only control frames are written: the last one has the reason
-        self._closed_reason = ""  # the reason why nothing can be queued
-        self._message_bytes_out: int = 0
-        self._bytes_out = self._frames_out = self._peak = self._refused = 0
-        self._seal()
-
-    # --- for all callers ---------------------------------------------------------------------------------------------
-
-    @property
-    def pending_bytes(self) -> int:
-        """Bytes in the queue, including messages that the stream is taking."""
-        self._seal()
-        return self._sealed_bytes + self._control_size
-
-    def write(self, kind: int, body: bytes) -> None:
-        """Queue one message.
-
-        Parameters:
-            kind: a kind of `MESSAGE_KINDS`, or of a control frame that keeps its order with the messages.
-            body: the encoded message. Do not change it afterwards.
-
-        Raises:
-            LinkFullError: the queue has no room, or other callers wait for room.
-            LinkClosedError: the link is closed or closing.
-            MessageTooLargeError: the message exceeds the limit of the peer.
-
-        Examples:
-            >>> link.write(FrameKind.ACTOR, b"...")  # doctest: +SKIP
-        """
-        length = len(body) + 1
-        room = self._room - LENGTH_SIZE - length
-        if room < 0:  # there may be no room, or the message must be split
-            self._write_slowly(kind, body, ROOM.get(kind, 1))
-            return
-        self._room = room
-        parts = self._parts
-        if not parts:
-            self._wake_writer()
-        parts.append(pack_header(length, kind))
-        parts.append(body)
-
-    def write_reserved(self, kind: int, body: bytes) -> None:
-        """As `write`, for a message that others depend on, such as the end of an ask. It has room of its own when messages
-        and replies have none."""
-        self._write_slowly(kind, body, RESERVED)
-
-    def write_always(self, kind: int, body: bytes) -> None:
-        """As `write`, for messages whose number is limited elsewhere, such as watches. They always have room."""
-        self._write_slowly(kind, body, inf)
-
-    async def send(self, kind: int, body: bytes) -> None:
-        """Wait for room, and queue one message. Callers are served in order. There is no timeout.
-
-        A cancelled call has queued nothing, with one exception: asyncio's own ``task.cancel()`` (not a cancel scope) at the
-        moment when the caller gets its room.
-
-        Raises:
-            LinkClosedError: the link is closed, also while the caller waits.
-            MessageTooLargeError: the message exceeds the limit of the peer.
-        """
-        await anyio.lowlevel.checkpoint_if_cancelled()
-        if len(body) + HEADER_SIZE <= self._room:
-            self.write(kind, body)
-            await anyio.lowlevel.cancel_shielded_checkpoint()
-            return
-        chunks = self._frames_of(kind, body)
-        await self._wait(_Waiter(chunks, sum(map(len, chunks))))
-
-    async def wait_for_room(self, kind: int, body: bytes) -> None:
-        """Wait until there is room for a message. If the caller writes it at once, it goes ahead of those that still wait.
-
-        Raises:
-            LinkClosedError: the link is closed, also while the caller waits.
-            MessageTooLargeError: the message exceeds the limit of the peer.
-        """
-        await anyio.lowlevel.checkpoint()
-        await self._wait(_Waiter((), sum(map(len, self._frames_of(kind, body)))))
-        self._has_turn = True
-
-    def end_turn(self) -> None:
-        """Let the other callers that wait go first again; see `wait_for_room`."""
-        self._has_turn = False
-
-    async def _wait(self, waiter: _Waiter) -> None:
-        if not self._waiters and self._fits(waiter.size, self._limit):
-            self._append(waiter.chunks)
-            await anyio.lowlevel.cancel_shielded_checkpoint()
-            return
-        self._waiters.append(waiter)
-        self._seal()
-        try:
-            await waiter.parking.park()
-        finally:
-            if waiter in self._waiters:  # cancelled; the next one may be small enough
-                self._waiters.remove(waiter)
-                self._admit_waiters()
-        if not waiter.queued:
-            raise LinkClosedError(self._closed_reason)
-
-    def write_control(self, kind: int, body: bytes) -> None:
-        """Queue one control frame. It is written before all messages, also between the frames of a split message.
-
-        Raises:
-            LinkFullError: the control lane is full, because the peer reads nothing.
-            LinkClosedError: the link is closed or closing.
-            MessageTooLargeError: the body does not fit into one frame.
-        """
-        [frame] = self._frames_of(kind, body)
-        if not self._put_control(frame):
-            raise LinkFullError(f"no room for a {kind_name(kind)} frame: {self._control_size} bytes of control wait")
-
-    def take_unsent(self) -> list[Frame]:
-        """Remove and return the messages that were not written, after the end of the link. Send them on the next connection.
-
-        Partly written messages and control frames are not included.
-        """
-        self._seal()
-        while self._ends_split:
-            self._ends_split = _is_split(self._sealed.popleft())
-        reader = FrameReader(self._session.max_frame, self._session.max_message)
-        frames = [frame for data in self._sealed for frame in reader.feed(data)]
-        self._sealed.clear()
-        self._sealed_bytes = self._in_flight
-        return [(kind, body) for kind, body in frames if kind not in CONTROL_KINDS]
-
-    # --- for the writer --------------------------------------------------------------------------------------------
-
-    def _take(self) -> bytes:
-        """Remove the bytes for the next write, maybe none. The stream has taken those of the last write."""
-        self._sealed_bytes -= self._in_flight
-        self._has_turn = False
-        if self._waiters:
-            self._admit_waiters()
-        self._seal()
-        self._peak = max(self._peak, self._sealed_bytes + self._control_size)
-        chunks, self._control, self._control_size = self._control, [], 0
-        sealed, size = self._sealed, 0
-        while sealed and not self._is_faulty and (not size or size + len(sealed[0]) <= SLICE):
-            chunks.append(sealed.popleft())
-            size += len(chunks[-1])
-        if size:
-            self._ends_split = _is_split(chunks[-1])
-        self._in_flight = size
-        self._message_bytes_out += size
-        data = b"".join(chunks)
-        self._bytes_out += len(data)
-        return data
-
-    def _put_control(self, frame: bytes, limit: float = 0) -> bool:
-        if self._control_size + len(frame) > max(limit, CONTROL_FRAMES * self._session.limits.max_frame):
-            self._refused += 1
-            return False
-        self._control.append(frame)
-        self._control_size += len(frame)
-        self._frames_out += 1
-        self._wake_writer()
-        return True
-
-    def _refuse_writes(self, reason: str) -> None:
-        """Refuse all further messages, also those of callers that wait for room."""
-        self._closed_reason = self._closed_reason or reason
-        self._seal()
-        while self._waiters:
-            self._waiters.popleft().parking.unpark()
-
-    # --- room ------------------------------------------------------------------------------------------------------
-
-    def _seal(self) -> None:
-        """Join the open chunk, begin another one, and compute `_room`."""
-        if self._parts:
-            data = b"".join(self._parts)
-            self._sealed.append(data)
-            self._sealed_bytes += len(data)
-            self._frames_out += len(self._parts) // 2
-            self._parts = []
-        self._room = -1 if self._closed_reason or self._waiters else min(self._chunk_limit, self._limit - self._sealed_bytes)
-
-    def _write_slowly(self, kind: int, body: bytes, share: float) -> None:
-        """Queue a message that is split, or for which there may be no room.
-
-        Parameters:
-            kind: the kind of the frame.
-            body: the encoded message.
-            share: the room for messages of this kind, as a multiple of the queue's limit. With more than one, the message
-                does not wait behind the callers of `send`.
-        """
-        if share == 1 and self._has_turn:
-            share = 2  # others may have used the room since
-        chunks, limit = self._frames_of(kind, body), share * self._limit
-        size = sum(map(len, chunks))
-        if (self._waiters and share == 1) or not self._fits(size, limit):
-            self._refused += 1
-            raise LinkFullError(f"the connection to {self.peer_name} is full (see LinkSettings.queue)")
-        self._append(chunks)
-
-    def _frames_of(self, kind: int, body: bytes) -> tuple[bytes, ...]:
-        if self._closed_reason or self._session.state is not SessionState.READY:
-            raise LinkClosedError(self._closed_reason or self._session.reason)
-        return self._session.frame(kind, body)
-
-    def _fits(self, size: int, limit: float) -> bool:
-        self._seal()
-        queued = self._sealed_bytes
-        return queued == 0 or queued + size <= limit  # an empty queue takes a message whose headers exceed the limit
-
-    def _append(self, chunks: tuple[bytes, ...]) -> None:
-        """Queue one message, even if there is no room. A chunk is one frame, so control frames can be written between.
-
-        A caller that only waits for room has no chunks.
-        """
-        if chunks:
-            self._seal()
-            self._sealed.extend(chunks)
-            self._sealed_bytes += sum(map(len, chunks))
-            self._frames_out += 1
-            self._seal()
-            self._wake_writer()
-
-    def _admit_waiters(self) -> None:
-        """Queue the messages of waiting callers, in order, while there is room."""
-        while self._waiters and self._fits(self._waiters[0].size, self._limit):
-            waiter = self._waiters.popleft()
-            if waiter.parking.unpark():  # otherwise it was cancelled
-                self._append(waiter.chunks)
-                waiter.queued = True
-        self._seal()
-
-
-def _is_split(data: bytes) -> bool:
-    """Whether these bytes of the message lane are a frame of a split message, and not its last one."""
-    return bool(data[LENGTH_SIZE] & MORE)
 
 
 RECEIVE: Final = 128 * 1024
@@ -529,10 +211,14 @@ async def _close_stream(stream: ByteStream, grace: float) -> None:
         await stream.aclose()
 
 
-class Link(WriteQueue):
+class Link:
     """One connection to one peer, created by `open_link`. It runs once.
 
+    `WriteQueue` describes the methods that queue messages.
+
     Attributes:
+        peer: the offer of the other end, which contains its identity.
+        peer_name: the name of the peer, escaped for errors and logs.
         error: the error that ended the link, if any.
         reason: why the link has ended, as a text; empty before.
 
@@ -544,7 +230,10 @@ class Link(WriteQueue):
     """
 
     def __init__(self, stream: ByteStream, session: Session) -> None:
-        super().__init__(session)
+        assert session.peer is not None  # the session is READY
+        self.peer: Offer = session.peer
+        self.peer_name: str = escaped(session.peer.node_id, NAME_LIMIT)
+        self._queue = WriteQueue(session, self.peer_name)
         self.session = session
         self.error: LinkError | None = None
         self.reason: str = ""
@@ -560,27 +249,55 @@ class Link(WriteQueue):
         self._lateness = 0.0  # the seconds that its last check came too late
 
     def __repr__(self) -> str:
-        state = self.reason or ("closing" if self._ending else "open")
+        state = self.reason or ("closing" if self._queue.is_ending else "open")
         return f"<Link {self.session.identity.node_id!r} to '{self.peer_name}': {state}>"
 
     def statistics(self) -> LinkStatistics:
         """Return the traffic so far."""
         return LinkStatistics(
             bytes_in=self._bytes_in,
-            bytes_out=self._bytes_out,
+            bytes_out=self._queue.bytes_out,
             frames_in=self._frames_in,
-            frames_out=self._frames_out,
+            frames_out=self._queue.frames_out,
             queued=self.pending_bytes,
-            peak=max(self._peak, self.pending_bytes),
-            waiting=len(self._waiters),
-            refused=self._refused,
+            peak=max(self._queue.peak, self.pending_bytes),
+            waiting=self._queue.waiting,
+            refused=self._queue.refused,
             unconfirmed=self.unconfirmed,
         )
 
     @property
     def unconfirmed(self) -> int:
         """An upper bound for the bytes of messages that were written and that the peer has not read."""
-        return max(0, self._message_bytes_out - self._confirmed)
+        return max(0, self._queue.message_bytes_out - self._confirmed)
+
+    @property
+    def pending_bytes(self) -> int:
+        return self._queue.pending_bytes
+
+    def write(self, kind: int, body: bytes) -> None:
+        self._queue.write(kind, body)
+
+    def write_reserved(self, kind: int, body: bytes) -> None:
+        self._queue.write_reserved(kind, body)
+
+    def write_always(self, kind: int, body: bytes) -> None:
+        self._queue.write_always(kind, body)
+
+    def write_control(self, kind: int, body: bytes) -> None:
+        self._queue.write_control(kind, body)
+
+    async def send(self, kind: int, body: bytes) -> None:
+        await self._queue.send(kind, body)
+
+    async def wait_for_room(self, kind: int, body: bytes) -> None:
+        await self._queue.wait_for_room(kind, body)
+
+    def end_turn(self) -> None:
+        self._queue.end_turn()
+
+    def take_unsent(self) -> list[Frame]:
+        return self._queue.take_unsent()
 
     def write_last_notice(self, kind: int, body: bytes) -> None:
         """As `write_always`, for a small frame just before `close`. Like the goodbye, it does not count as `unconfirmed`."""
@@ -594,8 +311,7 @@ class Link(WriteQueue):
 
     def request_confirmation(self) -> None:
         """Ask the peer to confirm all messages that are queued now, because the connection is about to end."""
-        self._seal()
-        size = self._message_bytes_out + self._sealed_bytes - self._in_flight + PING_FRAME_SIZE
+        size = self._queue.message_bytes_in + PING_FRAME_SIZE
         with suppress(LinkClosedError, LinkFullError):
             self.write(FrameKind.PING, size.to_bytes(PING_BODY_SIZE, "big"))  # behind these messages
 
@@ -605,12 +321,10 @@ class Link(WriteQueue):
         Nothing more can be queued. `run` still handles messages until the peer closes the stream, for at most
         ``close_timeout`` seconds from now, or ``timeout`` if that is longer. Has no effect on a link that is ending.
         """
-        if self._ending or self.session.state is not SessionState.READY:
+        if self._queue.is_ending or self.session.state is not SessionState.READY:
             return
         goodbye = self.session.goodbye(reason)
-        self._refuse_writes(self.session.reason)
-        self._ending = True
-        self._append((goodbye,))
+        self._queue.end(goodbye)
         self._goodbye_size += len(goodbye)
         if not timeout:  # otherwise the link waits for the peer, and unsent messages may use another connection
             limit_unsent(self._stream, 0)  # the kernel goes on sending after the end of the link
@@ -637,7 +351,7 @@ class Link(WriteQueue):
         finally:
             grace = REFUSAL_TIMEOUT if self.reason else ABORT_TIMEOUT
             self.reason = self.reason or "the link was cancelled, or its owner failed"
-            self._refuse_writes(self.reason)
+            self._queue.refuse_writes(self.reason)
             await _close_stream(self._stream, grace)
         if failure is not None:
             raise failure
@@ -648,13 +362,13 @@ class Link(WriteQueue):
             tasks.start_soon(self._write, name=f"{self!r} writer")
             tasks.start_soon(self._keep_alive, name=f"{self!r} keep-alive")
             await self._read(on_frame, pace)
-            if self.session.state is SessionState.ERROR and self._ending:
+            if self.session.state is SessionState.ERROR and self._queue.is_ending:
                 # A socket that is closed with unread bytes is reset, and the peer may not get the reason for the end.
                 with suppress(anyio.EndOfStream, *_LOST):
                     while True:  # until the deadline of the link
                         await self._stream.receive(RECEIVE)
             self._keep_alive_scope.cancel()
-            if self._lost_reason or not self._ending:  # otherwise the writer ends by itself or at the deadline
+            if self._lost_reason or not self._queue.is_ending:  # otherwise the writer ends by itself or at the deadline
                 tasks.cancel_scope.cancel()
 
     async def _read(self, on_frame: Callable[[int, memoryview], None], pace: Callable[[int], float] | None) -> None:
@@ -687,7 +401,7 @@ class Link(WriteQueue):
             except _LOST as error:
                 self._mark_lost(f"the connection was lost: {_describe(error)}")
                 return
-        self._refuse_writes(session.reason)
+        self._queue.refuse_writes(session.reason)
 
     def _handle(self, frames: list[Frame], on_frame: Callable[[int, memoryview], None]) -> bool:
         """Handle some messages, and return False after a protocol error."""
@@ -706,30 +420,26 @@ class Link(WriteQueue):
     def _read_confirmation(self, pong: bytes) -> None:
         """Take in the latest PONG; see `PING_BODY_SIZE`."""
         if len(pong) == PING_BODY_SIZE:
-            self._confirmed = max(self._confirmed, min(int.from_bytes(pong, "big"), self._message_bytes_out))
+            self._confirmed = max(self._confirmed, min(int.from_bytes(pong, "big"), self._queue.message_bytes_out))
 
     def _send_answers(self, answers: bytes) -> None:
         """Queue the answers of the session: PONGs, or the reason for the end after a protocol error."""
         if not answers:
             return
         if self.session.state is SessionState.ERROR:
-            self._refuse_writes(self.session.reason)
-            self._ending = self._is_faulty = True
-            self._put_control(answers, inf)
+            self._queue.end_with_error(answers)
             self._end_within(REFUSAL_TIMEOUT)
-        elif not self._ending:
-            self._put_control(answers)  # dropped if the peer reads nothing
+        elif not self._queue.is_ending:
+            self._queue.put_control(answers)  # dropped if the peer reads nothing
 
     async def _write(self) -> None:
-        loop = running_loop()
-        parking, clock = loop.new_parking(), loop.clock
-        self._wake_writer = parking.unpark
+        clock = running_loop().clock
         active_at = clock()
         while True:
             silent_since, active_at = active_at, clock()
             if active_at > silent_since + self.session.limits.dead_after:  # this process was blocked
                 await anyio.sleep(READ_FIRST)  # only once: it may be blocked again and again
-            data = self._take()
+            data = self._queue.take()
             if data:
                 try:
                     await self._stream.send(data)
@@ -738,11 +448,11 @@ class Link(WriteQueue):
                     self._mark_lost(f"the connection was lost: {_describe(error)}")
                     self._end_within(self.session.limits.close_timeout)
                     return
-            elif self._ending:
-                self._message_bytes_out -= self._goodbye_size  # the last frames are no messages
+            elif self._queue.is_ending:
+                self._queue.message_bytes_out -= self._goodbye_size  # the last frames are no messages
                 return
             else:
-                await parking.park()  # until something is queued, or `run` cancels this task
+                await self._queue.wait_for_bytes()  # or until `run` cancels this task
 
     async def _keep_alive(self) -> None:
         """Send a PING to a peer that is silent or has unconfirmed bytes, and end the connection if nothing comes from it.
@@ -770,11 +480,11 @@ class Link(WriteQueue):
                 elif now - due > LATE:
                     silent_since, pinged_at = silent_since + now - due, pinged_at + now - due
                 elif now >= dead_at:
-                    if not self._ending:  # a closing connection has its own time limit
+                    if not self._queue.is_ending:  # a closing connection has its own time limit
                         self.abandon(f"nothing came from the peer for {now - silent_since:.1f} s")
                     break
                 with suppress(LinkClosedError, LinkFullError):  # a full control lane needs no further PING
-                    self.write_control(FrameKind.PING, self._message_bytes_out.to_bytes(PING_BODY_SIZE, "big"))
+                    self.write_control(FrameKind.PING, self._queue.message_bytes_out.to_bytes(PING_BODY_SIZE, "big"))
                 pinged_at = min(pinged_at, now)
         self._next_check = inf
 
@@ -788,7 +498,7 @@ class Link(WriteQueue):
         if late > BLOCKED:  # then the peer may have given up, because it got no answer
             why = f"{why}, after this process was blocked or had no CPU time for at least {late:.0f} s"
         self._lost_reason = self._lost_reason or why
-        self._refuse_writes(why)
+        self._queue.refuse_writes(why)
 
     def _end_within(self, seconds: float) -> None:
         self._scope.deadline = min(self._scope.deadline, anyio.current_time() + seconds)
@@ -797,7 +507,7 @@ class Link(WriteQueue):
         session = self.session
         if session.error is not None:
             return session.error, f"protocol error: {session.reason}"
-        if session.state is SessionState.CLOSING or self._ending:
+        if session.state is SessionState.CLOSING or self._queue.is_ending:
             cause = f": {self._lost_reason}" if self._lost_reason else " within LinkSettings.close_timeout"
             unsent = self.pending_bytes
             return None, session.reason + (f"; {unsent} bytes were not sent{cause}" if unsent else "")

@@ -36,7 +36,7 @@ class FrameKind:
     - Define its body in `transport.messages`, or next to the service that handles it.
     - Add a handler to `Node.handlers`, and the kind to `CLIENT_KINDS` if clients send it.
     - If clients receive it, handle it in `ClientParts.on_frame`.
-    - If it must be queued even while callers of `Link.send` wait for room, add it to `ROOM` in `transport.connection`.
+    - If it must be queued even while callers of `Link.send` wait for room, add it to `ROOM` in `transport.write_queue`.
     """
 
     HELLO = 1

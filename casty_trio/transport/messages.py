@@ -437,7 +437,6 @@ def unpack(frame: type[F], body: memoryview | bytes) -> F:
     return decode(body)
 
 
-# The same function without a look-up, for frequent messages.
 unpack_entity: Final[StrictDecoder[EntityFrame]] = _decoder_of(EntityFrame)
 unpack_actor: Final[StrictDecoder[ActorFrame]] = _decoder_of(ActorFrame)
 unpack_reply: Final[StrictDecoder[ReplyFrame]] = _decoder_of(ReplyFrame)
@@ -516,9 +515,8 @@ def pack_entity(
     nested: bool = False,
 ) -> bytes:
     """Encode an `EntityFrame`."""
-    if ask_id is not None or repeated or nested:
-        return pack((ask, budget, shard_type, num_shards, entity_id, name, raw(body), False, nested, ask_id, repeated))
-    return pack((ask, budget, shard_type, num_shards, entity_id, name, raw(body)))
+    frame = EntityFrame(ask, budget, shard_type, num_shards, entity_id, name, raw(body), False, nested, ask_id, repeated)
+    return pack(frame)
 
 
 def with_fields(kind: int, body: bytes, **fields: Any) -> bytes:
@@ -531,9 +529,7 @@ def pack_actor(ask: int, budget: float | None, target: tuple[str, int], name: st
 
     Set ``uid`` if the incarnation alone does not identify the actor, or if another node may receive the message.
     """
-    if uid:
-        return pack((ask, budget, *target, name, raw(body), uid))
-    return pack((ask, budget, *target, name, raw(body)))
+    return pack(ActorFrame(ask, budget, *target, name, raw(body), uid))
 
 
 unpack_delta: Final[StrictDecoder[Delta]] = strict_decoder(Delta, "a shared value")

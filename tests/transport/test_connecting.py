@@ -8,7 +8,7 @@ import trio
 from anyio.abc import ByteStream, SocketAttribute
 from trio.testing import MockClock
 
-from casty_trio.env import RealEnv
+from casty_trio.env import UNSENT_OPTION, RealEnv
 from casty_trio.errors import HandshakeError, HandshakeTimeoutError
 from casty_trio.transport.connection import Connector, Link, open_link
 from casty_trio.transport.session import Session
@@ -41,14 +41,14 @@ async def test_connector_returns_a_ready_link(autojump_clock: MockClock) -> None
     assert link.peer_name == acceptor().identity.node_id
 
 
-@pytest.mark.skipif(not hasattr(socket, "TCP_NOTSENT_LOWAT"), reason="the platform has no such limit")
+@pytest.mark.skipif(UNSENT_OPTION is None, reason="the platform has no such limit")
 async def test_kernel_holds_few_unsent_bytes_at_both_ends() -> None:
     """Control frames overtake only bytes that the kernel has not taken."""
     limits = list[int]()
 
     async def note_limit(stream: ByteStream, session: Session) -> None:
         link = await open_link(stream, session)
-        limits.append(stream.extra(SocketAttribute.raw_socket).getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT))
+        limits.append(stream.extra(SocketAttribute.raw_socket).getsockopt(socket.IPPROTO_TCP, UNSENT_OPTION or 0))
         link.close("done")
         await link.run(lambda kind, body: None)
 

@@ -120,7 +120,7 @@ async def test_changed_bytes_break_the_stream_after_the_earlier_data(config: Con
         await pipe.send(b"\x17\x03\x03\x00\x20" + bytes(32))
         assert await other.receive() == b"good"
         for _ in range(2):
-            with pytest.raises(anyio.BrokenResourceError, match="mac"):
+            with pytest.raises(anyio.BrokenResourceError, match="were changed on their way"):
                 await other.receive()
 
 
