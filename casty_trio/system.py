@@ -100,7 +100,7 @@ class ActorSystem(System):
     """
 
     _runtime: ActorRuntime
-    _life: AbstractAsyncContextManager[None]
+    _life: AbstractAsyncContextManager[object]
 
     def __init__(
         self,

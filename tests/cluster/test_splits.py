@@ -233,11 +233,12 @@ def test_c9_durable_singleton_continues_from_the_changes_of_the_side_that_has_yi
 
             await nodes.form("n1", "n2", "n3")
             assert await ask("n1") == 1
-            await split_until_both_continue(nodes, ["n3"], ["n1", "n2"])
-            assert await ask("n3") == 2
-            nodes.heal(["n3"], ["n1", "n2"])
+            *older, youngest = (each.node_id for each in sorted(nodes.systems["n1"].members, key=lambda each: each.age))
+            await split_until_both_continue(nodes, [youngest], older)  # the oldest one keeps the singleton
+            assert await ask(youngest) == 2
+            nodes.heal([youngest], older)
             await nodes.wait_formed("n1", "n2", "n3", within=90)
-            assert await ask("n3") == 3
+            assert await ask(youngest) == 3
 
     run(scenario)
 

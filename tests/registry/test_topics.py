@@ -34,7 +34,7 @@ from casty_trio.transport import messages
 from casty_trio.transport.frames import FrameKind
 from tests.actors.helpers import Gated, Get
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
-from tests.internals import node_of, services_of
+from tests.internals import member_of, node_of, services_of
 
 THREE = ("n1", "n2", "n3")
 
@@ -208,11 +208,12 @@ def test_group_skips_a_node_whose_connection_is_broken_before_it_counts_as_unrea
             for node in ("n2", "n3"):
                 listeners.subscribe(node, "blue", "blue")
             await trio.sleep(0.2)
+            one, crashed = nodes.systems["n1"], nodes.systems["n3"].self_node.uid
             sim.host("n3").crash(reset=True)
-            one = nodes.systems["n1"]
             for number in range(10):
                 one.pubsub.publish(NEWS, News(number))  # those to n3 are lost
-            await trio.sleep(0.005)  # the reset arrives
+            while not member_of(one).has_lost_connection(crashed):  # noqa: ASYNC110 - virtual time
+                await trio.sleep(0.0001)
             assert not one.cluster_state.unreachable
             for number in range(10, 30):
                 assert one.pubsub.publish(NEWS, News(number)) == 1
