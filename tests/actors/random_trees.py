@@ -4,6 +4,7 @@ import contextlib
 import functools
 import re
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 from typing import Any, cast
@@ -27,6 +28,7 @@ from casty_trio import (
     SupervisionStrategy,
     Terminated,
 )
+from casty_trio.env import Env
 from casty_trio.errors import StashFullError, SystemClosedError
 from casty_trio.events import ActorStarted, DeadLetter
 from casty_trio.settings import ActorSettings
@@ -358,11 +360,14 @@ class TreeFactory:
             pass
 
 
-async def scenario(end: str, sim: Simulation) -> int:
+async def simulated_scenario(end: str, sim: Simulation) -> int:
+    return await scenario(end, sim.rng("forest"), sim.env("node"), sim.record)
+
+
+async def scenario(end: str, rng: Random, env: Env | None = None, record: Callable[..., object] = print) -> int:
     """Run one system from start to end. Returns the number of `Terminated` signals."""
     before = running_tasks()
-    rng = sim.rng("forest")
-    system = ActorSystem(settings=ActorSettings(batch=8, grace=1.0, hook_timeout=0.5, stash_capacity=3), env=sim.env("node"))
+    system = ActorSystem(settings=ActorSettings(batch=8, grace=1.0, hook_timeout=0.5, stash_capacity=3), env=env)
     tracker = Tracker(system, rng)
     factory = TreeFactory(tracker)
     outcome = "normally"
@@ -384,7 +389,7 @@ async def scenario(end: str, sim: Simulation) -> int:
             outcome = "by " + ", ".join(sorted({type(error).__name__ for error in flatten_group(group)}))
     assert running_tasks() == before
     tracker.check_final_state()
-    sim.record(outcome, tracker.sent, tracker.terminated, system.statistics().dead)
+    record(outcome, tracker.sent, tracker.terminated, system.statistics().dead)
     return tracker.terminated
 
 

@@ -1,4 +1,4 @@
-"""A program that runs a system until it gets a signal. Its argument is the duration of its shutdown hook in seconds."""
+"""A program that runs a system until it gets a signal. Arguments: the seconds of its shutdown hook, and the event loop."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import signal
 import sys
 
 import anyio
-import trio
 
 from casty_trio import ActorSystem, Behaviors, shutdown_on_signals
 from tests.actors.helpers import counter
@@ -34,4 +33,4 @@ async def main(seconds: float) -> None:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs of a shell script start with SIGINT ignored
-    trio.run(main, float(sys.argv[1]))
+    anyio.run(main, float(sys.argv[1]), backend=sys.argv[2])

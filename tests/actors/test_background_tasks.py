@@ -4,7 +4,6 @@ from typing import Any
 
 import anyio
 import pytest
-import trio
 from trio.testing import MockClock
 
 from casty_trio import (
@@ -54,7 +53,7 @@ async def test_actor_handles_messages_while_its_task_runs(with_child: bool) -> N
         ref.tell("message")
         await wait_all_tasks_blocked()
         assert log == ["message"]
-        assert any(f"{ref.path} (wait_and_log)" in task.name for task in running_tasks())
+        assert any(f"{ref.path} (wait_and_log)" in str(task.name) for task in running_tasks())
         gate.set()
         await wait_all_tasks_blocked()
         assert log == ["message", "done"]
@@ -349,7 +348,7 @@ async def test_adapted_messages_keep_their_order_and_are_adapted_in_the_actor() 
         adapters: list[Any] = []
 
         def adapt(number: int, tasks: Log = tasks) -> str:
-            tasks.append(trio.lowlevel.current_task().name)
+            tasks.append(anyio.get_current_task().name)
             return f"adapted {number}"
 
         async with checked_system() as system:

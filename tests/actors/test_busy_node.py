@@ -8,8 +8,6 @@ from typing import Any
 
 import anyio
 import pytest
-import trio
-import trio.testing
 
 from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem
 from casty_trio.testing import wait_all_tasks_blocked
@@ -133,7 +131,7 @@ async def test_other_tasks_run_between_the_jobs_of_actors(
 @pytest.mark.slow
 async def test_handler_that_is_cancelled_while_it_waits_for_its_turn_keeps_what_it_has_received() -> None:
     jobs, received = Jobs(), list[int]()
-    sender, receiver = trio.open_memory_channel[int](0)
+    sender, receiver = anyio.create_memory_object_stream[int](0)
 
     async def receive(ctx: Ctx, deadline: float) -> None:
         with anyio.move_on_at(deadline):

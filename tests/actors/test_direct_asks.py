@@ -9,7 +9,6 @@ from typing import Any
 
 import anyio
 import pytest
-import trio
 from trio.testing import MockClock
 
 from casty_trio import (
@@ -365,7 +364,7 @@ async def test_asks_do_not_fill_a_bounded_mailbox() -> None:
 async def test_awaitable_returned_by_a_handler_runs_in_the_task_of_its_actor() -> None:
     def receive(ctx: Ctx, reply_to: Ref) -> Any:
         async def reply() -> None:
-            reply_to.tell(trio.lowlevel.current_task().name)
+            reply_to.tell(anyio.get_current_task().name)
 
         return reply()
 

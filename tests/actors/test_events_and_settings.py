@@ -3,8 +3,8 @@
 import dataclasses
 import logging
 import math
+import statistics
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from itertools import pairwise
 from typing import Any
@@ -12,7 +12,6 @@ from typing import Any
 import anyio
 import msgspec
 import pytest
-import trio
 from trio.testing import MockClock
 
 import casty_trio
@@ -56,7 +55,7 @@ from casty_trio.events import (
 )
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
-from tests.actors.helpers import Ctx, Fail, counter, hung
+from tests.actors.helpers import Ctx, Fail, counter, hung, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised
 from tests.event_loops import run
 from tests.internals import runtime_of
@@ -216,32 +215,19 @@ async def test_high_water_event_is_published_while_a_full_mailbox_drops_messages
 # --- Settings ---------------------------------------------------------------------------------------------------------
 
 
-class StepCounter(trio.abc.Instrument):
-    """Counts the steps of all tasks."""
-
-    count = 0
-
-    def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self.count += 1
-
-
 async def messages_per_step(settings: ActorSettings) -> object:
     """How many messages an actor handles before other tasks run."""
-    steps = StepCounter()
-    handled_in_step = Counter[int]()
-
-    def receive(ctx: Ctx, message: Any) -> None:
-        handled_in_step[steps.count] += 1
-
+    handled: list[int] = []
+    in_one_step: list[int] = []
     async with ActorSystem(settings=settings) as system:
-        trio.lowlevel.add_instrument(steps)
-        ref = system.spawn(Behaviors.receive(receive))
+        ref = system.spawn(recorder(handled))
         await wait_all_tasks_blocked()
         for number in range(100):
             ref.tell(number)
-        await wait_all_tasks_blocked()
-        trio.lowlevel.remove_instrument(steps)
-    return max(handled_in_step.values())
+        while sum(in_one_step) < 100:
+            await anyio.lowlevel.checkpoint()
+            in_one_step.append(len(handled) - sum(in_one_step))
+    return statistics.mode(filter(None, in_one_step))
 
 
 async def grace_of_stop(settings: ActorSettings) -> object:

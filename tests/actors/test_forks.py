@@ -12,8 +12,6 @@ from typing import Any
 
 import anyio
 import pytest
-import trio
-import trio.testing
 
 from casty_trio import (
     ActorContext,
@@ -142,22 +140,22 @@ async def test_refs_of_a_node_raise_in_a_forked_process() -> None:
             check_error(error)
 
 
-def run_system(results: Any) -> None:
+def run_system(results: Any, loop_name: str) -> None:
     """Run a system that answers one ask."""
 
     async def main() -> None:
         async with ActorSystem() as system:
             results.put(await system.ask(system.spawn(Behaviors.receive(lambda ctx, r: r.tell("reply"))), lambda r: r))
 
-    trio.run(main)
+    anyio.run(main, backend=loop_name)
 
 
-def test_process_forked_outside_of_an_event_loop_can_run_a_system() -> None:
+def test_process_forked_outside_of_an_event_loop_can_run_a_system(loop_name: str) -> None:
     """L4: also if its parent process has run a system before."""
     context = multiprocessing.get_context("fork")
     results: Any = context.SimpleQueue()
-    run_system(results)
-    process = context.Process(target=run_system, args=(results,))
+    run_system(results, loop_name)
+    process = context.Process(target=run_system, args=(results, loop_name))
     process.start()
     process.join()
     assert [results.get(), results.get()] == ["reply", "reply"]
@@ -176,7 +174,7 @@ def results_of_two_forks(function: Callable[[], object]) -> list[object]:
     return [results.get() for _ in processes]
 
 
-def test_client_that_two_forked_processes_enter_has_another_uid_in_each() -> None:
+def test_client_that_two_forked_processes_enter_has_another_uid_in_each(loop_name: str) -> None:
     """L4: otherwise a worker would get the replies of another one."""
     client = ClusterClient([("127.0.0.1", 1)], "fork")
     runtime = client._parts.runtime
@@ -185,11 +183,11 @@ def test_client_that_two_forked_processes_enter_has_another_uid_in_each() -> Non
         runtime.enter()
         return runtime.address_of("/actor", 1).uid
 
-    one, other = results_of_two_forks(partial(trio.run, enter))
+    one, other = results_of_two_forks(partial(anyio.run, enter, backend=loop_name))
     assert one != other
 
 
-def test_client_that_two_forked_processes_enter_dials_in_another_order_in_each() -> None:
+def test_client_that_two_forked_processes_enter_dials_in_another_order_in_each(loop_name: str) -> None:
     """L4: the workers spread over the nodes."""
     dialled: list[tuple[str, int]] = []
 
@@ -205,14 +203,14 @@ def test_client_that_two_forked_processes_enter_dials_in_another_order_in_each()
 
     def first_dialled() -> tuple[str, int]:
         with pytest.raises(BaseException):  # noqa: B017, PT011 - it is in a group
-            trio.run(enter)
+            anyio.run(enter, backend=loop_name)
         return dialled[0]
 
     one, other = results_of_two_forks(first_dialled)
     assert one != other
 
 
-def test_node_that_two_forked_processes_enter_has_another_uid_in_each() -> None:
+def test_node_that_two_forked_processes_enter_has_another_uid_in_each(loop_name: str) -> None:
     """L4: they are two members, whose actors and barriers work."""
     system = ClusteredActorSystem("fork", "127.0.0.1", 0, "n1")
 
@@ -222,7 +220,7 @@ def test_node_that_two_forked_processes_enter_has_another_uid_in_each() -> None:
             await system.barrier("start", 1)
             return system.self_node.uid
 
-    one, other = results_of_two_forks(partial(trio.run, enter))
+    one, other = results_of_two_forks(partial(anyio.run, enter, backend=loop_name))
     assert one != other
 
 

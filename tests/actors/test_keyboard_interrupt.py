@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 import pytest
-import trio
 
 from casty_trio import ActorRef, ActorSystem, Behaviors, Mailbox
 from tests.actors.helpers import Ctx, silent
@@ -38,7 +37,7 @@ async def work() -> None:
         await bounded.send("waits for room")
 
 
-def interrupt(at: int) -> bool:
+def interrupt(at: int, loop_name: str) -> bool:
     """Run `work`, and send SIGINT at the call number ``at`` of a plain function of the package. False if there are fewer."""
     calls = 0
 
@@ -53,7 +52,7 @@ def interrupt(at: int) -> bool:
     before = sys.getprofile()
     sys.setprofile(count)
     try:
-        trio.run(work)
+        anyio.run(work, backend=loop_name)
     except KeyboardInterrupt:
         return True
     finally:
@@ -62,10 +61,10 @@ def interrupt(at: int) -> bool:
 
 
 @pytest.mark.slow
-def test_ctrl_c_at_any_moment_ends_the_program() -> None:
+def test_ctrl_c_at_any_moment_ends_the_program(loop_name: str) -> None:
     """L3: also while a system starts, an actor is spawned, or a handler runs in the task of an asker."""
     at = 1
-    while interrupt(at):
+    while interrupt(at, loop_name):
         at += 1
     assert at > 200
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, cast
+from typing import Any
 
 import anyio
 import pytest
-import trio
 from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorSystem, Behaviors, MemoryStore
@@ -84,9 +83,11 @@ def test_log_has_the_real_time_after_a_handler_has_blocked_the_loop(
 ) -> None:
     """L3: one message, and not one for each second that it could not log."""
 
+    clock = MockClock(autojump_threshold=0)
+
     async def block(ctx: Ctx, seconds: float) -> None:
         await sleep_shielded(0.5)
-        cast("MockClock", trio.lowlevel.current_clock()).jump(seconds)
+        clock.jump(seconds)
         await sleep_shielded(0.5)
 
     async def main() -> None:
@@ -94,7 +95,7 @@ def test_log_has_the_real_time_after_a_handler_has_blocked_the_loop(
             system.spawn(Behaviors.receive(block), "actor").tell(6.0)
             await anyio.sleep(0.1)
 
-    run(main, loop_name)
+    run(main, loop_name, clock)
     (log,) = busy_logs(caplog)
     assert "still busy 6 s after" in log
 

@@ -6,12 +6,12 @@ from dataclasses import asdict
 from typing import Any
 
 import pytest
-import trio
 
 from casty_trio import ActorAddress, ActorContext, ActorRef, ActorSystem, Behaviors, Mailbox
 from casty_trio.events import DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Get, assert_no_message_lost, counter, recorder
+from tests.event_loops import run, running_tasks
 from tests.internals import runtime_of
 
 pytestmark = pytest.mark.anyio
@@ -53,19 +53,19 @@ async def test_messages_to_the_dead_letters_ref_are_published() -> None:
         assert (system.statistics().dead_letters, system.statistics().dead) == (2, 0)
 
 
-def test_ref_takes_messages_after_the_event_loop_has_ended() -> None:
+def test_ref_takes_messages_after_the_event_loop_has_ended(loop_name: str) -> None:
     """L4: they are dead letters, also if the actor has run a hook at its end."""
 
     async def main() -> tuple[ActorSystem, ActorRef[int]]:
         async with ActorSystem() as system:
             return system, system.spawn(Behaviors.with_lifecycle(counter(), post_stop=lambda ctx: None))
 
-    system, ref = trio.run(main)
+    system, ref = run(main, loop_name)
     ref.tell(1)
     assert system.statistics().dead_letters == 1
 
 
-def test_reply_ref_takes_replies_after_the_event_loop_has_ended() -> None:
+def test_reply_ref_takes_replies_after_the_event_loop_has_ended(loop_name: str) -> None:
     """L4: a second reply is a dead letter."""
 
     def reply(ctx: ActorContext[ActorRef[Any]], reply_to: ActorRef[Any]) -> None:
@@ -75,7 +75,7 @@ def test_reply_ref_takes_replies_after_the_event_loop_has_ended() -> None:
         async with ActorSystem() as system:
             return system, await system.ask(system.spawn(Behaviors.receive(reply)), lambda reply_to: reply_to)
 
-    system, reply_to = trio.run(main)
+    system, reply_to = run(main, loop_name)
     reply_to.tell(2)
     assert system.statistics().dead_letters == 1
 
@@ -108,12 +108,4 @@ async def test_tasks_are_named_after_actors() -> None:
     async with ActorSystem() as system:
         system.spawn(counter(), "named")
         await wait_all_tasks_blocked()
-        task = trio.lowlevel.current_root_task()
-        assert task is not None
-        names, todo = set[str](), [task]
-        while todo:
-            task = todo.pop()
-            names.add(task.name)
-            for nursery in task.child_nurseries:
-                todo.extend(nursery.child_tasks)
-        assert "/named" in names
+        assert "/named" in {task.name for task in running_tasks()}

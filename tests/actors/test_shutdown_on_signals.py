@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import subprocess
 import sys
@@ -13,13 +14,15 @@ from typing import Any
 import anyio
 import pytest
 import trio
+from anyio.abc import Process
+from anyio.streams.buffered import BufferedByteReceiveStream
 from trio.testing import MockClock
 
 from casty_trio import ActorSystem, UsageError, shutdown_on_signals
 from casty_trio.errors import SettingsError, SystemClosedError
 from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import hung
-from tests.event_loops import running_tasks
+from tests.event_loops import run, running_tasks
 
 pytestmark = pytest.mark.anyio
 
@@ -29,20 +32,16 @@ ROOT = Path(__file__).parents[2]
 class OutputLines:
     """The lines that a process prints."""
 
-    def __init__(self, process: trio.Process) -> None:
-        self._process = process
-        self._text = ""
+    def __init__(self, process: Process) -> None:
+        assert process.stdout is not None
+        self._stream = BufferedByteReceiveStream(process.stdout)
 
     async def line(self) -> str:
         """Return the next line, or an empty text at the end."""
-        assert self._process.stdout is not None
-        while "\n" not in self._text:
-            data = await self._process.stdout.receive_some(1000)
-            if not data:
-                return ""
-            self._text += data.decode()
-        line, _, self._text = self._text.partition("\n")
-        return line
+        try:
+            return (await self._stream.receive_until(b"\n", 1000)).decode()
+        except anyio.IncompleteRead:
+            return ""
 
     async def remaining(self) -> list[str]:
         """Return all remaining lines."""
@@ -53,34 +52,33 @@ class OutputLines:
 
 
 @asynccontextmanager
-async def running_program(hook_duration: float) -> AsyncIterator[tuple[trio.Process, OutputLines]]:
-    command = [sys.executable, "-m", "tests.actors.signalled_process", str(hook_duration)]
-    process = await trio.lowlevel.open_process(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, cwd=ROOT)
-    output = OutputLines(process)
-    try:
+async def running_program(hook_duration: float, loop_name: str) -> AsyncIterator[tuple[Process, OutputLines]]:
+    command = [sys.executable, "-m", "tests.actors.signalled_process", str(hook_duration), loop_name]
+    async with await anyio.open_process(command, stderr=subprocess.DEVNULL, cwd=ROOT) as process:
+        output = OutputLines(process)
         with anyio.fail_after(50):
             assert await output.line() == "ready"
-            yield process, output
-    finally:
-        process.kill()
-        await process.wait()
-        assert process.stdout is not None
-        await process.stdout.aclose()
+        try:
+            with anyio.fail_after(50):
+                yield process, output
+        finally:
+            if process.returncode is None:
+                process.kill()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_first_signal_runs_all_phases_of_the_shutdown(number: signal.Signals) -> None:
+async def test_first_signal_runs_all_phases_of_the_shutdown(loop_name: str, number: signal.Signals) -> None:
     """L3: the process then ends by itself."""
-    async with running_program(0.1) as (process, output):
+    async with running_program(0.1, loop_name) as (process, output):
         process.send_signal(number)
         assert await output.remaining() == [number.name, "leaving", "left", "stopped", "done"]
         assert await process.wait() == 0
 
 
 @pytest.mark.slow
-async def test_second_sigterm_ends_the_process_at_once() -> None:
-    async with running_program(4.5) as (process, output):
+async def test_second_sigterm_ends_the_process_at_once(loop_name: str) -> None:
+    async with running_program(4.5, loop_name) as (process, output):
         process.send_signal(signal.SIGTERM)
         assert [await output.line(), await output.line()] == ["SIGTERM", "leaving"]
         process.send_signal(signal.SIGTERM)
@@ -89,9 +87,9 @@ async def test_second_sigterm_ends_the_process_at_once() -> None:
 
 
 @pytest.mark.slow
-async def test_second_ctrl_c_interrupts_the_hooks() -> None:
+async def test_second_ctrl_c_interrupts_the_hooks(loop_name: str) -> None:
     """L3: the actors still stop in order."""
-    async with running_program(4.5) as (process, output):
+    async with running_program(4.5, loop_name) as (process, output):
         process.send_signal(signal.SIGINT)
         assert [await output.line(), await output.line()] == ["SIGINT", "leaving"]
         process.send_signal(signal.SIGINT)
@@ -145,12 +143,12 @@ async def test_exception_of_the_body_is_raised_unchanged() -> None:
     """L12: and not in a group."""
     boom = KeyError("boom")
 
-    async def run() -> None:
+    async def main() -> None:
         async with ActorSystem() as system, shutdown_on_signals(system):
             raise boom
 
     with pytest.raises(KeyError) as caught:
-        await run()
+        await main()
     assert caught.value is boom
 
 
@@ -187,24 +185,27 @@ def default_sigint_handler() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("default_sigint_handler")
-def test_ctrl_c_during_the_grace_period_cancels_the_actors(caplog: pytest.LogCaptureFixture) -> None:
+def test_ctrl_c_during_the_grace_period_cancels_the_actors(loop_name: str, caplog: pytest.LogCaptureFixture) -> None:
     """L3: like a second Ctrl+C; the log does not report these actors as busy."""
-    end_times = list[float]()
+    end_times, tasks = list[float](), list[object]()
 
     async def press_ctrl_c() -> None:
         await anyio.sleep(0.5)  # before the system logs busy actors
-        signal.raise_signal(signal.SIGINT)  # Trio raises it in the main task, not in system tasks
+        signal.raise_signal(signal.SIGINT)  # it reaches the main task, not this one
 
     async def main() -> None:
         try:
             async with ActorSystem() as system:
                 system.spawn(hung()).tell("go")
                 await wait_all_tasks_blocked()
-                trio.lowlevel.spawn_system_task(press_ctrl_c)
+                if loop_name == "trio":
+                    trio.lowlevel.spawn_system_task(press_ctrl_c)
+                else:
+                    tasks.append(asyncio.create_task(press_ctrl_c()))
         finally:
             end_times.append(anyio.current_time())
 
     with pytest.raises(KeyboardInterrupt):
-        trio.run(main, clock=MockClock(autojump_threshold=0))
+        run(main, loop_name)
     assert end_times == [0.5]
     assert not caplog.records

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import inspect
 import logging
+import time
 from typing import Any
 
 import anyio
 import pytest
-import trio
 from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, AskTimeoutError, Behavior, Behaviors, OneForOneStrategy
@@ -80,7 +80,8 @@ async def test_handler_that_never_ends_leaves_no_deadline_behind(
         system.spawn(Behaviors.receive(work), "worker").tell(float("inf"))
         await anyio.sleep(20_000)
         await wait_all_tasks_blocked()
-        assert trio.lowlevel.current_statistics().seconds_to_next_deadline == float("inf")
+        await anyio.to_thread.run_sync(time.sleep, 0.01)  # the clock would jump to any deadline meanwhile
+        assert anyio.current_time() == 20_000
     assert [line.split()[8] for line in warnings(caplog)] == ["10", "100", "1000", "10000"]
 
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import anyio
 import pytest
-import trio
 
 from casty_trio import (
     ActorContext,
@@ -33,6 +32,14 @@ pytestmark = pytest.mark.anyio
 
 ERROR_TEXT = "write anyio.from_thread.run_sync"
 
+Run = Callable[..., object]
+
+
+@pytest.fixture
+def run(loop_name: str) -> Run:
+    """Runs an async function on a new event loop of the same kind as that of the test."""
+    return partial(anyio.run, backend=loop_name)
+
 
 def adding_actor(total: int = 0) -> Behavior[int | ActorRef[int]]:
     def receive(ctx: ActorContext[int | ActorRef[int]], message: int | ActorRef[int]) -> Any:
@@ -49,7 +56,7 @@ async def tell_from_another_run(ref: ActorRef[int]) -> None:
 
 
 @pytest.mark.parametrize("mailbox", [None, Mailbox(5)])
-async def test_tell_from_another_thread_raises_an_error(mailbox: Mailbox | None) -> None:
+async def test_tell_from_another_thread_raises_an_error(run: Run, mailbox: Mailbox | None) -> None:
     """L4: the actor does not get this message, and handles all others."""
     async with ActorSystem() as system:
         ref = system.spawn(adding_actor(), mailbox=mailbox)
@@ -58,7 +65,7 @@ async def test_tell_from_another_thread_raises_an_error(mailbox: Mailbox | None)
             with pytest.raises(UsageError, match=ERROR_TEXT):
                 await anyio.to_thread.run_sync(ref.tell, 1)
             with pytest.raises(UsageError, match=ERROR_TEXT):
-                await anyio.to_thread.run_sync(trio.run, tell_from_another_run, ref)
+                await anyio.to_thread.run_sync(run, tell_from_another_run, ref)
             ref.tell(2)
         await anyio.to_thread.run_sync(anyio.from_thread.run_sync, ref.tell, 3)
         assert await system.ask(ref, lambda reply_to: reply_to) == 7
@@ -67,13 +74,13 @@ async def test_tell_from_another_thread_raises_an_error(mailbox: Mailbox | None)
 
 
 @pytest.mark.parametrize("mailbox", [None, Mailbox(5)])
-async def test_send_from_another_run_raises_an_error(mailbox: Mailbox | None) -> None:
+async def test_send_from_another_run_raises_an_error(run: Run, mailbox: Mailbox | None) -> None:
     """L4: the actor does not get this message, and handles the next one."""
     async with ActorSystem() as system:
         ref = system.spawn(adding_actor(), mailbox=mailbox)
         await wait_all_tasks_blocked()
         with pytest.raises(UsageError, match=ERROR_TEXT):
-            await anyio.to_thread.run_sync(trio.run, ref.send, 1)
+            await anyio.to_thread.run_sync(run, ref.send, 1)
         with anyio.fail_after(5):
             assert await system.ask(ref, lambda reply_to: reply_to) == 0
 
@@ -84,13 +91,13 @@ async def ask_from_another_system(ref: ActorRef[ActorRef[int]]) -> None:
 
 
 @pytest.mark.parametrize("mailbox", [None, Mailbox(5)])
-async def test_ask_of_a_system_in_another_thread_raises_an_error(mailbox: Mailbox | None) -> None:
+async def test_ask_of_a_system_in_another_thread_raises_an_error(run: Run, mailbox: Mailbox | None) -> None:
     """L5: the handler of an idle actor never runs in the thread of the asker."""
     async with ActorSystem() as system:
         ref = system.spawn(adding_actor(), mailbox=mailbox)
         await wait_all_tasks_blocked()
         with pytest.raises(UsageError, match=ERROR_TEXT):
-            await anyio.to_thread.run_sync(trio.run, ask_from_another_system, ref)
+            await anyio.to_thread.run_sync(run, ask_from_another_system, ref)
         assert await system.ask(ref, lambda reply_to: reply_to) == 0
         assert system.statistics().handled == 1
 
@@ -213,7 +220,7 @@ async def test_actors_can_be_spawned_while_another_thread_counts_them() -> None:
         assert list(actors) == []
 
 
-async def test_use_of_cluster_refs_from_another_thread_raises_an_error() -> None:
+async def test_use_of_cluster_refs_from_another_thread_raises_an_error(run: Run) -> None:
     """C1: for an actor of another node, an entity, a singleton and a topic; the nodes stay connected."""
     async with (
         ClusteredActorSystem("shop", "127.0.0.1", 0, "n1") as first,
@@ -229,11 +236,11 @@ async def test_use_of_cluster_refs_from_another_thread_raises_an_error() -> None
             lambda: singleton.tell(1),
             lambda: first.pubsub.publish("numbers", 1),
             *(lambda entity=entity: refs[0].tell(ShardEnvelope(entity, 1)) for entity in "abcd"),
-            lambda: trio.run(remote.send, 1),
-            lambda: trio.run(singleton.send, 1),
-            lambda: trio.run(broadcast.send, 1),
-            lambda: trio.run(first.pubsub.publish_confirmed, "numbers", 1),
-            *(lambda entity=entity: trio.run(refs[0].send, ShardEnvelope(entity, 1)) for entity in "abcd"),
+            lambda: run(remote.send, 1),
+            lambda: run(singleton.send, 1),
+            lambda: run(broadcast.send, 1),
+            lambda: run(first.pubsub.publish_confirmed, "numbers", 1),
+            *(lambda entity=entity: run(refs[0].send, ShardEnvelope(entity, 1)) for entity in "abcd"),
         ]
         for call in calls:
             with pytest.raises(UsageError, match=ERROR_TEXT):
@@ -245,9 +252,9 @@ async def test_use_of_cluster_refs_from_another_thread_raises_an_error() -> None
         assert len(first.members) == 2
 
 
-async def test_use_of_refs_to_a_client_from_another_thread_raises_an_error() -> None:
+async def test_use_of_refs_to_a_client_from_another_thread_raises_an_error(run: Run) -> None:
     """C1: for the reply ref of an ask and for an actor of the client."""
-    sender, receiver = trio.open_memory_channel[ActorRef[int]](2)
+    sender, receiver = anyio.create_memory_object_stream[ActorRef[int]](2)
 
     def collecting(entity_id: str) -> Behavior[ActorRef[int]]:
         return Behaviors.receive(lambda ctx, ref: sender.send_nowait(ref))
@@ -262,11 +269,13 @@ async def test_use_of_refs_to_a_client_from_another_thread_raises_an_error() -> 
                 refs = [await receiver.receive() for _ in range(2)]
             for ref in refs:
                 with pytest.raises(UsageError, match=ERROR_TEXT):
-                    await anyio.to_thread.run_sync(trio.run, ref.send, 1)
+                    await anyio.to_thread.run_sync(run, ref.send, 1)
             refs[1].tell(1)
+    sender.close()
+    receiver.close()
 
 
-async def test_durable_actor_of_another_thread_cannot_send_to_an_entity() -> None:
+async def test_durable_actor_of_another_thread_cannot_send_to_an_entity(run: Run) -> None:
     """Otherwise it would keep the message in its own store, where the entity never looks."""
     texts = list[str]()
 
@@ -284,7 +293,7 @@ async def test_durable_actor_of_another_thread_cannot_send_to_an_entity() -> Non
 
     async with ClusteredActorSystem("shop", "127.0.0.1", 0, "n1") as node:
         node.spawn(Behaviors.sharded(adding_entity, num_shards=4), "adder")
-        await anyio.to_thread.run_sync(trio.run, run_other_system, node.entity_ref("adder", "a"))
+        await anyio.to_thread.run_sync(run, run_other_system, node.entity_ref("adder", "a"))
     assert [ERROR_TEXT in text for text in texts] == [True]
 
 

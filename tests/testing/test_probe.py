@@ -7,13 +7,15 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
+import anyio
 import pytest
-import trio
-import trio.testing
+from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, UsageError
 from casty_trio.errors import SettingsError
-from casty_trio.testing import Simulation, TestProbe, simulate
+from casty_trio.testing import Simulation, TestProbe, simulate, wait_all_tasks_blocked
+
+pytestmark = pytest.mark.anyio
 
 
 @dataclass(frozen=True)
@@ -31,7 +33,7 @@ Change = Added | Removed
 
 def echo(to: ActorRef[str], *, after: float = 0.0) -> Behavior[str]:
     async def receive(ctx: ActorContext[str], text: str) -> Behavior[str]:
-        await trio.sleep(after)
+        await anyio.sleep(after)
         if text == "stop":
             return Behaviors.stopped()
         if text == "fail":
@@ -110,36 +112,34 @@ async def test_error_shows_only_the_end_of_a_long_history() -> None:
         (callable, "what callable acc"),
     ],
 )
-async def test_error_describes_the_missing_message(
-    wanted: object, description: str, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_error_describes_the_missing_message(wanted: object, description: str, autojump_clock: MockClock) -> None:
     async with ActorSystem("test") as system:
         probe = TestProbe(system)
         with pytest.raises(
             AssertionError, match=rf"expected {description}.*, but nothing came within 3 s; before.*: nothing"
         ):
             await probe.expect(wanted)
-        assert trio.current_time() == 3.0
+        assert anyio.current_time() == 3.0
 
 
-async def test_expect_waits_for_a_message_that_comes_in_time(autojump_clock: trio.testing.MockClock) -> None:
+async def test_expect_waits_for_a_message_that_comes_in_time(autojump_clock: MockClock) -> None:
     async with ActorSystem("test") as system:
         probe = TestProbe(system)
         slow = system.spawn(echo(probe.ref, after=60))
         slow.tell("at last")
         await probe.expect("at last", within=60.1)
-        assert trio.current_time() == 60.0
+        assert anyio.current_time() == 60.0
 
 
-async def test_expect_none_fails_if_a_message_arrives(autojump_clock: trio.testing.MockClock) -> None:
+async def test_expect_none_fails_if_a_message_arrives(autojump_clock: MockClock) -> None:
     async with ActorSystem("test") as system:
         probe = TestProbe(system)
         system.spawn(echo(probe.ref, after=1)).tell("late")
         await probe.expect_none()
-        assert trio.current_time() == pytest.approx(0.1)
+        assert anyio.current_time() == pytest.approx(0.1)
         with pytest.raises(AssertionError, match="expected no message, but got 'late'"):
             await probe.expect_none(within=5)
-        assert trio.current_time() == 1.0
+        assert anyio.current_time() == 1.0
         await probe.expect("late")
 
 
@@ -155,7 +155,7 @@ async def test_messages_sent_before_are_found_without_waiting() -> None:
             await probe.expect("again", within=0)
 
 
-async def test_termination_arrives_after_the_messages_of_the_actor(autojump_clock: trio.testing.MockClock) -> None:
+async def test_termination_arrives_after_the_messages_of_the_actor(autojump_clock: MockClock) -> None:
     async with ActorSystem("test") as system:
         probe = TestProbe(system)
         ref = system.spawn(echo(probe.ref))
@@ -168,7 +168,7 @@ async def test_termination_arrives_after_the_messages_of_the_actor(autojump_cloc
         await probe.expect_terminated(ref)  # works again for a stopped actor
 
 
-async def test_expect_terminated_returns_the_failure_of_a_watched_actor(autojump_clock: trio.testing.MockClock) -> None:
+async def test_expect_terminated_returns_the_failure_of_a_watched_actor(autojump_clock: MockClock) -> None:
     async with ActorSystem("test") as system:
         probe = TestProbe(system)
         ref, other = system.spawn(echo(probe.ref)), system.spawn(echo(probe.ref), "other")
@@ -182,7 +182,7 @@ async def test_expect_terminated_returns_the_failure_of_a_watched_actor(autojump
             probe.watch(probe.ref)
 
 
-async def test_within_limits_the_time_of_a_block(autojump_clock: trio.testing.MockClock) -> None:
+async def test_within_limits_the_time_of_a_block(autojump_clock: MockClock) -> None:
     async with ActorSystem("test") as system:
         probe = TestProbe(system)
         ref = system.spawn(echo(probe.ref, after=4))
@@ -199,7 +199,7 @@ async def test_within_limits_the_time_of_a_block(autojump_clock: trio.testing.Mo
         with pytest.raises(AssertionError, match="expected 'three', but nothing came within 1 s"), probe.within(2):
             await probe.expect("three", within=1)
         with pytest.raises(AssertionError, match="expected the block to be done, but"), probe.within(2):
-            await trio.sleep(3)
+            await anyio.sleep(3)
         with pytest.raises(AssertionError, match="within 3 s"):
             await probe.expect("three")
 
@@ -214,7 +214,7 @@ async def test_within_does_not_change_other_exceptions() -> None:
 async def test_expect_can_be_cancelled() -> None:
     async with ActorSystem("test") as system:
         probe = TestProbe(system)
-        with trio.move_on_after(0.01) as scope:
+        with anyio.move_on_after(0.01) as scope:
             await probe.expect("nothing")
         assert scope.cancelled_caught
         probe.ref.tell("something")
@@ -238,8 +238,8 @@ async def test_invalid_time_limits_are_refused_immediately(bad: Any) -> None:
         probe: TestProbe[str] = TestProbe(system)
         other: TestProbe[str] = TestProbe(system)
         probe.ref.tell("kept")
-        await trio.testing.wait_all_tasks_blocked()
-        before = trio.current_time()
+        await wait_all_tasks_blocked()
+        before = anyio.current_time()
         waits: list[Callable[[], Awaitable[object]]] = [
             lambda: probe.expect("kept", within=bad),
             lambda: probe.expect_none(within=bad),
@@ -250,5 +250,5 @@ async def test_invalid_time_limits_are_refused_immediately(bad: Any) -> None:
                 await wait()
         with pytest.raises(SettingsError, match="within must be seconds, 0 or more, not "), probe.within(bad):
             pytest.fail("the block was entered")
-        assert trio.current_time() - before < 0.5
+        assert anyio.current_time() - before < 0.5
         await probe.expect("kept", within=math.inf)
