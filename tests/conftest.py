@@ -32,6 +32,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         function = getattr(getattr(function, "hypothesis", None), "inner_test", function)
         if iscoroutinefunction(function) and item.get_closest_marker("anyio") is None:
             item.add_marker("trio")
+        elif "loop_name" in getattr(item, "fixturenames", ()):
+            item.add_marker(pytest.mark.timeout(method="thread"))  # after a signal, anyio would wait for the test again
 
 
 def pytest_collection_finish() -> None:
