@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from types import UnionType
 from typing import Any, ClassVar, Generic, TypeVar, Union, cast, get_args, get_origin, overload
 
+import anyio
 import trio
 
 from casty_trio.actors.refs import LocalRef
@@ -73,7 +74,7 @@ def listing(values: Sequence[object]) -> str:
 async def _run_actors() -> None:
     """Let each actor handle the messages that it has, so that a probe also finds them with ``within=0``."""
     for _ in range(3):  # a new actor handles messages in the second turn, and the tasks of a turn run in any order
-        await trio.lowlevel.checkpoint()
+        await anyio.lowlevel.checkpoint()
 
 
 M = TypeVar("M")
@@ -178,7 +179,7 @@ class TestProbe(Generic[M]):
         """
         check_seconds("within", within)
         await _run_actors()
-        with trio.move_on_after(within):
+        with anyio.move_on_after(within):
             while not self._waiting:
                 await self._arrival.park()
         if self._waiting:
@@ -214,7 +215,7 @@ class TestProbe(Generic[M]):
         return terminated
 
     @contextmanager
-    def within(self, seconds: float) -> Generator[trio.CancelScope, None, None]:
+    def within(self, seconds: float) -> Generator[anyio.CancelScope, None, None]:
         """Limit the time of a whole block: ``with probe.within(2.0): ...``. The block is cancelled when the time is over.
 
         Parameters:
@@ -228,7 +229,7 @@ class TestProbe(Generic[M]):
         self._wanted = None
         self._blocks += 1
         try:
-            with trio.move_on_after(seconds) as scope:
+            with anyio.move_on_after(seconds) as scope:
                 yield scope
         finally:
             self._blocks -= 1
@@ -246,7 +247,7 @@ class TestProbe(Generic[M]):
     async def _wait(self, condition: Callable[[], bool], wanted: str, seconds: float) -> None:
         self._wanted = wanted
         await _run_actors()
-        with trio.move_on_after(seconds):
+        with anyio.move_on_after(seconds):
             while not condition():
                 await self._arrival.park()
         self._wanted = None
