@@ -1,5 +1,6 @@
 """Common rules of all tests: the event loop of async tests, the Hypothesis profiles, and no skipped tests."""
 
+import faulthandler
 import gc
 import os
 import sys
@@ -34,6 +35,17 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("trio")
         elif "loop_name" in getattr(item, "fixturenames", ()):
             item.add_marker(pytest.mark.timeout(method="thread"))  # after a signal, anyio would wait for the test again
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_exception_interact(node: pytest.Item | pytest.Collector, call: pytest.CallInfo[object]) -> None:
+    """Limit the teardown of a failed test, in which asyncio waits for the remaining tasks. The other timeouts have ended."""
+    if call.when == "call" and "loop_name" in getattr(node, "fixturenames", ()):
+        faulthandler.dump_traceback_later(20, exit=True, file=2)
+
+
+def pytest_runtest_logfinish() -> None:
+    faulthandler.cancel_dump_traceback_later()
 
 
 def pytest_collection_finish() -> None:

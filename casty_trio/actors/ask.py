@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterator
+from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
@@ -267,7 +268,8 @@ class Deadlines(Generic[X]):
     def add(self, entry: X) -> None:
         """Watch an entry's deadline."""
         if self._heap.add(entry.deadline, entry) and self._scope is not None:
-            self._scope.deadline = entry.deadline
+            # A timer of asyncio keeps the context in which it is set, and so it would keep the calling actor alive.
+            Context().run(setattr, self._scope, "deadline", entry.deadline)
 
     async def run(self) -> None:
         """Wait for deadlines until cancelled."""

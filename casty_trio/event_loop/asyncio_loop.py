@@ -22,11 +22,25 @@ Ts = TypeVarTuple("Ts")
 
 
 class ParkedFuture(asyncio.Future[None]):
-    """A future that reports its cancellation at once, as ``wait_task_rescheduled`` of Trio does."""
+    """A future that reports its cancellation at once, as ``wait_task_rescheduled`` of Trio does.
+
+    It schedules its one task itself, before it is done. A usual future is done first, and so it loses the task if the
+    scheduling raises near the recursion limit.
+    """
 
     on_cancel: Callable[[], object] | None = None
+    _waiter: tuple[Callable[[Self], object], Context | None] | None = None
+
+    def add_done_callback(self, callback: Callable[[Self], object], /, *, context: Context | None = None) -> None:
+        self._waiter = callback, context
+
+    def schedule_task(self) -> None:
+        if self._waiter is not None:
+            self.get_loop().call_soon(self._waiter[0], self, context=self._waiter[1])
+            self._waiter = None
 
     def cancel(self, msg: Any = None) -> bool:
+        self.schedule_task()
         is_cancelled = super().cancel(msg)
         if is_cancelled and self.on_cancel is not None:
             self.on_cancel()
@@ -52,6 +66,7 @@ class AsyncioParking(Parking):
         future = self._future
         if future is None:
             return False
+        future.schedule_task()
         future.set_result(None)
         self._future = future.on_cancel = None
         return True

@@ -73,10 +73,10 @@ async def wait_all_tasks_blocked() -> None:
 
 
 class Timer(asyncio.TimerHandle):
-    """A timer of `ClockedLoop`. A cancelled timer releases its callback at once."""
+    """A timer of `ClockedLoop`. A cancelled timer releases its callback and its context at once."""
 
     def __init__(self, when: float, call: Callable[[], object], loop: asyncio.AbstractEventLoop, context: Context) -> None:
-        super().__init__(when, call, (), loop, context)
+        super().__init__(when, call, (), loop, Context())
         self.due: tuple[Callable[[], object], Context] | None = call, context
 
     def cancel(self) -> None:
@@ -116,7 +116,8 @@ class ClockedLoop(asyncio.SelectorEventLoop):
         self, when: float, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.TimerHandle:
         timer = Timer(when, partial(callback, *args), self, copy_context() if context is None else context)
-        heapq.heappush(self._timers, (when, next(self._timer_numbers), timer))
+        if when < math.inf:
+            heapq.heappush(self._timers, (when, next(self._timer_numbers), timer))
         return timer
 
     async def wait_until_idle(self) -> None:

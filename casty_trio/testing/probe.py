@@ -1,7 +1,7 @@
 """`TestProbe`, an actor that records its messages for a test, and the matching of expected values.
 
 Each ``expect_...`` method waits for one message and raises `AssertionError` if it is a different one. It never polls.
-Timeouts follow Trio's clock, so they work with virtual clocks too. Signals are queued apart from messages.
+Timeouts follow the clock of the event loop, so they work with virtual clocks too. Signals are queued apart from messages.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from types import UnionType
 from typing import Any, ClassVar, Generic, TypeVar, Union, cast, get_args, get_origin, overload
 
 import anyio
-import trio
 
 from casty_trio.actors.refs import LocalRef
 from casty_trio.errors import UsageError
+from casty_trio.event_loop import ParkingLot
 from casty_trio.model.behavior import Behaviors
 from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.events import Terminated
@@ -122,7 +122,7 @@ class TestProbe(Generic[M]):
         self._received: list[M] = []
         self._waiting: deque[M] = deque()
         self._terminated: list[Terminated] = []
-        self._arrival = trio.lowlevel.ParkingLot()
+        self._arrival = ParkingLot()
         self._blocks = 0
         self._wanted: str | None = None
         behavior: Behavior[M] = Behaviors.receive(self._on_message, self._on_signal)

@@ -16,7 +16,7 @@ from casty_trio import ActorRef, ActorStopped, ActorSystem, Behavior, Behaviors,
 from casty_trio.errors import SystemClosedError
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, counter, hung, recorder, silent
-from tests.event_loops import running_tasks
+from tests.event_loops import only_on_asyncio, only_on_trio, running_tasks
 from tests.internals import runtime_of
 
 pytestmark = pytest.mark.anyio
@@ -185,8 +185,27 @@ async def test_children_end_before_their_parent(autojump_clock: MockClock) -> No
         assert not any(later.startswith(path + "/") for later in stops[index:])
 
 
+@only_on_asyncio
+async def test_actors_of_a_cancelled_system_run_until_the_body_has_ended(autojump_clock: MockClock) -> None:
+    """L3: on asyncio, they are not inside the cancel scope. Then they are cancelled without a grace period."""
+    with anyio.move_on_after(1):
+        async with ActorSystem() as system:
+            system.spawn(hung()).tell("go")
+            try:
+                await anyio.sleep_forever()
+            finally:
+                with anyio.CancelScope(shield=True):
+                    await anyio.sleep(1)
+                    assert await system.ask(system.spawn(counter()), Get) == 0
+    assert (anyio.current_time(), system.statistics().actors) == (2, 0)
+
+
+@only_on_trio
 async def test_cancelled_system_spawns_no_actors(autojump_clock: MockClock) -> None:
-    """L3: clean-up code of the body gets an error instead of an actor that would never run."""
+    """L3: clean-up code of the body gets an error instead of an actor that would never run.
+
+    Only on Trio does the cancellation reach the actors before the body has ended.
+    """
     with anyio.move_on_after(1):
         async with ActorSystem() as system:
             ref = system.spawn(counter())
@@ -300,7 +319,7 @@ async def test_cancelled_scope_in_the_body_does_not_affect_the_system(autojump_c
         assert total == 1
 
 
-async def test_exception_raised_during_cancellation_leaves_in_its_group(autojump_clock: MockClock) -> None:
+async def test_exception_raised_during_cancellation_leaves_in_its_group(loop_name: str, autojump_clock: MockClock) -> None:
     """L12: the outer scope catches its cancellation, and the exception continues without it."""
     with pytest.raises(ExceptionGroup) as caught, anyio.CancelScope() as outer:  # noqa: PT012 - the block raises when it ends
         async with ActorSystem() as system:
@@ -310,7 +329,7 @@ async def test_exception_raised_during_cancellation_leaves_in_its_group(autojump
                 await anyio.lowlevel.checkpoint()
                 outer.cancel()
                 await anyio.sleep_forever()
-    assert outer.cancelled_caught
+    assert outer.cancelled_caught or loop_name == "asyncio"  # there, the task group of anyio drops the cancellation
     assert caught.group_contains(BodyError)
     assert caught.value.split(BodyError)[1] is None
 

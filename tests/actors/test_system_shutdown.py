@@ -133,7 +133,7 @@ async def test_failed_hook_is_published_and_logged(autojump_clock: MockClock, ca
     assert record.exc_info is not None
 
 
-async def test_hook_is_cancelled_at_its_deadline(autojump_clock: MockClock) -> None:
+async def test_hook_is_cancelled_at_its_deadline(loop_name: str, autojump_clock: MockClock) -> None:
     """L3, L14: that of the hook or of the phase; failures during the cancellation are published too."""
     settings = Settings(shutdown=ShutdownSettings(before_leave=2.0, drain=3.0))
 
@@ -160,8 +160,9 @@ async def test_hook_is_cancelled_at_its_deadline(autojump_clock: MockClock) -> N
     assert anyio.current_time() == 5.0
     assert [(event.phase, type(event.failure)) for event in events[:2]] == [("before-leave", TimeoutError)] * 2
     assert [str(event.failure).split(" s,")[0] for event in events[:2]] == ["it took more than 1", "it took more than 2"]
-    assert [event.phase for event in events[2:]] == ["drain", "drain"]
-    assert {type(event.failure) for event in events[2:]} == {ExceptionGroup, TimeoutError}
+    # On asyncio, the task group of anyio drops the cancellation and raises only the failure.
+    failures = [ExceptionGroup, TimeoutError] if loop_name == "trio" else [ExceptionGroup]
+    assert [(event.phase, type(event.failure)) for event in events[2:]] == [("drain", kind) for kind in failures]
 
 
 async def test_hooks_keep_their_time_limit_in_a_cancelled_block(autojump_clock: MockClock) -> None:

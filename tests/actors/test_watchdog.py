@@ -34,7 +34,7 @@ SETTINGS = ActorSettings(blocked_after=0.2)
 
 
 def watchdog_threads() -> list[str]:
-    return [thread.name for thread in threading.enumerate() if "watchdog" in thread.name]
+    return [thread.name for thread in threading.enumerate() if thread.name.endswith("(watchdog)")]
 
 
 def block_loop(seconds: float) -> None:
@@ -148,7 +148,7 @@ async def test_only_clustered_systems_have_a_watchdog_by_default() -> None:
         assert watchdog_threads() == []
     async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one"), ActorSystem("own", settings=SETTINGS):
         assert sorted(watchdog_threads()) == ["own (watchdog)", "shop (watchdog)"]
-        assert all(thread.daemon for thread in threading.enumerate() if "watchdog" in thread.name)
+        assert all(thread.daemon for thread in threading.enumerate() if thread.name.endswith("(watchdog)"))
     assert watchdog_threads() == []
 
 

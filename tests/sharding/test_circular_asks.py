@@ -244,7 +244,9 @@ def test_search_for_a_circle_visits_each_actor_once(size: int, monkeypatch: pyte
         visits[id(node), path] += 1
         return f"{path} on {id(node)}"
 
-    monkeypatch.setattr(remote_node.CircularAskDetector, "_name", visit)  # each visit adds the name of the actor to the query
+    monkeypatch.setattr(
+        remote_node.CircularAskDetector, "_name", visit
+    )  # each visit adds the name of the actor to the query
 
     async def program(nodes: Cluster) -> None:
         system = nodes.systems["n1"]
