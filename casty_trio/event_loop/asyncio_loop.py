@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import math
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
@@ -93,14 +94,16 @@ class NurseryTask(WrappedCoroutine):
     Attributes:
         context: the context variables with which each step runs. ``Task.get_context`` needs Python 3.12.
         parent: the task that has opened the nursery.
+        depth: the number of nurseries around the task.
     """
 
-    __slots__ = ("_has_started", "context", "parent")
+    __slots__ = ("_has_started", "context", "depth", "parent")
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], parent: asyncio.Task[Any]) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], parent: asyncio.Task[Any], depth: int) -> None:
         super().__init__(coroutine)
         self.context: Context = copy_context()
         self.parent: asyncio.Task[Any] = parent
+        self.depth: int = depth
         self._has_started = False
 
     def send(self, value: object, /) -> Any:
@@ -139,6 +142,33 @@ def task_context() -> Context:
     return context
 
 
+RELAY_DEPTH = 32
+"""Levels of nurseries after which a task passes cancellations on. anyio would exceed the recursion limit in a deep tree."""
+
+
+async def _relay_cancellation(run: Callable[[], Awaitable[object]]) -> None:
+    """Run a function in a shielded scope, which another task cancels when the scopes around it are cancelled."""
+    shielded = anyio.CancelScope(shield=True)
+    failures: list[BaseException] = []
+
+    async def relay() -> None:
+        try:
+            await anyio.sleep_forever()
+        finally:
+            shielded.cancel()
+
+    async with anyio.create_task_group() as group:
+        group.start_soon(relay)
+        try:
+            with shielded:
+                await run()
+        except BaseException as failure:  # noqa: BLE001 - raised below, without the group around it
+            failures.append(failure)
+        group.cancel_scope.cancel()
+    if failures:
+        raise failures.pop()
+
+
 class AsyncioNursery(AbstractAsyncContextManager["AsyncioNursery"]):
     """A `Nursery` around a task group of anyio."""
 
@@ -148,6 +178,8 @@ class AsyncioNursery(AbstractAsyncContextManager["AsyncioNursery"]):
 
     async def __aenter__(self) -> Self:
         self._parent = cast("asyncio.Task[Any]", asyncio.current_task())
+        outer = _nursery_tasks.get(self._parent)
+        self._depth = 1 if outer is None else outer.depth + 1
         await self._group.__aenter__()
         return self
 
@@ -160,7 +192,8 @@ class AsyncioNursery(AbstractAsyncContextManager["AsyncioNursery"]):
             del error, traceback  # the traceback refers to this frame: leave no cycle
 
     def start_soon(self, run: Callable[[*Ts], Awaitable[object]], /, *args: *Ts, name: object = None) -> None:
-        coroutine = NurseryTask(cast("Coroutine[Any, Any, object]", run(*args)), self._parent)
+        work = run(*args) if self._depth % RELAY_DEPTH else _relay_cancellation(partial(run, *args))
+        coroutine = NurseryTask(cast("Coroutine[Any, Any, object]", work), self._parent, self._depth)
         context = task_context() if asyncio.current_task() is None else None
         self._group.create_task(coroutine, name=name or getattr(run, "__qualname__", "task"), context=context)
 
@@ -220,7 +253,7 @@ class AsyncioLoop(EventLoop):
             return known.context
         if sys.version_info >= (3, 12):
             return task.get_context()
-        return None
+        return next((each for each in gc.get_referents(task) if isinstance(each, Context)), None)
 
     def waiting_frames(self, task: asyncio.Task[Any]) -> Iterator[tuple[FrameType, int]]:
         awaited: Any = task.get_coro()

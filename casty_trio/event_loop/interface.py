@@ -134,7 +134,7 @@ class EventLoop(ABC):
 
     @abstractmethod
     def context_of(self, task: NativeTask) -> Context | None:
-        """The context variables of a task. On asyncio with Python 3.11, only tasks of a `Nursery` reveal them."""
+        """The context variables of a task. None if the task does not reveal them."""
 
     @abstractmethod
     def waiting_frames(self, task: NativeTask) -> Iterator[tuple[FrameType, int]]:

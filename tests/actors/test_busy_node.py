@@ -147,4 +147,6 @@ async def test_handler_that_is_cancelled_while_it_waits_for_its_turn_keeps_what_
             sender.send_nowait(number)
         with anyio.fail_after(30):
             await jobs.finished.wait()
+    sender.close()
+    receiver.close()
     assert sorted(received) == list(range(JOBS))

@@ -6,7 +6,6 @@ from typing import Any
 
 import anyio
 import pytest
-import trio
 
 from casty_trio import ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy
 from casty_trio.model.failures import flatten
@@ -120,9 +119,9 @@ async def test_flatten_accepts_exception_groups_of_any_depth() -> None:
     deep: BaseException = first
     for _ in range(50_000):
         deep = BaseExceptionGroup("", [deep])
-    assert flatten(deep, trio.Cancelled) is first
+    assert flatten(deep, anyio.get_cancelled_exc_class()) is first
     many = BaseExceptionGroup("", [cancelled, BaseExceptionGroup("", [first, cancelled]), second])
-    flat = flatten(many, trio.Cancelled)
+    flat = flatten(many, anyio.get_cancelled_exc_class())
     assert isinstance(flat, BaseExceptionGroup)
     assert flat.exceptions == (first, second, cancelled)
     while isinstance(deep, BaseExceptionGroup):  # Python would free the nested groups by recursion

@@ -4,6 +4,7 @@ from typing import Any
 
 import anyio
 import pytest
+from trio.testing import MockClock
 
 from casty_trio import ActorStopped, ActorSystem, Behavior, Behaviors, Mailbox, MailboxFullError
 from casty_trio.errors import SelfAskError
@@ -294,7 +295,7 @@ async def test_actor_does_not_wait_for_room_in_its_own_mailbox(nested: bool) -> 
             await raised.wait()
 
 
-async def test_default_mailbox_has_no_limit() -> None:
+async def test_default_mailbox_has_no_limit(autojump_clock: MockClock) -> None:
     """L4."""
     async with ActorSystem() as system:
         gated = Gated()

@@ -22,7 +22,7 @@ from casty_trio import ActorSystem, UsageError, shutdown_on_signals
 from casty_trio.errors import SettingsError, SystemClosedError
 from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import hung
-from tests.event_loops import run, running_tasks
+from tests.event_loops import only_on_asyncio, only_on_trio, run, running_tasks
 
 pytestmark = pytest.mark.anyio
 
@@ -87,8 +87,21 @@ async def test_second_sigterm_ends_the_process_at_once(loop_name: str) -> None:
 
 
 @pytest.mark.slow
+@only_on_asyncio
+async def test_second_ctrl_c_cancels_the_actors_but_not_the_hooks(loop_name: str) -> None:
+    """L3, L18: ``asyncio.run`` turns it into a cancellation."""
+    async with running_program(1.5, loop_name) as (process, output):
+        process.send_signal(signal.SIGINT)
+        assert [await output.line(), await output.line()] == ["SIGINT", "leaving"]
+        process.send_signal(signal.SIGINT)
+        assert sorted(await output.remaining()) == ["left", "stopped"]
+        assert await process.wait() != 0
+
+
+@pytest.mark.slow
+@only_on_trio
 async def test_second_ctrl_c_interrupts_the_hooks(loop_name: str) -> None:
-    """L3: the actors still stop in order."""
+    """L3: the actors still stop in order. Only Trio raises the `KeyboardInterrupt` in the block."""
     async with running_program(4.5, loop_name) as (process, output):
         process.send_signal(signal.SIGINT)
         assert [await output.line(), await output.line()] == ["SIGINT", "leaving"]
