@@ -3,21 +3,26 @@
 python -m tests.bench --quick                         two rounds, a few minutes at most
 python -m tests.bench --json run.json                 seven rounds
 python -m tests.bench --rows 'tell*' ask --rounds 15  selected rows, fifteen rounds
+python -m tests.bench --rows 'loops*' --minutes 5     Trio, asyncio and uvloop, as many rounds as fit
+python -m tests.bench --baseline /path/to/checkout    also with the package of another checkout, to see a change
 python -m tests.bench --python /path/to/python        with another Python, which has the packages installed
 python -m tests.bench --update-docs run.json          store the run, and write all stored runs into docs/performance.md
 """
 
 import argparse
+import math
 import sys
+import tempfile
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tests.bench.catalog import Program, Row, programs_of, select
+from tests.bench.catalog import Row, programs_of, select, with_baseline
 from tests.bench.report import PAGE, as_text, update_page
 from tests.bench.results import Results, collect, load, save, store_run, stored_runs
-from tests.bench.runner import Runner, limits_folder
+from tests.bench.runner import Runner
 
+PACKAGE = "casty_trio"
 ROUNDS = 7
 QUICK_ROUNDS = 2
 
@@ -27,7 +32,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--quick", action="store_true", help=f"{QUICK_ROUNDS} rounds only")
     parser.add_argument("--rounds", type=int, help=f"number of rounds (default: {ROUNDS})")
     parser.add_argument("--rows", nargs="+", default=[], metavar="PATTERN", help="rows to measure (default: all)")
-    parser.add_argument("--backend", choices=["both", "trio", "asyncio"], default="both", help="event loop of the client")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="time after which the last round should end")
+    parser.add_argument("--baseline", type=Path, metavar="FOLDER", help="another checkout to compare with, on Trio")
     parser.add_argument("--python", default=sys.executable, help="Python that runs the programs (default: this one)")
     parser.add_argument("--casty-python", help="Python of an environment with casty (default: --python)")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write figures, spreads and ratios into this file")
@@ -36,9 +42,13 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     options = parser.parse_args(arguments)
     try:
-        options.rows = select(options.rows, options.backend)
+        options.rows = select(options.rows)
     except ValueError as error:
         parser.error(str(error))
+    if options.baseline is not None:
+        if not (options.baseline / PACKAGE / "__init__.py").exists():
+            parser.error(f"{options.baseline} is no checkout of {PACKAGE}")
+        options.rows = [with_baseline(row) for row in options.rows]
     return options
 
 
@@ -46,27 +56,15 @@ def print_progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-def measure(rows: Sequence[Row], python: str, rounds: int, casty_python: str | None = None) -> Results:
-    """Run the programs of these rows. Programs whose package or folder is missing are left out."""
-    limits = limits_folder()
-    runner = Runner(python, limits, print_progress, casty_python)
+def measure(rows: Sequence[Row], runner: Runner, rounds: int, seconds: float) -> Results:
+    """Run the programs of these rows. Programs whose package is missing are left out."""
     machine = runner.machine()
-
-    def is_available(program: Program) -> bool:
-        match program.source:
-            case "casty_trio":
-                return True
-            case "limit":
-                return limits is not None
-            case peer:
-                return machine["packages"][peer] is not None
-
-    measured = runner.rounds(list(filter(is_available, programs_of(rows))), rounds)
+    missing = {name for name, version in machine["packages"].items() if version is None}
+    measured = runner.rounds([program for program in programs_of(rows) if program.source not in missing], rounds, seconds)
     return Results(
         when=datetime.now(UTC).isoformat(timespec="seconds"),
         machine=machine,
-        rounds=rounds,
-        has_limits=limits is not None,
+        rounds=measured.rounds,
         rows=[collect(row, measured) for row in rows],
     )
 
@@ -83,7 +81,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         publish([load(path) for path in options.update_docs])
         return 0
     rounds = options.rounds or (QUICK_ROUNDS if options.quick else ROUNDS)
-    results = measure(options.rows, options.python, rounds, options.casty_python)
+    with tempfile.TemporaryDirectory() as baseline:
+        if options.baseline is not None:  # only its package, because the programs have to be the same
+            Path(baseline, PACKAGE).symlink_to(options.baseline.resolve() / PACKAGE)
+        runner = Runner(options.python, Path(baseline), print_progress, options.casty_python)
+        results = measure(options.rows, runner, rounds, 60 * options.minutes)
     print(as_text(results))
     if options.json:
         save(results, options.json)

@@ -1,9 +1,9 @@
 """The measured programs, in the order of their turns, and the rows of the tables."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatch
-from typing import Literal
+from typing import Literal, get_args
 
 from tests.bench.programs.measuring import BRANCHES, CLUSTERS, CROWD, IDLE_NODES, LEAVES, MANY_ENTITIES, NODES
 
@@ -11,6 +11,8 @@ __all__ = [
     "CLUSTER_ROWS",
     "CROWD_ROWS",
     "DURABLE_ROWS",
+    "LOOPS",
+    "LOOP_ROWS",
     "PROGRAMS",
     "ROWS",
     "SOURCES",
@@ -20,16 +22,20 @@ __all__ = [
     "Source",
     "programs_of",
     "select",
+    "with_baseline",
 ]
 
-Source = Literal["casty_trio", "limit", "pykka", "xoscar", "casty"]
+Source = Literal["casty_trio", "baseline", "asyncio", "uvloop", "limit", "pykka", "xoscar", "casty"]
+"""``casty_trio`` runs on Trio, and so does ``baseline``, which is another checkout. `LOOPS` run on those event loops."""
+
 Unit = Literal["/s", "KiB", "s", "ms", "B/s"]
-SOURCES: tuple[Source, ...] = ("casty_trio", "limit", "pykka", "xoscar", "casty")
+SOURCES: tuple[Source, ...] = get_args(Source)
+LOOPS: tuple[Source, ...] = ("asyncio", "uvloop")
 
 
 @dataclass(frozen=True)
 class Program:
-    """A program to run. ``module`` is a module in `tests.bench.programs`, or a file in the folder of the limits."""
+    """A program to run. ``module`` is a module in `tests.bench.programs`."""
 
     source: Source
     module: str
@@ -81,20 +87,21 @@ OURS_ENTITIES = Program("casty_trio", "entities")
 OURS_POPULATION = Program("casty_trio", "population")
 OURS_REMOTE = Program("casty_trio", "remote", ("plain",))
 OURS_REMOTE_TLS = Program("casty_trio", "remote", ("tls",))
+OURS_CONTROL = Program("casty_trio", "control_frames", ("plain",))
+OURS_CONTROL_TLS = Program("casty_trio", "control_frames", ("tls",))
 OURS_FORMING = tuple(Program("casty_trio", "cluster", ("form", str(count))) for count in CLUSTERS)
 OURS_IDLE = Program("casty_trio", "cluster", ("idle",))
 OURS_CROWD = Program("casty_trio", "crowd")
-OURS_IMPORTS = Program("casty_trio", "importing")
 OURS_DURABLE = Program("casty_trio", "durable", ("sqlite",))
 OURS_DURABLE_POSTGRES = Program("casty_trio", "durable", ("postgres",))
 OURS_DURABLE_CLIENT = Program("casty_trio", "durable", ("sqlite", "client"))
 OURS_DURABLE_POSTGRES_CLIENT = Program("casty_trio", "durable", ("postgres", "client"))
 OURS_DURABLE_READS = Program("casty_trio", "durable_reads")
-LIMIT_MESSAGES = Program("limit", "local.py", ("messages",))
-LIMIT_ACTORS = Program("limit", "local.py", ("actors",))
-LIMIT_STOPPABLE = Program("limit", "local.py", ("stoppable",))
-LIMIT_REMOTE = Program("limit", "remote.py")
-LIMIT_DURABLE = Program("limit", "durable.py")
+LIMIT_MESSAGES = Program("limit", "limit_local", ("messages",))
+LIMIT_ACTORS = Program("limit", "limit_local", ("actors",))
+LIMIT_STOPPABLE = Program("limit", "limit_local", ("stoppable",))
+LIMIT_REMOTE = Program("limit", "limit_remote")
+LIMIT_DURABLE = Program("limit", "limit_durable")
 PYKKA_MESSAGES = Program("pykka", "pykka_local", ("messages",))
 PYKKA_CALLERS = Program("pykka", "pykka_local", ("callers",))
 XOSCAR_LOCAL = Program("xoscar", "xoscar_actors", ("local",))
@@ -126,9 +133,10 @@ PROGRAMS = (
     OURS_CLIENT_NODES,
     OURS_REMOTE_TLS,
     XOSCAR_REMOTE,
+    OURS_CONTROL,
+    OURS_CONTROL_TLS,
     OURS_ENTITIES,
     OURS_POPULATION,
-    OURS_IMPORTS,
     *OURS_FORMING,
     OURS_IDLE,
     OURS_CROWD,
@@ -159,7 +167,7 @@ ENTITY_GOAL = 0.67
 def row(name: str, title: str, goal: float | None, **figures: tuple[Program, str]) -> Row:
     """Create a row. The keywords are sources, each with a program and the key of the figure in its output."""
     [(_, key), *_] = figures.values()
-    endings: dict[str, Unit] = {"per_s": "/s", "kib_per_actor": "KiB", "kib_per_actor_stoppable": "KiB", "_ms": "ms"}
+    endings: dict[str, Unit] = {"per_s": "/s", "kib_per_actor": "KiB", "_ms": "ms"}
     endings |= {"kib_per_client": "KiB", "_bytes": "B/s", "_s": "s"}
     unit = next(unit for ending, unit in endings.items() if key.endswith(ending))
     return Row(name, title, unit, goal, {source: Figure(*figures[source]) for source in SOURCES if source in figures})
@@ -198,13 +206,7 @@ def entity_row(name: str, title: str, key: str) -> Row:
     return row(name, f"{title}; the limit is a plain actor", ENTITY_GOAL, casty_trio=(OURS_ENTITIES, key), limit=plain)
 
 
-def import_row(name: str, title: str, goal: float | None, key: str) -> Row:
-    """An import in a new process. The limit is the import of trio, anyio, msgspec and cattrs."""
-    libraries = (OURS_IMPORTS, "libraries_ms")
-    return row(name, f"{title}; the limit is its libraries", goal, casty_trio=(OURS_IMPORTS, key), limit=libraries)
-
-
-def remote_rows(ours: Program, suffix: str, over: str, goals: Sequence[float | None]) -> list[Row]:
+def remote_rows(ours: Program, control: Program, suffix: str, over: str, goals: Sequence[float | None]) -> list[Row]:
     kinds = [("ask", ASK, "ask, one caller"), ("ask_64", ASK_64, "ask, 64 callers"), ("tell", TELL, "tell")]
     return [
         row(
@@ -216,7 +218,7 @@ def remote_rows(ours: Program, suffix: str, over: str, goals: Sequence[float | N
             xoscar=(XOSCAR_REMOTE, key),
         )
         for (kind, key, title), goal in zip(kinds, goals, strict=True)
-    ] + [row(f"control{suffix}", f"control frame under bulk load, over {over}: p99", None, casty_trio=(ours, CONTROL))]
+    ] + [row(f"control{suffix}", f"control frame under bulk load, over {over}: p99", None, casty_trio=(control, CONTROL))]
 
 
 CLUSTER_ROWS = (
@@ -292,7 +294,7 @@ DURABLE_ROWS = (
         "one caller, SQLite",
         None,
         casty_trio=(OURS_DURABLE, ASK),
-        limit=(LIMIT_DURABLE, "commits_per_s"),
+        limit=(LIMIT_DURABLE, ASK),
         casty=(CASTY_DURABLE, ASK),
     ),
     row(
@@ -307,7 +309,7 @@ DURABLE_ROWS = (
         "64 callers on 64 entities, SQLite",
         None,
         casty_trio=(OURS_DURABLE, ASK_64),
-        limit=(LIMIT_DURABLE, "rows_per_s_64"),
+        limit=(LIMIT_DURABLE, ASK_64),
         casty=(CASTY_DURABLE, ASK_64),
     ),
     row(
@@ -344,6 +346,42 @@ DURABLE_ROWS = (
 )
 """Asks whose replies wait until the state of a durable entity is stored, and asks that only read it."""
 
+
+def loop_row(name: str, title: str, ours: Program, key: str, limit: Program | None = None) -> Row:
+    """The same program on each event loop, in all of its processes."""
+    figures: dict[str, tuple[Program, str]] = {"casty_trio": (ours, key)}
+    for loop in LOOPS:
+        arguments = tuple(loop if argument == "trio" else argument for argument in ours.arguments)
+        figures[loop] = Program(loop, ours.module, arguments), key
+    if limit is not None:
+        figures["limit"] = limit, key
+    return row(f"loops_{name}", title, None, **figures)
+
+
+LOOP_ROWS = (
+    loop_row("tell", "local tell, plain handler", OURS_MESSAGES, TELL, LIMIT_MESSAGES),
+    loop_row("tell_async", "local tell, async handler", OURS_MESSAGES_ASYNC, TELL, LIMIT_MESSAGES),
+    loop_row("ask", "local ask, plain handler", OURS_MESSAGES, ASK, LIMIT_MESSAGES),
+    loop_row("ask_async", "local ask, async handler", OURS_MESSAGES_ASYNC, ASK, LIMIT_MESSAGES),
+    loop_row("ask_64", "local ask, 64 callers", OURS_CALLERS, ASK_64),
+    loop_row("spawn", SPAWN, OURS_ACTORS, SPAWNED, LIMIT_ACTORS),
+    *(
+        loop_row(f"{place}_{name}", f"{title}, from a {place} over TCP", ours, key, LIMIT_REMOTE)
+        for place, ours in (("node", OURS_REMOTE), ("client", OURS_CLIENT))
+        for name, title, key in (
+            ("ask", "ask, one caller", ASK),
+            ("ask_64", "ask, 64 callers", ASK_64),
+            ("tell", "tell", TELL),
+        )
+    ),
+    *(
+        loop_row(f"commit_{place}_{name}", f"ask with a commit, {title}, {where}", ours, key, LIMIT_DURABLE)
+        for place, where, ours in (("node", "on the node", OURS_DURABLE), ("client", "from a client", OURS_DURABLE_CLIENT))
+        for name, title, key in (("ask", "one caller", ASK), ("ask_64", "64 callers", ASK_64))
+    ),
+)
+"""Messages on Trio, asyncio and uvloop. The commits are those of SQLite."""
+
 ROWS = (
     tell_row("tell", "plain handler", 0.50, OURS_MESSAGES),
     tell_row("tell_async", "async handler", 0.45, OURS_MESSAGES_ASYNC),
@@ -371,7 +409,7 @@ ROWS = (
         f"{SPAWN}, async handler",
         0.80,
         casty_trio=(OURS_ACTORS_ASYNC, SPAWNED),
-        limit=(LIMIT_STOPPABLE, "spawn_stoppable_per_s"),
+        limit=(LIMIT_STOPPABLE, SPAWNED),
     ),
     row("memory", f"{MEMORY}, plain handler", 1.25, casty_trio=(OURS_ACTORS, KIB), limit=(LIMIT_ACTORS, KIB)),
     row(
@@ -379,13 +417,13 @@ ROWS = (
         f"{MEMORY}, async handler",
         1.10,
         casty_trio=(OURS_ACTORS_ASYNC, KIB),
-        limit=(LIMIT_STOPPABLE, "kib_per_actor_stoppable"),
+        limit=(LIMIT_STOPPABLE, KIB),
     ),
     row("tree_start", f"{TREE}: until all have started", None, casty_trio=(OURS_TREE, "tree_start_s")),
     row("tree_stop", f"{TREE}: until all have ended", None, casty_trio=(OURS_TREE, "tree_stop_s")),
     row("tree_memory", f"{TREE}: memory per actor", None, casty_trio=(OURS_TREE, "tree_kib_per_actor")),
-    *remote_rows(OURS_REMOTE, "", "TCP", (0.80, 0.65, 0.50)),
-    *remote_rows(OURS_REMOTE_TLS, "_tls", "TLS", (None, None, None)),
+    *remote_rows(OURS_REMOTE, OURS_CONTROL, "", "TCP", (0.80, 0.65, 0.50)),
+    *remote_rows(OURS_REMOTE_TLS, OURS_CONTROL_TLS, "_tls", "TLS", (None, None, None)),
     *client_rows(OURS_CLIENT, "", "Trio"),
     *client_rows(OURS_CLIENT_ASYNCIO, "_asyncio", "asyncio"),
     *client_rows(OURS_CLIENT_NODES, f"_{NODES}_nodes", f"Trio, {NODES} nodes", (None, None, None)),
@@ -393,16 +431,15 @@ ROWS = (
     entity_row("entity_tell_envelope", "tell to an entity of this node, in an envelope", "envelope_tell_per_s"),
     row("entity_start", f"{POPULATION}: first messages", None, casty_trio=(OURS_POPULATION, "entities_per_s")),
     row("entity_memory", f"{POPULATION}: memory of each", None, casty_trio=(OURS_POPULATION, "entity_kib_per_actor")),
-    import_row("import", "import of the package", 1.5, "package_ms"),
-    import_row("import_client", "import of the package with the client", None, "client_ms"),
+    *LOOP_ROWS,
     *CLUSTER_ROWS,
     *CROWD_ROWS,
     *DURABLE_ROWS,
 )
 
 
-def select(patterns: Sequence[str], backend: str = "both") -> list[Row]:
-    """The rows whose names match one of the patterns, without the clients on other backends. No patterns select all rows.
+def select(patterns: Sequence[str]) -> list[Row]:
+    """The rows whose names match one of the patterns. No patterns select all rows.
 
     Raises:
         ValueError: a pattern matches no row.
@@ -414,16 +451,20 @@ def select(patterns: Sequence[str], backend: str = "both") -> list[Row]:
     for pattern in patterns:
         if not any(fnmatch(row.name, pattern) for row in ROWS):
             raise ValueError(f"no row is called {pattern!r}; there are {', '.join(row.name for row in ROWS)}")
-    others = {"trio": (OURS_CLIENT_ASYNCIO,), "asyncio": (OURS_CLIENT, OURS_CLIENT_NODES)}.get(backend, ())
-    return [
-        row
-        for row in ROWS
-        if row.figures["casty_trio"].program not in others
-        and (not patterns or any(fnmatch(row.name, pattern) for pattern in patterns))
-    ]
+    return [row for row in ROWS if not patterns or any(fnmatch(row.name, pattern) for pattern in patterns)]
+
+
+def with_baseline(row: Row) -> Row:
+    """The row with one more figure: that of the same program, with the package of another checkout."""
+    ours = row.figures["casty_trio"]
+    return replace(row, figures={**row.figures, "baseline": Figure(replace(ours.program, source="baseline"), ours.key)})
 
 
 def programs_of(rows: Iterable[Row]) -> list[Program]:
-    """The programs that these rows need, in the order of their turns."""
-    needed = {figure.program for row in rows for figure in row.figures.values()}
-    return [program for program in PROGRAMS if program in needed]
+    """The programs that these rows need, in the order of their turns. The variants of a program follow it."""
+    turns: dict[Program, tuple[int, int]] = {}
+    for each in rows:
+        for source, figure in each.figures.items():
+            original = figure.program if figure.program in PROGRAMS else each.figures["casty_trio"].program
+            turns.setdefault(figure.program, (PROGRAMS.index(original), SOURCES.index(source)))
+    return sorted(turns, key=turns.__getitem__)

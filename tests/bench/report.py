@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from itertools import chain
 from pathlib import Path
 
-from tests.bench.catalog import Source
+from tests.bench.catalog import LOOPS, Source
 from tests.bench.results import Part, Results, RowResult
 from tests.bench.runner import ROOT
-from tests.bench.summary import Spread
+from tests.bench.summary import Ratio, Spread
 from tests.doc_tables import write_between
 
 __all__ = [
@@ -35,11 +35,17 @@ CROWD_BEGIN = "<!-- figures of many clients: written by python -m tests.bench --
 CROWD_END = "<!-- end of figures of many clients -->"
 DURABLE_BEGIN = "<!-- figures of durable actors: written by python -m tests.bench --update-docs, not by hand -->"
 DURABLE_END = "<!-- end of figures of durable actors -->"
-HEADINGS = ("", "casty_trio", "limit", "of the limit", "promised", "to pykka", "to xoscar", "to casty")
+LOOPS_BEGIN = "<!-- figures of event loops: written by python -m tests.bench --update-docs, not by hand -->"
+LOOPS_END = "<!-- end of figures of event loops -->"
+HEADINGS = (
+    *("", "casty_trio", "limit", "of the limit", "promised", "to pykka", "to xoscar", "to casty"),
+    *("asyncio", "of Trio", "uvloop", "of Trio", "baseline", "of the baseline"),
+)
 NOTHING = "-"
 
 COLUMNS: dict[Part, tuple[int, ...]] = {
     "python": (0, 1, 2, 3, 4, 5, 6),
+    "loops": (0, 1, 3, 8, 9, 10, 11),
     "cluster": (0, 1),
     "crowd": (0, 1),
     "durable": (0, 1, 2, 3, 7),
@@ -48,6 +54,7 @@ COLUMNS: dict[Part, tuple[int, ...]] = {
 
 COMMENTS: dict[Part, tuple[str, str]] = {
     "python": (BEGIN, END),
+    "loops": (LOOPS_BEGIN, LOOPS_END),
     "cluster": (CLUSTER_BEGIN, CLUSTER_END),
     "crowd": (CROWD_BEGIN, CROWD_END),
     "durable": (DURABLE_BEGIN, DURABLE_END),
@@ -75,8 +82,7 @@ def with_spread(spread: Spread | None, unit: str) -> str:
     return f"{figure(spread.median, unit)}{unit if unit == '/s' else ' ' + unit} ({low}..{high})"
 
 
-def of_limit(row: RowResult) -> str:
-    ratio = row.ratio("limit")
+def with_rounds(ratio: Ratio | None) -> str:
     if ratio is None:
         return NOTHING
     return f"{ratio.of_medians:.2f} ({ratio.paired.low:.2f}..{ratio.paired.median:.2f}..{ratio.paired.high:.2f})"
@@ -98,11 +104,14 @@ def cells(row: RowResult) -> tuple[str, ...]:
         row.title,
         with_spread(row.spread("casty_trio"), row.unit),
         with_spread(row.spread("limit"), row.unit),
-        of_limit(row),
+        with_rounds(row.ratio("limit")),
         promised(row),
         to_peer(row, "pykka"),
         to_peer(row, "xoscar"),
         to_peer(row, "casty"),
+        *(cell for loop in LOOPS for cell in (with_spread(row.spread(loop), row.unit), with_rounds(row.of_trio(loop)))),
+        with_spread(row.spread("baseline"), row.unit),
+        with_rounds(row.ratio("baseline")),
     )
 
 
@@ -119,10 +128,8 @@ def describe_run(results: Results) -> str:
 
 def remarks(results: Results) -> list[str]:
     """Missing figures with their reasons, and rows that miss their promised ratio."""
-    lines = [] if results.has_limits else ["The limits are not there (see CASTY_LIMITS): no ratios to them."]
-    lines += [
-        f"{peer} is not installed." for peer in ("pykka", "xoscar", "casty") if not results.machine["packages"].get(peer)
-    ]
+    packages = results.machine["packages"]
+    lines = [f"{name} is not installed." for name in ("uvloop", "pykka", "xoscar", "casty") if not packages.get(name)]
     failed = chain.from_iterable(
         ((source, reason, row.name) for source, reason in row.failures.items()) for row in results.rows
     )
@@ -132,8 +139,9 @@ def remarks(results: Results) -> list[str]:
 
 
 def as_text(results: Results) -> str:
-    """A table of the run as text, with remarks below it."""
-    table = [HEADINGS, *map(cells, results.rows)]
+    """A table of the run as text, without empty columns, and with remarks below it."""
+    columns = zip(HEADINGS, *map(cells, results.rows), strict=True)
+    table = list(zip(*(column for column in columns if set(column[1:]) != {NOTHING}), strict=True))
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     lines = ["  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() for line in table]
     return "\n".join([describe_run(results), "", *lines, "", *remarks(results)]).rstrip()

@@ -4,9 +4,9 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
-from tests.bench.catalog import CLUSTER_ROWS, CROWD_ROWS, DURABLE_ROWS, Row, Source
+from tests.bench.catalog import CLUSTER_ROWS, CROWD_ROWS, DURABLE_ROWS, LOOP_ROWS, Row, Source
 from tests.bench.runner import Measured
 from tests.bench.summary import Ratio, Spread, ratio, spread
 
@@ -15,8 +15,8 @@ __all__ = ["RUNS", "Part", "Results", "RowResult", "collect", "load", "save", "s
 RUNS = Path(__file__).parent / "runs"
 """The runs in docs/performance.md: a file for each part of the page and Python version."""
 
-Part = Literal["python", "cluster", "crowd", "durable"]
-"""A part of docs/performance.md: comparisons for each Python version, a cluster, many clients, and durable actors."""
+Part = Literal["python", "loops", "cluster", "crowd", "durable"]
+"""A part of docs/performance.md: comparisons for each Python, event loops, a cluster, many clients, durable actors."""
 
 
 @dataclass(frozen=True)
@@ -40,6 +40,11 @@ class RowResult:
         ours, base = self.series.get("casty_trio"), self.series.get(source)
         return ratio(ours, base) if ours and base else None
 
+    def of_trio(self, loop: Source) -> Ratio | None:
+        """The ratio of another event loop to Trio, or None if one of them was not measured."""
+        other, ours = self.series.get(loop), self.series.get("casty_trio")
+        return ratio(other, ours) if other and ours else None
+
     @property
     def reached(self) -> bool | None:
         """Whether the ratio to the limit is as promised, or None if there is no goal or no ratio."""
@@ -56,7 +61,6 @@ class Results:
     when: str
     machine: Mapping[str, Any]
     rounds: int
-    has_limits: bool
     rows: Sequence[RowResult]
 
 
@@ -100,9 +104,10 @@ def stored_runs(part: Part = "python") -> list[Results]:
 def store_run(run: Results) -> list[Part]:
     """Store a run in place of the one with the same Python version. Returns the parts of the page that it contains."""
     parts: dict[str, Part] = dict.fromkeys((row.name for row in CLUSTER_ROWS), "cluster")
+    parts.update(dict.fromkeys((row.name for row in LOOP_ROWS), "loops"))
     parts.update(dict.fromkeys((row.name for row in CROWD_ROWS), "crowd"))
     parts.update(dict.fromkeys((row.name for row in DURABLE_ROWS), "durable"))
-    rows: dict[Part, list[RowResult]] = {"python": [], "cluster": [], "crowd": [], "durable": []}
+    rows: dict[Part, list[RowResult]] = {part: [] for part in get_args(Part)}
     for row in run.rows:
         rows[parts.get(row.name, "python")].append(row)
     version = ".".join(run.machine["python"].split(".")[:2])

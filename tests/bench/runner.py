@@ -4,27 +4,24 @@ A program that fails is left out of the following rounds, and its rows report th
 """
 
 import json
+import math
 import os
 import signal
 import subprocess
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.bench.catalog import Program
+from tests.bench.catalog import LOOPS, Program
+from tests.bench.programs.measuring import LOOP_VARIABLE
 
-__all__ = ["ROOT", "Measured", "ProgramError", "Runner", "limits_folder"]
+__all__ = ["ROOT", "Measured", "ProgramError", "Runner"]
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT = 180.0
 """Seconds for one program. The longest one takes twenty on a busy machine."""
-
-
-def limits_folder() -> Path | None:
-    """The folder with the limits: `CASTY_LIMITS`, or one next to the checkout. None if it does not exist."""
-    folder = Path(os.environ.get("CASTY_LIMITS") or ROOT.parent / "shared" / "limits")
-    return folder.resolve() if (folder / "local.py").exists() and (folder / "remote.py").exists() else None
 
 
 class ProgramError(Exception):
@@ -37,6 +34,7 @@ class Measured:
 
     figures: dict[Program, list[dict[str, float]]] = field(default_factory=dict)
     failures: dict[Program, str] = field(default_factory=dict)
+    rounds: int = 0
 
     def series(self, program: Program, key: str) -> list[float]:
         """The same figure of all rounds. Empty if the program has failed or does not print it."""
@@ -50,17 +48,17 @@ class Runner:
 
     Parameters:
         python: the Python interpreter for the programs.
-        limits: the folder with the limits.
+        baseline: a folder that contains only the package of another checkout, for the programs of that source.
         report_progress: called with a line of text for each program and failure.
         casty_python: the Python interpreter for the programs on casty, if it is another one.
     """
 
     def __init__(
-        self, python: str, limits: Path | None, report_progress: Callable[[str], None], casty_python: str | None = None
+        self, python: str, baseline: Path, report_progress: Callable[[str], None], casty_python: str | None = None
     ) -> None:
         self._python = python
         self._casty_python = casty_python or python
-        self._limits = limits
+        self._baseline = baseline
         self._report_progress = report_progress
 
     def machine(self) -> dict[str, Any]:
@@ -71,31 +69,36 @@ class Runner:
             machine["packages"]["casty"] = other["packages"]["casty"]
         return machine
 
-    def rounds(self, programs: Sequence[Program], count: int) -> Measured:
-        """Run all programs in turns, ``count`` times each."""
-        measured = Measured(figures={program: [] for program in programs})
+    def rounds(self, programs: Sequence[Program], count: int, seconds: float = math.inf) -> Measured:
+        """Run all programs in turns, ``count`` times each. No further round begins that would end after ``seconds``."""
+        measured, start = Measured(figures={program: [] for program in programs}), time.monotonic()
         for number in range(1, count + 1):
             for program in programs:
                 if program not in measured.failures:
                     self._report_progress(f"round {number} of {count}: {program.name}")
                     self._run_once(program, measured)
+            measured.rounds = number
+            if (time.monotonic() - start) / number * (number + 1) > seconds:
+                break
         return measured
 
     def _run_once(self, program: Program, measured: Measured) -> None:
         try:
             python = self._casty_python if program.source == "casty" else self._python
-            measured.figures[program].append(self._run(self._command(program), python))
+            command = ["-m", f"tests.bench.programs.{program.module}", *program.arguments]
+            measured.figures[program].append(self._run(command, python, self._variables(program)))
         except ProgramError as error:
             measured.failures[program] = str(error)
             self._report_progress(f"  failed: {error}")
 
-    def _command(self, program: Program) -> list[str]:
-        if program.source != "limit":
-            return ["-m", f"tests.bench.programs.{program.module}", *program.arguments]
-        assert self._limits is not None  # without the folder, its programs are not selected
-        return [str(self._limits / program.module), *program.arguments]
+    def _variables(self, program: Program) -> dict[str, str]:
+        """The environment variables that select the event loop and the package of a program."""
+        variables = {LOOP_VARIABLE: program.source if program.source in LOOPS else "trio"}
+        if program.source == "baseline":  # with a safe path, the working directory does not come first
+            variables |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{self._baseline}{os.pathsep}{ROOT}"}
+        return variables
 
-    def _run(self, command: list[str], python: str) -> dict[str, Any]:
+    def _run(self, command: list[str], python: str, variables: Mapping[str, str] | None = None) -> dict[str, Any]:
         # A new session, so that the kill below also ends the processes that the program has started.
         with subprocess.Popen(
             [python, *command],
@@ -105,7 +108,7 @@ class Runner:
             stderr=subprocess.PIPE,
             text=True,
             start_new_session=True,
-            env={**os.environ, "BENCH_PYTHON": self._python},
+            env={**os.environ, "BENCH_PYTHON": self._python, **(variables or {})},
         ) as process:
             try:
                 output, errors = process.communicate(timeout=TIMEOUT)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.bench import results as results_module
-from tests.bench.catalog import PROGRAMS, ROWS, Source, programs_of, select
+from tests.bench.catalog import LOOPS, PROGRAMS, ROWS, Source, programs_of, select, with_baseline
 from tests.bench.report import (
     BEGIN,
     CLUSTER_BEGIN,
@@ -46,7 +46,7 @@ def results() -> Results:
         RowResult("client_ask", "client ask", "/s", 0.75, {}, {"casty_trio": "ended with 1: no cluster"}),
         RowResult("memory", "memory", "KiB", 1.25, {"casty_trio": [6.0], "limit": [5.0]}, {}),
     ]
-    return Results("2025-01-02T03:04:05+00:00", MACHINE, 3, True, rows)
+    return Results("2025-01-02T03:04:05+00:00", MACHINE, 3, rows)
 
 
 def test_spread_has_median_least_and_greatest_figure() -> None:
@@ -68,19 +68,34 @@ def test_goal_is_a_minimum_for_rates_and_a_maximum_for_memory(results: Results) 
     assert dataclasses.replace(memory, goal=1.19).reached is False
 
 
-def test_patterns_and_backend_select_rows() -> None:
+def test_patterns_select_rows() -> None:
     assert [row.name for row in select(["tell*", "ask"])] == ["tell", "tell_async", "tell_annotated", "ask"]
-    assert [row.name for row in select(["client_tell*"], "trio")] == ["client_tell", "client_tell_3_nodes"]
-    assert [row.name for row in select(["client_tell*"], "asyncio")] == ["client_tell_asyncio"]
     assert select([]) == list(ROWS)
     with pytest.raises(ValueError, match="no row is called 'nonsense'"):
         select(["nonsense"])
 
 
 def test_every_program_belongs_to_a_row() -> None:
-    assert programs_of(ROWS) == list(PROGRAMS)
+    assert [program for program in programs_of(ROWS) if program.source not in LOOPS] == list(PROGRAMS)
     assert len({row.name for row in ROWS}) == len(ROWS)
     assert all("casty_trio" in row.figures for row in ROWS)
+
+
+def test_variants_of_a_program_run_right_after_it() -> None:
+    rows = [with_baseline(row) for row in select(["loops_client_ask"])]
+    assert [program.name for program in programs_of(rows)] == [
+        "casty_trio client trio",
+        "baseline client trio",
+        "asyncio client asyncio",
+        "uvloop client uvloop",
+        "limit limit_remote",
+    ]
+
+
+def test_table_of_event_loops_has_the_ratios_to_trio(results: Results) -> None:
+    row = RowResult("loops_ask", "ask", "/s", None, {"casty_trio": [2_000.0], "asyncio": [1_500.0]}, {})
+    table = as_markdown(dataclasses.replace(results, rows=[row]), "loops")
+    assert table.endswith("| 1.50 k/s (1.50..1.50) | 0.75 (0.75..0.75..0.75) | - | - |")
 
 
 def test_failed_program_has_a_reason_and_no_figures() -> None:
@@ -156,7 +171,7 @@ def test_rows_of_many_clients_have_their_own_file_and_table(
 def test_page_contains_the_tables_of_the_stored_runs() -> None:
     assert stored_runs()
     assert between(stored_runs()) in PAGE.read_text(encoding="utf-8")
-    parts: tuple[Part, ...] = ("cluster", "crowd", "durable")
+    parts: tuple[Part, ...] = ("loops", "cluster", "crowd", "durable")
     for part in parts:
         for run in stored_runs(part):
             assert as_markdown(run, part) in PAGE.read_text(encoding="utf-8")

@@ -1,6 +1,8 @@
-"""A client that asks and tells sharded counters in other processes. It does the same work as `limits/remote.py`.
+"""A client that asks and tells sharded counters in other processes. It does the same work as `limit_remote`.
 
-python -m tests.bench.programs.client {trio,asyncio} [NODES]
+python -m tests.bench.programs.client {trio,asyncio,uvloop} [NODES]
+
+The argument is the event loop of the client alone.
 """
 
 from __future__ import annotations
@@ -8,11 +10,9 @@ from __future__ import annotations
 import sys
 from contextlib import ExitStack
 
-import anyio
-
 from casty_trio import ActorRef, ClusterClient, ShardEnvelope
 from tests.bench.programs.counting import NUM_SHARDS, SHARD_TYPE, SYSTEM, Add, Get, Message
-from tests.bench.programs.measuring import Result, print_result
+from tests.bench.programs.measuring import Result, print_result, run
 from tests.bench.programs.remote_calls import concurrent, sequential, tells, warm_up
 from tests.bench.programs.serving import server
 
@@ -40,4 +40,4 @@ if __name__ == "__main__":
         first = nodes.enter_context(server("-m", NODE))
         for number in range(2, int(sys.argv[2]) + 1 if len(sys.argv) > 2 else 2):
             nodes.enter_context(server("-m", NODE, str(number), first))
-        anyio.run(measure, int(first), backend=sys.argv[1])
+        run(measure, int(first), loop=sys.argv[1])

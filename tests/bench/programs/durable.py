@@ -12,7 +12,7 @@ from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import trio
+import anyio
 
 from casty_trio import (
     ActorContext,
@@ -30,10 +30,10 @@ from tests.bench.programs.measuring import (
     Result,
     check,
     print_result,
+    run,
     timed,
 )
 from tests.bench.programs.serving import server
-from tests.persistence.postgres import postgres_server
 
 
 @dataclass(frozen=True)
@@ -78,11 +78,11 @@ async def measure(asker: ClusteredActorSystem | ClusterClient) -> Result:
         with timed(result, key, DURABLE_ASKS):
             await add(one, DURABLE_ASKS)
     with timed(result, "ask_64_per_s", CALLERS * DURABLE_CALLS):
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for ref in many:
                 nursery.start_soon(add, ref, DURABLE_CALLS)
     with timed(result, "busy_ask_per_s", CALLERS * DURABLE_BUSY_CALLS):
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for _ in range(CALLERS):
                 nursery.start_soon(add, busy, DURABLE_BUSY_CALLS)
     total: int = await asker.ask(busy, lambda reply_to: Add(0, reply_to))
@@ -105,7 +105,7 @@ async def serve(store: str) -> None:
     """Run the node for the client, and print its port."""
     async with open_node(store) as system:
         print(system.address.port, flush=True)
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
 
 def main(kind: str, place: str = "node") -> None:
@@ -113,12 +113,14 @@ def main(kind: str, place: str = "node") -> None:
         if kind == "sqlite":
             store = str(Path(stack.enter_context(tempfile.TemporaryDirectory())) / "state.db")
         else:
+            from tests.persistence.postgres import postgres_server  # only these rows need its packages
+
             store = stack.enter_context(postgres_server()).get_uri()
-        print_result(trio.run(measure_from_client if place == "client" else measure_on_node, store))
+        print_result(run(measure_from_client if place == "client" else measure_on_node, store))
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "serve":
-        trio.run(serve, sys.argv[2])
+        run(serve, sys.argv[2])
     else:
         main(*sys.argv[1:])

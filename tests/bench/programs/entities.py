@@ -8,11 +8,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-import trio
-
 from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, ShardEnvelope
 from tests.bench.programs.counting import NUM_SHARDS, SHARD_TYPE, SYSTEM, Add, Get, Message, counter
-from tests.bench.programs.measuring import ENTITY_TURNS, TELLS, Result, check, print_result
+from tests.bench.programs.measuring import ENTITY_TURNS, TELLS, Result, check, print_result, run
 
 TURN = TELLS // ENTITY_TURNS
 """Tells in a turn. Turns are short, so that changes of the load affect all three alike."""
@@ -69,4 +67,4 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    run(main)

@@ -1,4 +1,4 @@
-"""Actors of one process: tell and ask, 64 callers, spawning and memory. It does the same work as `limits/local.py`.
+"""Actors of one process: tell and ask, 64 callers, spawning and memory. It does the same work as `limit_local`.
 
 python -m tests.bench.programs.local {messages,callers,actors} {plain,async,annotated}
 """
@@ -9,7 +9,7 @@ import gc
 import sys
 from collections.abc import Callable
 
-import trio
+import anyio
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
 from tests.bench.programs.annotated import Add, Get, Message, annotated
@@ -24,6 +24,7 @@ from tests.bench.programs.measuring import (
     check,
     print_result,
     resident_kib,
+    run,
     timed,
 )
 
@@ -95,7 +96,7 @@ async def callers(system: ActorSystem, counter: Counter, result: Result) -> None
             answered += 1
 
     with timed(result, "ask_64_per_s", CALLERS * CALLS):
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as nursery:
             for ref in refs:
                 nursery.start_soon(call, ref)
     check(answered, CALLERS * CALLS)
@@ -118,14 +119,14 @@ async def actors(system: ActorSystem, counter: Counter, result: Result) -> None:
 RUNS = {"messages": messages, "callers": callers, "actors": actors}
 
 
-async def main(run: str, kind: str) -> None:
+async def main(work: str, kind: str) -> None:
     result: Result = {}
     async with ActorSystem("bench") as system:
-        if run != "actors":
+        if work != "actors":
             await warm_up(system, COUNTERS[kind])
-        await RUNS[run](system, COUNTERS[kind], result)
+        await RUNS[work](system, COUNTERS[kind], result)
     print_result(result)
 
 
 if __name__ == "__main__":
-    trio.run(main, sys.argv[1], sys.argv[2])
+    run(main, sys.argv[1], sys.argv[2])

@@ -1,10 +1,14 @@
 """Common parts of the measured programs: the amount of work, time and memory, and the printed result."""
 
 import json
+import os
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TypeVar, TypeVarTuple
+
+import anyio
 
 TELLS = 200_000
 ASKS = 50_000
@@ -13,8 +17,9 @@ BRANCHES = 100
 LEAVES = 1_000
 CALLERS = 64
 CALLS = 1_000
-REMOTE_ASKS = 5_000
-REMOTE_TELLS = 200_000
+REMOTE_ASKS = 2_500
+REMOTE_CALLS = 500
+REMOTE_TELLS = 100_000
 WARM_UP = 200
 
 NODES = 3
@@ -33,8 +38,8 @@ CROWD_ASKS = 20
 
 DURABLE_ASKS = 1_000
 """These asks are measured twice: the log of a new file of SQLite grows for up to 1 000 commits, which are slower."""
-DURABLE_CALLS = 100
-DURABLE_BUSY_CALLS = 300
+DURABLE_CALLS = 60
+DURABLE_BUSY_CALLS = 100
 READ_TURNS = 50
 
 PEER_TELLS = 50_000
@@ -47,7 +52,20 @@ PEER_DURABLE_CALLS = 15
 
 KIB_PER_PAGE = 4
 
+LOOP_VARIABLE = "BENCH_LOOP"
+"""The environment variable with the event loop of a program and of its other processes: trio, asyncio or uvloop."""
+
 Result = dict[str, float]
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
+
+
+def run(main: Callable[[*Arguments], Awaitable[T]], *arguments: *Arguments, loop: str = "") -> T:
+    """Run a program on an event loop; by default on the one in `LOOP_VARIABLE`, or else on Trio."""
+    loop = loop or os.environ.get(LOOP_VARIABLE, "trio")
+    if loop == "uvloop":
+        return anyio.run(main, *arguments, backend="asyncio", backend_options={"use_uvloop": True})
+    return anyio.run(main, *arguments, backend=loop)
 
 
 @contextmanager

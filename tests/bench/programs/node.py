@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import sys
 
-import trio
+import anyio
 
 from casty_trio import Behaviors, ClusteredActorSystem
-from casty_trio.events import ShardHomeChanged
 from tests.bench.programs.counting import NUM_SHARDS, SHARD_TYPE, SYSTEM, counter
+from tests.bench.programs.measuring import run
 
 HOST = "127.0.0.1"
 
@@ -27,15 +27,14 @@ def count_hosts(system: ClusteredActorSystem) -> int:
 
 async def main(number: int, seeds: list[tuple[str, int]]) -> None:
     async with ClusteredActorSystem(name=SYSTEM, host=HOST, port=0, node_id=f"node-{number}", seed_nodes=seeds) as system:
-        async with system.events(ShardHomeChanged) as moves:
-            system.spawn(Behaviors.sharded(counter, num_shards=NUM_SHARDS), SHARD_TYPE)
-            await system.wait_for(number)
-            while count_hosts(system) < number:
-                await anext(moves)
+        system.spawn(Behaviors.sharded(counter, num_shards=NUM_SHARDS), SHARD_TYPE)
+        await system.wait_for(number)
+        while count_hosts(system) < number:  # noqa: ASYNC110 - all nodes have to bring it about
+            await anyio.sleep(0.02)
         print(system.address.port, flush=True)
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
 
 if __name__ == "__main__":
     joins = len(sys.argv) > 1
-    trio.run(main, int(sys.argv[1]) if joins else 1, [(HOST, int(sys.argv[2]))] if joins else [])
+    run(main, int(sys.argv[1]) if joins else 1, [(HOST, int(sys.argv[2]))] if joins else [])

@@ -1,4 +1,4 @@
-"""A node that asks and tells actors of another node, in another process. It does the same work as `limits/remote.py`.
+"""A node that asks and tells actors of another node, in another process. It does the same work as `limit_remote`.
 
 python -m tests.bench.programs.remote {plain,tls}
 python -m tests.bench.programs.remote serve [FOLDER]
@@ -8,30 +8,20 @@ from __future__ import annotations
 
 import sys
 import tempfile
-import time
-from contextlib import redirect_stdout
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stdout
 
-import msgspec
-import trio
+import anyio
 
 from casty_trio import ActorRef, ClusteredActorSystem, tls
 from casty_trio.settings import LinkSettings
-from casty_trio.transport import messages as wire
-from casty_trio.transport.connection import Link
-from casty_trio.transport.frames import FrameKind
 from tests.bench.programs.counting import SYSTEM, Add, Get, Message, counter
-from tests.bench.programs.measuring import Result, print_result
+from tests.bench.programs.measuring import Result, print_result, run
 from tests.bench.programs.remote_calls import NAMES, concurrent, sequential, tells, warm_up
 from tests.bench.programs.serving import server
-from tests.internals import node_of
 
-PINGS = 300
-BULK = wire.pack_actor(0, None, ("/nobody", 0), "bytes", msgspec.msgpack.encode(b"x" * 16_384))
-"""A message without a recipient, so that only its transport takes time."""
-
-NO_KEEP_ALIVE = LinkSettings(
-    keep_alive=3600.0, dead_after=3600.0
-)  # no other PING, because the session keeps only the last PONG
+NO_KEEP_ALIVE = LinkSettings(keep_alive=3600.0, dead_after=3600.0)
+"""No other PING disturbs `control_frames`: the session keeps only the last PONG."""
 
 Counter = ActorRef[Message]
 
@@ -49,7 +39,7 @@ async def serve(folder: str) -> None:
         for name in NAMES:
             system.spawn(counter(name), name)
         print(system.address.port, flush=True)
-        await trio.sleep_forever()
+        await anyio.sleep_forever()
 
 
 class Peer:
@@ -66,33 +56,6 @@ class Peer:
         total: int = await self.system.ask(self.counters[name], lambda r: Get(r), timeout=60.0)
         return total
 
-    @property
-    def link(self) -> Link:
-        [connection] = node_of(self.system).connections
-        return connection.link
-
-
-async def control(peer: Peer, result: Result) -> None:
-    """Measure the 99th percentile of the time between a PING and its PONG while large messages fill the connection."""
-    durations = list[float]()
-    link = peer.link
-
-    async def fill() -> None:
-        while True:
-            await link.send(FrameKind.ACTOR, BULK)
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(fill)
-        for number in range(PINGS):
-            await trio.sleep(0.005)
-            payload, start = number.to_bytes(4, "big"), time.perf_counter()
-            link.write_control(FrameKind.PING, payload)
-            while link.session.pong != payload:
-                await trio.lowlevel.checkpoint()
-            durations.append(time.perf_counter() - start)
-        nursery.cancel_scope.cancel()
-    result["control_p99_ms"] = sorted(durations)[PINGS * 99 // 100] * 1000
-
 
 async def measure(port: int, folder: str) -> None:
     result: Result = {}
@@ -102,7 +65,6 @@ async def measure(port: int, folder: str) -> None:
         await sequential(peer.ask, result)
         await concurrent(peer.ask, result)
         await tells(peer.ask, peer.counters["c"], lambda: Add(1), result)
-        await control(peer, result)
     print_result(result)
 
 
@@ -115,13 +77,19 @@ def make_certificates(folder: str) -> None:
         main(["cert", "node", "--cluster", SYSTEM, "--ca", folder, "--out", folder])
 
 
+@contextmanager
+def other_node(*, uses_tls: bool) -> Iterator[tuple[int, str]]:
+    """Run the node with the counters. Yield its port and the folder with the certificates, which is "" without TLS."""
+    with tempfile.TemporaryDirectory() as folder:
+        if uses_tls:
+            make_certificates(folder)
+        with server("-m", "tests.bench.programs.remote", "serve", folder if uses_tls else "") as port:
+            yield int(port), folder if uses_tls else ""
+
+
 if __name__ == "__main__":
     if sys.argv[1] == "serve":
-        trio.run(serve, sys.argv[2] if len(sys.argv) > 2 else "")
+        run(serve, sys.argv[2] if len(sys.argv) > 2 else "")
     else:
-        with tempfile.TemporaryDirectory() as folder:
-            certificates = folder if sys.argv[1] == "tls" else ""
-            if certificates:
-                make_certificates(certificates)
-            with server("-m", "tests.bench.programs.remote", "serve", certificates) as first:
-                trio.run(measure, int(first), certificates)
+        with other_node(uses_tls=sys.argv[1] == "tls") as (other_port, certificates):
+            run(measure, other_port, certificates)

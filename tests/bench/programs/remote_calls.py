@@ -8,7 +8,7 @@ from typing import TypeVar
 import anyio
 
 from casty_trio import ActorRef
-from tests.bench.programs.measuring import CALLERS, CALLS, REMOTE_ASKS, REMOTE_TELLS, WARM_UP, Result, check, timed
+from tests.bench.programs.measuring import CALLERS, REMOTE_ASKS, REMOTE_CALLS, REMOTE_TELLS, WARM_UP, Result, check, timed
 
 M = TypeVar("M")
 
@@ -42,15 +42,15 @@ async def concurrent(ask: Ask, result: Result) -> None:
 
     async def call(name: str) -> None:
         nonlocal answered
-        for _ in range(CALLS):
+        for _ in range(REMOTE_CALLS):
             await ask(name)
             answered += 1
 
-    with timed(result, "ask_64_per_s", CALLERS * CALLS):
+    with timed(result, "ask_64_per_s", CALLERS * REMOTE_CALLS):
         async with anyio.create_task_group() as tasks:
             for i in range(CALLERS):
                 tasks.start_soon(call, f"b{i}")
-    check(answered, CALLERS * CALLS)
+    check(answered, CALLERS * REMOTE_CALLS)
 
 
 async def tells(ask: Ask, ref: ActorRef[M], add: Callable[[], M], result: Result) -> None:
