@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar, cast
 
 import anyio
 from anyio.lowlevel import checkpoint_if_cancelled
@@ -208,7 +208,8 @@ class ClientRegionRef(ClusterRef[ShardEnvelope[M]]):
         if not isinstance(message, ShardEnvelope):
             raise UsageError(f"{self.path} takes ShardEnvelope(entity_id, message), not {type(message).__name__}")
         num_shards = self.runtime.num_shards[self.shard_type]
-        return _entity_frame(self.refs, self.shard_type, num_shards, message.entity_id, message.message, ask, timeout)
+        envelope = cast("ShardEnvelope[object]", message)
+        return _entity_frame(self.refs, self.shard_type, num_shards, envelope.entity_id, envelope.message, ask, timeout)
 
     def route(self, message: Any, ask: ClientAsk | None) -> Stream:
         router, shard_type = self.refs.router, self.shard_type
@@ -220,7 +221,7 @@ class ClientRegionRef(ClusterRef[ShardEnvelope[M]]):
         if not isinstance(message, ShardEnvelope):
             return self.frame(message, 0, None)  # which raises the error
         entity: ClientEntityRef[M] = ClientEntityRef(self.refs, self.shard_type, message.entity_id)
-        return await entity.prepare_send(message.message)
+        return await entity.prepare_send(cast("ShardEnvelope[object]", message).message)
 
 
 class ClientEntityRef(ClusterRef[M]):

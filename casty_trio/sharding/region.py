@@ -292,7 +292,7 @@ class Region:
             UsageError: the message is no envelope, and there is no such function, or it has failed.
         """
         if isinstance(message, ShardEnvelope):
-            return message.entity_id, message.message
+            return message.entity_id, cast("ShardEnvelope[object]", message).message
         path, behavior, kind = self.cell.path, self.entities.behavior, type(message).__name__
         if behavior.extract_entity_id is None:
             expected = "messages by .worker(index)" if isinstance(behavior, Daemons) else "ShardEnvelope(entity_id, message)"
@@ -317,7 +317,7 @@ class Region:
         if target is None:
             self._route(entity_id, message, slot)
         elif slot is None:
-            target.tell(message)  # faster than `deliver`
+            target.tell(message)  # unlike `deliver`, it raises the error of `overflow="reject"`
         else:
             target.deliver(message, slot)
 

@@ -26,7 +26,6 @@ from ssl import SSLError
 from typing import Final
 
 import anyio
-import anyio.lowlevel
 import msgspec
 from anyio.abc import ByteStream
 from anyio.lowlevel import checkpoint

@@ -93,7 +93,7 @@ class Runner:
 
     def _variables(self, program: Program) -> dict[str, str]:
         """The environment variables that select the event loop and the package of a program."""
-        variables = {LOOP_VARIABLE: program.source if program.source in LOOPS else "trio"}
+        variables: dict[str, str] = {LOOP_VARIABLE: program.source if program.source in LOOPS else "trio"}
         if program.source == "baseline":  # with a safe path, the working directory does not come first
             variables |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{self._baseline}{os.pathsep}{ROOT}"}
         return variables
