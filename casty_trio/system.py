@@ -14,7 +14,8 @@ import cattrs
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.dead_letters import DeadLetterRef
-from casty_trio.actors.refs import LocalRef, ReplySlot
+from casty_trio.actors.local_refs import LocalRef
+from casty_trio.actors.refs import ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.system_shutdown import Phase, ShutdownHook, SignalScope, termination_signals
 from casty_trio.cluster.downing import DowningStrategy

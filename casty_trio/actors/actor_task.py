@@ -9,18 +9,27 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import Context, ContextVar
 from types import FrameType
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, TypeVarTuple, cast
 
 from casty_trio.event_loop import NativeTask
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import ActorView
+    from casty_trio.actors.interfaces import RuntimeView
 
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
 
 _owner: ContextVar[tuple[ActorTask, int] | None] = ContextVar("casty_trio.actor_task", default=None)
 """The `ActorTask` from which the running task descends, and the number of its step at that time."""
+
+
+class TaskOwner(Protocol):
+    """The members of an `ActorCell` that its tasks use."""
+
+    runtime: RuntimeView
+
+    @property
+    def path(self) -> str: ...
 
 
 class ActorTask:
@@ -36,8 +45,8 @@ class ActorTask:
 
     __slots__ = ("_is_borrowing", "_label", "_step", "asks", "cell", "context", "group", "native")
 
-    def __init__(self, cell: ActorView, group: Any, label: str = "") -> None:
-        self.cell: ActorView = cell
+    def __init__(self, cell: TaskOwner, group: Any, label: str = "") -> None:
+        self.cell: TaskOwner = cell
         self.group: Any = group
         self.native: NativeTask = cell.runtime.loop.current_task()
         self.context: Context = cast("Context", cell.runtime.loop.context_of(self.native))

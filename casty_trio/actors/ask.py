@@ -1,4 +1,4 @@
-"""Asks of local actors: the reply slot, time-outs, and the detection of asks that wait for each other.
+"""Asks of local actors: the reply slot and time-outs.
 
 The slot is the reply ref and travels with the message. A reply or a failure wakes the asking task directly. If the actor is
 idle, its handler runs in the task of the asker. Then an ask needs a task switch only if the handler is a coroutine function,
@@ -21,20 +21,19 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import ActorTask, running_task
-from casty_trio.actors.refs import AskId, Carrier, LocalRef, ReplySlot, SentAsk
+from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk
 from casty_trio.env import running_thread
-from casty_trio.errors import AskError, AskTimeoutError, ReplyNotSentError, UsageError
+from casty_trio.errors import AskError, AskTimeoutError, ReplyNotSentError
 from casty_trio.event_loop import Parking, current_time, delay_ctrl_c
 from casty_trio.held_calls import (
     HeldCall,
 )
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.deadlines import DeadlineHeap, Expiring, ScheduledCall
-from casty_trio.model.failures import circular_ask_error
 from casty_trio.model.ref import describe_recipient
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import ActorView, RuntimeView
+    from casty_trio.actors.interfaces import RuntimeView
 
 X = TypeVar("X", bound=Expiring)
 
@@ -78,7 +77,7 @@ class AskSlot(ReplySlot):
     )
     message: object
     """The message while the caller waits; else None, or unset."""
-    held_by: LocalRef[Any] | ActorView | None
+    held_by: object
 
     def __init__(self, runtime: RuntimeView, target: object, timeout: float, now: float, watched: bool = False) -> None:
         self.carrier: Carrier | None = None
@@ -97,7 +96,7 @@ class AskSlot(ReplySlot):
         self.may_call: bool = True
         self.repeated: int = 0
         self.given_id: AskId | None = None
-        self.callee: ActorView | None = None
+        self.callee: Callee | None = None
 
     @property
     def number(self) -> int:
@@ -282,71 +281,3 @@ class Deadlines(Generic[X]):
     def close(self) -> list[X]:
         """Remove and return the entries that are still open, because the system ends."""
         return self._heap.due(math.inf)
-
-
-# Detection of asks that could never end, because the asked actor waits for the asker:
-#
-# Asks form a cycle when the handler of the asked actor waits for an ask itself, the actor that it asked waits for the next
-# one, and so on, up to the handler that asks now. The search needs no record per message: the open asks of a handler are in
-# `ActorTask.asks`, and `ReplySlot.held_by` is the actor that has the message.
-
-
-def refuse_self_wait(cell: ActorView) -> None:
-    """Raise if the caller is a handler that would wait for the end of its own actor or of an ancestor.
-
-    Raises:
-        UsageError: the caller is such a handler. An actor ends after its handlers, so neither would end.
-    """
-    caller = actor_running_in(cell.runtime, running_task())
-    if caller is not None and not cell.ended and f"{caller.path}/".startswith(f"{cell.path}/"):
-        raise UsageError(
-            f"{caller.path} would wait for {cell.path}, which cannot end before: return Behaviors.stopped(), or wait in a "
-            "task of ctx.start_soon(...), which ends with its actor"
-        )
-
-
-def actor_running_in(runtime: RuntimeView, task: ActorTask | None) -> ActorView | None:
-    """The actor of a system whose handlers run in a task; None if there is none, and for a background task."""
-    return task.cell if task is not None and task.cell.task is task and task.cell.runtime is runtime else None
-
-
-def refuse_circular_ask(asked: ActorView) -> None:
-    """Raise if an actor cannot answer the caller because its present handler waits, directly or not, for the caller.
-
-    Raises:
-        CircularAskError: the handler waits for the caller; `SelfAskError` if the caller is the actor itself.
-    """
-    caller = running_task()
-    if caller is None:  # no actor can wait for this caller; the search would take long if the handler has many open asks
-        return
-    seen = {asked}
-    todo = [(asked, [asked.path])]  # actors, each with the paths from the asked one to it
-    while todo:
-        cell, paths = todo.pop()
-        if cell.task is None:
-            continue
-        if cell.task is caller:
-            raise circular_ask_error([cell.path, *paths])
-        for slot in cell.task.asks.values():
-            target = blocking_actor(slot)
-            if target is not None and target not in seen:
-                seen.add(target)
-                todo.append((target, [*paths, target.path]))
-
-
-def is_held(slot: ReplySlot) -> bool:
-    """Whether the message of an ask is neither at an actor nor sent, for example because a shard moves."""
-    return slot.carrier is None and getattr(slot, "held_by", None) is None
-
-
-def blocking_actor(slot: ReplySlot) -> ActorView | None:
-    """The actor whose present handler has to end before an ask is answered.
-
-    None if the ask is still being delivered, or if its message was handled without a reply: then another actor may reply.
-    """
-    holder: Any = getattr(slot, "held_by", None)
-    if slot.closed or holder is None:
-        return None
-    if isinstance(holder, LocalRef):  # the message is in the mailbox
-        return holder.cell
-    return holder if holder.slot is slot else None

@@ -25,12 +25,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from enum import Enum
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import msgspec
 
 from casty_trio.actors.mailbox import MessagesWaiting, PipedResult, StopAfterQueue, WakeUp, WatchedActorEnded
 from casty_trio.actors.mailbox_channel import MailboxChannel
+from casty_trio.actors.open_work import OpenWork
 from casty_trio.actors.refs import AdaptedMessage, AskedMessage, ReplySlot
 from casty_trio.event_loop import current_time
 from casty_trio.model.deadlines import Timer
@@ -71,32 +72,28 @@ class ShardRules(msgspec.Struct):
     is_short_of_time: bool = False
 
 
-class WorkingActor(Protocol):
-    """The members of `HostedCell` that `DeferredMessages` uses; see there."""
-
-    mailbox: MailboxChannel[Any]
-
-    @property
-    def has_open_asks(self) -> bool: ...
-    @property
-    def needs_messages(self) -> bool: ...
-    @property
-    def blocks_sender(self) -> bool: ...
-    @property
-    def work_began(self) -> float: ...
-
-
 class DeferredMessages:
     """The deferred items of one actor, in the order of their arrival.
 
     Parameters:
-        actor: the entity.
+        mailbox: the mailbox of the entity.
+        work: its open work.
+        blocks_sender: returns whether the move waits for a sender that waits for room in the mailbox.
         rules: the rules of its shard, which change over time.
         on_deferred: called for each deferred item. From then on, the caller has to call `review` regularly.
     """
 
-    def __init__(self, actor: WorkingActor, rules: ShardRules, on_deferred: Callable[[], object]) -> None:
-        self._actor = actor
+    def __init__(
+        self,
+        mailbox: MailboxChannel[Any],
+        work: OpenWork,
+        blocks_sender: Callable[[], bool],
+        rules: ShardRules,
+        on_deferred: Callable[[], object],
+    ) -> None:
+        self._mailbox = mailbox
+        self._work = work
+        self._blocks_sender = blocks_sender
         self._rules = rules
         self._on_deferred = on_deferred
         self._items: list[object] = []
@@ -118,13 +115,13 @@ class DeferredMessages:
     @property
     def has_admitted(self) -> bool:
         """Whether the mailbox contains items that the actor will handle in any mode."""
-        return self._last_admitted is not None or any(type(item) is PipedResult for item in self._actor.mailbox.items)
+        return self._last_admitted is not None or any(type(item) is PipedResult for item in self._mailbox.items)
 
     def admit_queued(self) -> None:
         """Let the actor handle the items that are in its mailbox now."""
-        if self._actor.mailbox.items:
+        if self._mailbox.items:
             self._last_admitted = WakeUp()
-            self._actor.mailbox.put(self._last_admitted)
+            self._mailbox.put(self._last_admitted)
 
     def end_admission(self) -> None:
         """Apply the rules to the rest of the admitted items."""
@@ -132,9 +129,9 @@ class DeferredMessages:
 
     def observe(self, busy_since: float = math.inf) -> None:
         """Note whether the actor works. ``busy_since`` is the start of its handler, if one is running."""
-        began = min(busy_since, self._actor.work_began)
+        began = min(busy_since, self._work.began)
         if began < math.inf:
-            self._works_in_background = self._actor.work_began < math.inf
+            self._works_in_background = self._work.began < math.inf
             self._work_began, self._closed_until = min(self._work_began, began), math.inf
         elif self._work_began < math.inf:
             duration = current_time() - self._work_began
@@ -170,7 +167,7 @@ class DeferredMessages:
     def put_back(self, *, force: bool = False) -> None:
         """Put the items at the front of the mailbox. Without ``force``, they stay here while others are admitted."""
         if self._items and (force or self._last_admitted is None):
-            self._actor.mailbox.put_back(self._items)
+            self._mailbox.put_back(self._items)
             self._items, self._asks = [], []
 
     def take_oldest(self, may_drop: Callable[[object], bool]) -> list[object]:
@@ -186,7 +183,7 @@ class DeferredMessages:
         tells = [item for item in self._items if type(item) is not AskedMessage]
         self._items = [item for item in self._items if type(item) is AskedMessage]
         self._last_admitted = WakeUp()
-        self._actor.mailbox.put_back([*tells, last, self._last_admitted])
+        self._mailbox.put_back([*tells, last, self._last_admitted])
 
     # --- The rules ----------------------------------------------------------------------------------------------------
 
@@ -204,7 +201,7 @@ class DeferredMessages:
     def _takes_tells(self) -> bool:
         if self._is_open:
             return True
-        return self._rules.mode is not Mode.READY and (self._actor.needs_messages or self._actor.blocks_sender)
+        return self._rules.mode is not Mode.READY and (self._work.needs_messages or self._blocks_sender())
 
     def _takes_ask(self, slot: ReplySlot) -> bool:
         if self._rules.mode is not Mode.SERVING:
@@ -220,7 +217,7 @@ class DeferredMessages:
                 return True
             case AdaptedMessage() | WatchedActorEnded():
                 return self._rules.mode in (Mode.SERVING, Mode.STOPPING)
-            case Timer() if self._rules.is_short_of_time and not self._actor.has_open_asks:
+            case Timer() if self._rules.is_short_of_time and not self._work.has_asks:
                 return False  # it could start new work again and again
             case Timer():
                 return self._rules.mode is Mode.SERVING and type(item.message) is not MessagesWaiting

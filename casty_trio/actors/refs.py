@@ -1,7 +1,4 @@
-"""References to actors, and the reply refs of asks.
-
-`LocalRef.tell` is called more often than anything else: it offers the message to the actor's mailbox.
-"""
+"""The kinds of refs, and the reply refs of asks. The refs of local actors are in `actors.local_refs`."""
 
 from __future__ import annotations
 
@@ -13,18 +10,12 @@ import msgspec
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import running_task
-from casty_trio.env import running_thread
-from casty_trio.errors import ActorStoppedError, AskError, MailboxFullError, SelfAskError
-from casty_trio.event_loop import delay_ctrl_c
-from casty_trio.held_calls import (
-    HeldCall,
-)
+from casty_trio.errors import ActorStoppedError, AskError
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.ref import ActorRef
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import ActorView, RuntimeView
-    from casty_trio.actors.mailbox_channel import MailboxChannel
+    from casty_trio.actors.interfaces import RuntimeView
 
 M = TypeVar("M", contravariant=True)
 
@@ -66,13 +57,14 @@ class ReplySlot(ActorRef[Any]):
     may_call: bool
     """Whether `AskableRef.deliver` may set `callee` if the actor is idle, instead of using the mailbox."""
 
-    callee: ActorView | None
+    callee: Callee | None
     """The idle actor that has to handle `called_with`; else None. The caller of `deliver` passes the ask to
     `ActorCell.answer` after the routing, because a handler may change the parts that route messages."""
     called_with: object
     """The message that the callee gets: routing may have changed it."""
-    held_by: LocalRef[Any] | ActorView | None
-    """The ref in whose mailbox or stash the message waits, or the actor that has taken it out; unset before that."""
+    held_by: object
+    """The ref in whose mailbox or stash the message waits, or the `PresentMessage` of the actor that has taken it out;
+    unset before that."""
     carrier: Carrier | None
     """The part of the runtime that is notified when the ask is over: the peer or client that the ask was sent to, or the
     actor that has handled a watched ask; else None."""
@@ -171,6 +163,13 @@ class AdaptedMessage(msgspec.Struct, eq=False):
     message: object
 
 
+class Callee(Protocol):
+    """An idle actor; implemented by `ActorCell`."""
+
+    def answer(self, slot: ReplySlot) -> None:
+        """Handle `ReplySlot.called_with` in the present task."""
+
+
 class Carrier(Protocol):
     """A part that keeps state for asks until they are over: a peer, or an actor that has handled watched asks."""
 
@@ -185,7 +184,7 @@ class Watcher(Protocol):
         """Handle the end of the actor behind ``ref``; ``failure`` is None if it stopped without one."""
 
 
-# --- Refs to actors of this system -------------------------------------------------------------------------------------
+# --- Refs to actors ----------------------------------------------------------------------------------------------------
 
 
 class AskableRef(ActorRef[M]):
@@ -232,179 +231,46 @@ class WatchableRef(AskableRef[M]):
     def remove_watcher(self, watcher: Watcher) -> None:
         """End a watch; no effect if there is none."""
 
-
-class LocalRef(WatchableRef[M]):
-    """A ref to an actor of this system. Implements `MailboxOwner`."""
-
-    __slots__ = ("__weakref__", "_mailbox", "cell", "incarnation", "mask", "thread")
-
-    forwards_messages: ClassVar[bool] = False
-    """Whether the ref passes messages on to other actors. True for refs of sharded types and singletons."""
-
-    def __init__(self, cell: ActorView, incarnation: int) -> None:
-        self.cell: ActorView = cell
-        self.thread: int = cell.runtime.thread
-        self._mailbox: MailboxChannel[Any] = cell.mailbox
-        self._mailbox.owner = self
-        self.incarnation: int = incarnation
-        self.mask: int = cell.runtime.high_water_mask
-
     @property
-    def address(self) -> ActorAddress:
-        cell = self.cell
-        return cell.runtime.address_of(cell.path, self.incarnation)
-
-    def _tell_later(self, message: M) -> HeldCall:
-        self.cell.runtime.check_thread()
-        return super()._tell_later(message)
-
-    def _tell_now(self, message: M) -> None:
-        if running_thread() != self.thread:
-            self.cell.runtime.check_thread()
-        mailbox = self._mailbox
-        mailbox.offer(message)
-        if not mailbox.sent & self.mask:
-            self.cell.check_queue()
-
-    @delay_ctrl_c
-    async def send(self, message: M) -> None:
-        self.cell.runtime.check_thread()
-        await checkpoint()
-        if self._mailbox.make_room():
-            self.tell(message)
-        elif self.cell.task is not None and running_task() is self.cell.task:
-            raise SelfAskError(f"{self.path} waits for room in its own mailbox: tell() itself, or bound it less tightly")
-        else:
-            await self._mailbox.wait_for_room(message, self)
-
-    def hurry(self, slot: ReplySlot) -> None:
-        """An ask for this actor has become urgent: the move of a shard waits for it."""
-
-    def takes_messages(self) -> bool:
-        """Whether the mailbox takes a new message, instead of dropping it."""
-        return self._mailbox.make_room() or self._mailbox.overflow == "drop_oldest"
-
-    def belongs_to(self, runtime: object) -> bool:
-        return self.cell.runtime is runtime
-
-    def add_watcher(self, watcher: Watcher) -> None:
-        cell = self.cell
-        if cell.ended:
-            watcher.on_actor_ended(self, cell.last_failure)
-        else:
-            cell.extras.watchers[watcher] = None
-
-    def remove_watcher(self, watcher: Watcher) -> None:
-        if not self.cell.ended:
-            self.cell.extras.watchers.pop(watcher, None)
-
-    def expected_child(self, name: str) -> WatchableRef[Any] | None:
-        """The ref of a child that is about to start and already has messages; None if there is none."""
-        return None
-
-    def put(self, item: object) -> None:
-        """Put an internal item, such as a timer, into the mailbox."""
-        self._mailbox.put(item)
-
-    def accept(self, item: Any) -> None:
-        """Deliver a message that was accepted before and has waited elsewhere: a full mailbox does not refuse it."""
-        self._mailbox.accept(item)
-        if not self._mailbox.sent & self.mask:
-            self.cell.check_queue()
-
-    def drop(self, item: object, reason: str, error: type[AskError]) -> None:
-        """Turn a counted message into a dead letter, and fail its ask with ``error``."""
-        self.cell.discard(item, reason, error)
-        if error is MailboxFullError:
-            self.cell.check_queue()  # `tell` checks only at some values of ``sent``, which dropped messages do not change
-
-    def is_abandoned(self, item: object) -> bool:
-        """Whether nobody waits for the reply to an item. An ask that the present handler has answered does not count."""
-        return type(item) is AskedMessage and item.slot.closed and item.slot is not self.cell.slot  # see `ActorStash.detach`
-
-    def deliver(self, message: M, slot: ReplySlot | None) -> None:
-        if slot is None:
-            self.tell(message)
-            return
-        cell = self.cell
-        if running_thread() != self.thread:  # the ref belongs to a system of another thread
-            cell.runtime.check_thread()
-        if self._mailbox.is_awaited and slot.may_call:
-            self._mailbox.sent += 1
-            slot.callee = cell
-            slot.called_with = message
-            return
-        self.refuse_circular_ask()
-        slot.held_by = self
-        item: Any = AskedMessage(message, slot)
-        if reason := cell.refusal:
-            self._mailbox.sent += 1
-            cell.discard(item, reason)
-            return
-        try:  # noqa: SIM105 - faster than `suppress`
-            self.tell(item)
-        except MailboxFullError:
-            pass  # the ask has failed with the same error
-
-    def refuse_circular_ask(self) -> None:
-        """Raise if this actor cannot answer because it waits for the caller.
-
-        Raises:
-            CircularAskError: it waits for the caller, or is the caller.
-        """
-        cell = self.cell
-        if cell.busy_since is not None or (cell.task is not None and cell.task is running_task()):
-            cell.refuse_circular_ask()
-
-
-class AdapterRef(WatchableRef[M]):
-    """A ref for another type of messages. The actor adapts each message when it handles it.
-
-    Watches and subscriptions of the ref end when the actor restarts, because it makes new adapters then.
-    """
-
-    __slots__ = ("_adapt", "_incarnation", "_ref")
-
-    def __init__(self, ref: LocalRef[Any], adapt: Callable[[M], Any], incarnation: int) -> None:
-        self._ref = ref
-        self._adapt = adapt
-        self._incarnation = incarnation
-
-    @property
-    def cell(self) -> ActorView:
-        """The actor behind the ref."""
-        return self._ref.cell
-
-    @property
-    def address(self) -> ActorAddress:
-        cell = self._ref.cell
-        return cell.runtime.address_of(f"{cell.path}{ADAPTER}", self._incarnation)
-
-    def deliver(self, message: M, slot: ReplySlot | None) -> None:
-        self._ref.deliver(AdaptedMessage(self._adapt, message), slot)
-
-    async def send(self, message: M) -> None:
-        await self._ref.send(AdaptedMessage(self._adapt, message))
-
-    def belongs_to(self, runtime: object) -> bool:
-        return self._ref.belongs_to(runtime)
-
-    def add_watcher(self, watcher: Watcher) -> None:
-        cell = self.cell
-        if cell.ended or self._incarnation < cell.extras.first_adapter:
-            watcher.on_actor_ended(self, cell.last_failure)
-        else:
-            cell.extras.adapter_watchers[watcher, self] = None
-
-    def remove_watcher(self, watcher: Watcher) -> None:
-        if not self.cell.ended:
-            self.cell.extras.adapter_watchers.pop((watcher, self), None)
+    def has_ended(self) -> bool:
+        """Whether the actor is a local one that has ended."""
+        return False
 
     @property
     def watched(self) -> WatchableRef[Any]:
-        """The ref with which a watch ends: for an `own_adapter`, that of its actor."""
-        own: LocalRef[Any] = self.cell.ref
-        return own if self._incarnation == own.incarnation else self
+        """The ref with which a watch of this one ends."""
+        return self
+
+    def is_among(self, children: object) -> bool:
+        """Whether the actor is or was one of some local `Children`."""
+        return False
+
+    def for_instance(self) -> WatchableRef[Any]:
+        """See `bound_to`."""
+        return self
+
+
+class MailboxRef(WatchableRef[M]):
+    """The ref of a local actor, as the parts of its cell see it. `LocalRef` implements it."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def discard(
+        self, item: object, reason: str, error: type[AskError] = ActorStoppedError, cause: Exception | None = None
+    ) -> None:
+        """Turn a counted message to this actor into a `DeadLetter`, and fail its ask if it has one.
+
+        Parameters:
+            item: the message, as it is in the mailbox.
+            reason: the reason in the dead letter and in the error.
+            error: the class of the error that the ask gets.
+            cause: the failure that ended the actor, if this is the reason.
+        """
+
+    @abstractmethod
+    def check_queue(self) -> None:
+        """Report `MailboxHighWater` if the queue is long, and twice as long as its minimum since the last event."""
 
 
 # --- Refs that outlive their actors ------------------------------------------------------------------------------------
@@ -520,19 +386,9 @@ def registered_actor(ref: ActorRef[Any]) -> ActorRef[Any]:
 
 def bound_to(instance: ActorRef[Any]) -> ActorRef[Any]:
     """A ref to this instance only: later messages become dead letters and never reach the next instance."""
-    return own_adapter(instance) if isinstance(instance, LocalRef) else instance
-
-
-def own_adapter(instance: LocalRef[Any]) -> AdapterRef[Any]:
-    """An adapter that leaves messages unchanged. All adapters of this kind for one actor are equal."""
-    return AdapterRef(instance, unchanged, instance.incarnation)
-
-
-def unchanged(message: Any) -> Any:
-    """Adapts nothing. But an `AdaptedMessage` is never handed to another instance of the actor."""
-    return message
+    return instance.for_instance() if isinstance(instance, WatchableRef) else instance
 
 
 def owner_of(ref: ActorRef[Any]) -> ActorRef[Any]:
     """The actor or adapter whose end also ends the subscriptions of the ref."""
-    return ref.watched if isinstance(ref, AdapterRef) else ref
+    return ref.watched if isinstance(ref, WatchableRef) else ref

@@ -11,22 +11,27 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from anyio.lowlevel import checkpoint, checkpoint_if_cancelled
 
-from casty_trio.actors.ask import AskSlot, AskTurn, Deadlines, refuse_self_wait
+from casty_trio.actors.ask import AskSlot, AskTurn, Deadlines
 from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.children import Children
+from casty_trio.actors.circular_asks import refuse_self_wait
+from casty_trio.actors.context import new_cell
 from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetters
 from casty_trio.actors.gate import HandlerGate
-from casty_trio.actors.interfaces import ActorView, PersistenceView
-from casty_trio.actors.refs import AskableRef, LocalRef, ReplySlot
+from casty_trio.actors.interfaces import PersistenceView
+from casty_trio.actors.local_refs import LocalRef
+from casty_trio.actors.policy import ORDINARY, ActorPolicy
+from casty_trio.actors.refs import AskableRef, ReplySlot
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.actors.slow_actors import SlowActors
 from casty_trio.actors.subscriptions import LocalReceptionist, SystemEventStream
-from casty_trio.actors.supervision import Children, draw
 from casty_trio.actors.system_shutdown import Shutdown
+from casty_trio.actors.tree import draw
 from casty_trio.actors.watchdog import Watchdog, log_busy_actors
 from casty_trio.env import Env, default_env, entered, running_thread
 from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
@@ -40,8 +45,6 @@ from casty_trio.model.ref import ActorRef, BroadcastRef
 from casty_trio.model.statistics import SystemStatistics
 from casty_trio.settings import ASK_TIMEOUT, ActorSettings, Settings, SettingsSection, merge_settings
 from casty_trio.validation import check_instance, check_seconds, message_factory_error
-
-M = TypeVar("M")
 
 
 class ActorRuntime:
@@ -100,7 +103,7 @@ class ActorRuntime:
         self.slow_actors: SlowActors = SlowActors(self)
         self._dead_letters = DeadLetters(self)
         self.event_stream: SystemEventStream = SystemEventStream(self)
-        self._root = Children("")
+        self._root: Children[ActorCell[Any]] = Children("")
         self.services: LocalReceptionist = LocalReceptionist(self)
         self.asks: Deadlines[AskSlot] = Deadlines()
         self._numbered_asks: WeakValueDictionary[int, ReplySlot] = WeakValueDictionary()
@@ -248,22 +251,24 @@ class ActorRuntime:
 
     def spawn_cell(
         self,
-        behavior: Behavior[M],
+        behavior: Behavior[Any],
         name: str | None,
-        cell_type: type[ActorCell[Any]] = ActorCell,
         mailbox: Mailbox | None = None,
-    ) -> ActorCell[M]:
+        *,
+        policy: ActorPolicy = ORDINARY,
+        new_ref: Callable[[ActorCell[Any]], LocalRef[Any]] = LocalRef,
+    ) -> ActorCell[LocalRef[Any]]:
         """Start an actor at the top of the tree; see `ActorSystem.spawn`."""
         self.check_running()
         self.check_thread()
-        cell = cell_type(self, self._root, self._root.name_for(name), behavior, mailbox)
+        cell = new_cell(self, self._root, self._root.name_for(name), behavior, mailbox, policy=policy, new_ref=new_ref)
         self._root.add(cell)
         return cell
 
     def lookup(self, path: str) -> ActorRef[Any] | None:
         """The living actor at a path such as ``/team/worker-0``."""
-        children: Children | None = self._root
-        cell: ActorView | None = None
+        children: Children[ActorCell[Any]] | None = self._root
+        cell: ActorCell[Any] | None = None
         for name in path.strip("/").split("/"):
             cell = children.cells.get(name) if children is not None else None
             if cell is None:
@@ -288,9 +293,9 @@ class ActorRuntime:
             await checkpoint()
             return
         refuse_self_wait(cell)
-        await cell.wait_stopped()
+        await cell.ref.wait_stopped()
 
-    def _cell_of(self, ref: ActorRef[Any]) -> ActorView | None:
+    def _cell_of(self, ref: ActorRef[Any]) -> ActorCell[Any] | None:
         """The actor of this system behind a ref; None if a broadcast has no actor here."""
         self.check_thread()
         if isinstance(ref, BroadcastRef):
@@ -425,7 +430,7 @@ class ActorRuntime:
         return SystemStatistics(
             actors=len(cells),
             sent=self._retired_sent + self._dead_letters.sent + sum(cell.mailbox.sent for cell in cells),
-            handled=self._retired_handled + sum(cell.handled for cell in cells),
+            handled=self._retired_handled + sum(cell.dispatcher.handled for cell in cells),
             dead=self._dead_letters.sent,
             queued=sum(cell.queued for cell in cells),
             asks=len(self.asks),

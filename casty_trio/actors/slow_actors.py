@@ -11,14 +11,16 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from casty_trio.actors.watchdog import waiting_place
+from casty_trio.errors import HandlerTimeoutError
 from casty_trio.logs import family_of
 from casty_trio.model.deadlines import ScheduledCall
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import ActorView, RuntimeView
+    from casty_trio.actors.cell import ActorCell
+    from casty_trio.actors.interfaces import RuntimeView
 
 WARNING_STEPS: Final = (1, 10, 100, 1_000)
 """The durations after which a handler is logged, as multiples of `ActorSettings.slow_after`."""
@@ -33,24 +35,24 @@ class SlowActors:
     def __init__(self, runtime: RuntimeView) -> None:
         self._runtime = runtime
         self._slow_after = runtime.settings.slow_after
-        self._began: dict[ActorView, float] = {}
-        self._limits: dict[ActorView, ScheduledCall] = {}
-        self._long_queues: set[ActorView] = set()
+        self._began: dict[ActorCell[Any], float] = {}
+        self._limits: dict[ActorCell[Any], ScheduledCall] = {}
+        self._long_queues: set[ActorCell[Any]] = set()
         self._checked_at = -math.inf
         self._next_check = ScheduledCall(math.inf, self._check_handlers)
 
     # --- Handlers -----------------------------------------------------------------------------------------------------
 
-    def begin_handler(self, cell: ActorView, timeout: float) -> None:
-        """The actor awaits the result of a handler. After ``timeout`` seconds, `ActorCell.time_out` is called."""
+    def begin_handler(self, cell: ActorCell[Any], timeout: float) -> None:
+        """The actor awaits the result of a handler. After ``timeout`` seconds, the handler is cancelled."""
         self._began[cell] = now = self._runtime.clock()
         if now + self._slow_after < self._next_check.deadline:
             self._check_at(now + self._slow_after)
         if timeout < math.inf:
-            self._limits[cell] = limit = ScheduledCall(now + timeout, cell.time_out)
+            self._limits[cell] = limit = ScheduledCall(now + timeout, partial(_time_out, cell, timeout))
             self._runtime.watch_deadline(limit)
 
-    def end_handler(self, cell: ActorView) -> None:
+    def end_handler(self, cell: ActorCell[Any]) -> None:
         """The handler has ended, or the actor waits for something that is no handler."""
         self._began.pop(cell, None)
         if cell in self._limits:
@@ -76,29 +78,36 @@ class SlowActors:
 
     # --- Mailboxes ----------------------------------------------------------------------------------------------------
 
-    def watch_queue(self, cell: ActorView) -> None:
+    def watch_queue(self, cell: ActorCell[Any]) -> None:
         """If the mailbox is long, log it after `ActorSettings.slow_after` seconds, unless it is shorter then."""
         if cell.queued >= LONG_QUEUE and cell not in self._long_queues and self._slow_after < math.inf:
             self._long_queues.add(cell)
             check = partial(self._check_queue, cell, cell.queued)
             self._runtime.watch_deadline(ScheduledCall(self._runtime.clock() + self._slow_after, check))
 
-    def _check_queue(self, cell: ActorView, queued_before: int) -> None:
+    def _check_queue(self, cell: ActorCell[Any], queued_before: int) -> None:
         self._long_queues.remove(cell)
         if cell.queued >= queued_before:
             self.log_long_queue(cell)
 
-    def log_long_queue(self, cell: ActorView) -> None:
+    def log_long_queue(self, cell: ActorCell[Any]) -> None:
         """Log that the mailbox of an actor grows."""
         self._warn(cell, "growing mailboxes", "does not keep up with its mailbox")
 
-    def log_full_queue(self, cell: ActorView) -> None:
+    def log_full_queue(self, cell: ActorCell[Any]) -> None:
         """Log that the mailbox of an actor drops messages."""
         self._warn(cell, "full mailboxes", "drops messages, because its mailbox is full")
 
-    def _warn(self, cell: ActorView, topic: str, problem: str) -> None:
+    def _warn(self, cell: ActorCell[Any], topic: str, problem: str) -> None:
         path = cell.path
         if self._runtime.repeat_log.allows(f"{topic} of {family_of(path)}", once_for=path):
             task = cell.task if cell.busy_since is not None else None
             place = f" ({waiting_place(task)})" if task is not None else ""
             self._runtime.log.warning("%s %s%s: %d messages wait", path, problem, place, cell.queued)
+
+
+def _time_out(cell: ActorCell[Any], timeout: float) -> None:
+    """Cancel a handler that has used up its time. The actor then fails."""
+    if cell.task is not None and cell.extras.durable is None:  # a durable actor waits only for its store
+        text = f"the handler of {cell.path} took more than handler_timeout={timeout:g} s ({waiting_place(cell.task)})"
+        cell.supervision.time_out(HandlerTimeoutError(text))

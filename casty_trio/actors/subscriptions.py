@@ -15,15 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 import msgspec
 
 from casty_trio.actors.event_subscriptions import EventSubscriptions, ListingIterators
-from casty_trio.actors.refs import (
-    AskableRef,
-    LocalRef,
-    ReplySlot,
-    WatchableRef,
-    owner_of,
-    registered_actor,
-    subscriber_of,
-)
+from casty_trio.actors.local_refs import LocalRef
+from casty_trio.actors.refs import AskableRef, ReplySlot, WatchableRef, owner_of, registered_actor, subscriber_of
 from casty_trio.errors import ActorStoppedError, CastyError, UsageError
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.context import Behavior
@@ -45,7 +38,6 @@ from casty_trio.model.services import (
 from casty_trio.validation import check_given
 
 if TYPE_CHECKING:
-    from casty_trio.actors.cell import ActorCell
     from casty_trio.actors.interfaces import RuntimeView
 
 K = TypeVar("K")
@@ -164,7 +156,7 @@ def next_report(started: float, ended: float) -> float:
 class RemoteListings:
     """The services of other nodes. This base class is used by systems without a cluster, and contains none."""
 
-    def check(self, cell: ActorCell[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None:
+    def check(self, ref: LocalRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None:
         """Check that an actor with this behaviour can be registered under these keys, before it starts."""
 
     def register(self, name: str, ref: LocalRef[Any]) -> None:
@@ -277,10 +269,10 @@ class LocalReceptionist(ListingIterators):
         """Remove a service of an actor; no effect if it does not offer it."""
         self._offered.remove(name, ref, ref)
 
-    def offer(self, cell: ActorCell[Any], keys: Iterable[ServiceKey[Any]]) -> None:
+    def offer(self, ref: LocalRef[Any], keys: Iterable[ServiceKey[Any]]) -> None:
         """Register the services of a `Behaviors.discoverable` actor, which has just started."""
         for key in keys:
-            self.register(key.name, cell.ref)
+            self.register(key.name, ref)
 
     def exposed(self, path: str, incarnation: int) -> LocalRef[Any] | None:
         """The actor with this path and incarnation, if it offers a service."""

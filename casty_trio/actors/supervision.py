@@ -1,394 +1,324 @@
-"""Supervision: the children of one actor, or of the system, and what happens to them when they fail or stop.
+"""Supervision: the signals of one actor, the cancellation of its handler, and the decisions about its failures.
 
-A *supervisor task* holds the nursery of the children. It runs next to the actor, in the nursery of the actor and its
-siblings, and starts with the first spawn. So actors without children have no such task, and the tree of nurseries is the
-tree of actors. Spawning is synchronous: tasks that are started before the nursery is open wait for it. Children always end
-before their parent.
+Every failure takes the same way: it is raised in the loop of the actor, and `Supervision.recovers_from` asks the strategies,
+the innermost first, until one does not escalate. A handler raises its failure itself. The failure of a child or of a
+background task arrives as a signal, which the loop raises before the next message.
 
-`apply_strategies` asks the strategies of a failed actor, the innermost first, until one does not escalate. It returns the
-decision for the failed actor. The siblings that the strategy includes get the same decision as a signal, which they handle
-before their messages.
+| Decision | The actor | The siblings that the strategy includes |
+| --- | --- | --- |
+| resume | continues with its present behaviour; it stops if it has none yet | are not affected |
+| restart | enters `RESTARTING` | get a `RestartOrder` |
+| stop | ends with the failure | stop |
+| escalate | ends with the failure, which `Children.escalate` passes on | are not affected |
 
-`draw` shows the tree of actors as text. It does not recurse, because trees may be deeper than Python's stack.
+In each case, the ask of the present message fails, and the message is not handled again.
+
+A signal waits for the present handler, but not forever. If the signal will end the instance, the handler is cancelled when
+its grace period is over.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, MutableMapping
+import math
+from collections import deque
+from collections.abc import MutableMapping
 from contextlib import suppress
-from contextvars import Context, copy_context
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary
 
 import anyio
-import msgspec
 
-from casty_trio.actors.actor_task import ActorTask
-from casty_trio.errors import NameInUseError, NotWatchableError, SystemClosedError
-from casty_trio.event_loop import Nursery, StopScope, current_time, delay_ctrl_c, open_nursery
-from casty_trio.failure_guards import catch_task_failures
+from casty_trio.actors.life_cycle import RESTARTING, LifeCycle
+from casty_trio.actors.refs import repeat_or_fail
+from casty_trio.actors.signals import OverdueHandler, RestartOrder, Signal, StoredMessageFailure, UndecidedFailure
+from casty_trio.errors import NotWatchableError, OutcomeUnknownError, StaleOwnerError
+from casty_trio.event_loop import current_time
+from casty_trio.failure_guards import as_failure, limit_hooks
 from casty_trio.logs import family_of
-from casty_trio.model.address import check_name
-from casty_trio.model.behavior_runner import FailureDecision, decide
-from casty_trio.model.failures import flatten
+from casty_trio.model import events
+from casty_trio.model.behavior import STOPPED, Instruction
+from casty_trio.model.behavior_runner import FailureDecision, decide, run_last_hooks, run_pre_restart
+from casty_trio.model.failures import UnstorableIdError, add_note, notify_failure_observers
 from casty_trio.model.restart_strategies import Directive, RestartWindow, SupervisionStrategy
-from casty_trio.validation import check_awaitable
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import ActorView
-
-
-# --- Failures ---------------------------------------------------------------------------------------------------------
-
-
-class RestartOrder(Exception):  # noqa: N818 - an order; an exception, because it has to leave the loop of the actor
-    """The order to restart after ``delay`` seconds, from the actor's own strategy or from the strategy of a sibling."""
-
-    def __init__(self, failure: Exception, delay: float) -> None:
-        super().__init__(failure)
-        self.failure = failure
-        self.delay = delay
-
-
-class UndecidedFailure(Exception):  # noqa: N818 - wraps a failure until a strategy has decided
-    """The failure of a child that escalates, or of a background task. The actor handles it as its own failure."""
-
-    def __init__(self, failure: Exception) -> None:
-        super().__init__(failure)
-        self.failure = failure
-
-
-class StoredMessageFailure(UndecidedFailure):
-    """The failure of a handler on a message from the store. It uses up no restart, because the store limits the attempts."""
-
-
-class OverdueHandler(UndecidedFailure):
-    """The failure of a handler that was cancelled at its time limit."""
-
-
-def apply_strategies(cell: ActorView, failure: Exception, *, is_counted: bool = True) -> Directive | RestartOrder:
-    """Decide what happens to a failed actor, and notify the siblings that the decision includes.
-
-    Parameters:
-        cell: the actor.
-        failure: its failure.
-        is_counted: whether a restart counts towards the limit of the strategy.
-    """
-    if isinstance(failure, NotWatchableError):
-        return Directive.resume  # a wrong ref in a message must not cost the actor its state
-    runtime, strategies = cell.runtime, cell.blueprint.strategies
-    for strategy in strategies:
-        counting = cell.parent if strategy.shares_window else cell.extras
-        windows: dict[SupervisionStrategy, RestartWindow] = counting.restart_windows if is_counted else {}
-        others: list[ActorView] = []
-        try:
-            others = _others(cell, strategy)
-            directive, delay, reason = decide([strategy], failure, windows, current_time(), runtime.env.rng)
-        except Exception as error:  # a method or function of the program
-            if runtime.repeat_log.allows_failure(cell.path, error):
-                runtime.log.error("%s is stopped, because its strategy failed", cell.path, exc_info=error)
-            directive, delay, reason = FailureDecision(Directive.stop)
-        if reason and runtime.repeat_log.allows(f"stops of {family_of(cell.path)} by a strategy"):
-            company = f" with {len(others)} of its siblings" if others else ""
-            runtime.log.error("%s is stopped%s, because %s", cell.path, company, reason)
-        if directive is Directive.resume:
-            return directive
-        if directive is not Directive.escalate:
-            for other in others:
-                if directive is Directive.restart:
-                    other.signal(RestartOrder(failure, delay))
-                else:
-                    other.stop(runtime.settings.grace)
-            return RestartOrder(failure, delay) if directive is Directive.restart else directive
-    # All strategies have escalated, or there are none.
-    return Directive.escalate if strategies and not cell.stops_escalation else Directive.stop
-
-
-def expected_directive(cell: ActorView, failure: Exception) -> Directive:
-    """The decision of `apply_strategies` about a failure. Counts no restart and notifies no sibling."""
-    strategies = cell.blueprint.strategies
-    if isinstance(failure, NotWatchableError):
-        return Directive.resume
-    with suppress(Exception):  # raised by a function of the program
-        for strategy in strategies:
-            if (directive := strategy.decide(failure)) is not Directive.escalate:
-                return directive
-        return Directive.escalate if strategies and not cell.stops_escalation else Directive.stop
-    return Directive.stop
-
-
-def _others(cell: ActorView, strategy: SupervisionStrategy) -> list[ActorView]:
-    """The siblings that the decision for a failed actor includes."""
-    if type(strategy).affected is SupervisionStrategy.affected:  # only the failed actor: do not look at all siblings
-        return []
-    group = [each for each in cell.parent.cells.values() if each is cell or strategy in each.blueprint.strategies]
-    affected = strategy.affected(group.index(cell), len(group))
-    return [each for index, each in enumerate(group) if index in affected and each is not cell and not each.ended]
-
-
-# --- Children ---------------------------------------------------------------------------------------------------------
-
-
-def _guarded(cell: ActorView, run: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Awaitable[None]]:
-    """The function for a task of an actor. On a node, it passes the `HandlerGate`."""
-    gate = cell.runtime.gate
-    return run if gate is None else partial(gate.guard, run)
-
-
-class BackgroundTask(msgspec.Struct, eq=False):
-    """A task that an actor runs beside its handlers.
-
-    Attributes:
-        patience: for how many seconds a planned stop of the actor waits for this task; 0 if it does not.
-        began: when the task was started, in scheduler time.
-        scope: the cancel scope of the task.
-        task: the task, once it runs.
-    """
-
-    patience: float
-    began: float = msgspec.field(default_factory=current_time)
-    scope: StopScope = msgspec.field(default_factory=StopScope)
-    task: ActorTask | None = None
+    from casty_trio.actors.children import Child, Children
+    from casty_trio.actors.current_behavior import CurrentBehavior
+    from casty_trio.actors.dispatch import Dispatcher
+    from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.actors.present_message import PresentMessage
+    from casty_trio.model.ref import ActorRef
 
 
 @dataclass(eq=False, repr=False, slots=True)
-class Children:
-    """Names, nursery and end of the actors with one parent.
+class Supervision:
+    """Decides whether one actor continues, restarts or ends.
 
     Attributes:
-        path: the path of the parent; empty for the system.
-        cells: the living children, by name.
-        context: the `contextvars` context in which all children run; None if each child copies the one of its spawner.
-        restart_windows: the restart counters of strategies that count the restarts of all their actors together.
+        signals: the waiting signals; None before the first.
+        stop_at: when the running handler is cancelled, in scheduler time; infinity until the actor stops.
+        restart: the order for the restart that is under way; None at other times.
+        failure: the failure that ends the actor; None while it runs, and if it stops without one.
+        _scope: the cancel scope around the code that the actor awaits.
+        _backoff: the cancel scope of the delay before a restart.
+        _restart_windows: the restart counters of strategies that count the restarts of each actor separately.
     """
 
-    path: str
-    _owner: ActorView | None = None
-    cells: dict[str, ActorView] = field(default_factory=lambda: {})
-    context: Context | None = None
-    restart_windows: MutableMapping[SupervisionStrategy, RestartWindow] = field(
-        init=False, default_factory=lambda: WeakKeyDictionary()
-    )
-    _tasks: dict[BackgroundTask, None] = field(default_factory=lambda: {})
-    _waiting: list[Callable[[Nursery], object]] = field(default_factory=lambda: [])
-    _unnamed: int = 0
-    _nursery: Nursery | None = None
-    _closing: anyio.Event = field(default_factory=anyio.Event)
-    _done: anyio.Event = field(default_factory=anyio.Event)
+    _runtime: RuntimeView
+    _ref: ActorRef[Any]
+    _parent: Children[Any]
+    _life: LifeCycle
+    _behavior: CurrentBehavior
+    _present: PresentMessage
+    _stops_escalation: bool
+    signals: deque[Signal] | None = None
+    stop_at: float = math.inf
+    restart: RestartOrder | None = None
+    failure: Exception | None = None
+    _scope: anyio.CancelScope | None = None
+    _backoff: anyio.CancelScope | None = None
+    _restart_windows: dict[SupervisionStrategy, RestartWindow] | None = None
+
+    # --- Signals ------------------------------------------------------------------------------------------------------
+
+    def add_signal(self, signal: Signal) -> None:
+        """Queue a signal. While the actor restarts, only a stop has an effect. The caller wakes the actor."""
+        if self._life.state is RESTARTING and signal is not STOPPED:
+            if isinstance(signal, UndecidedFailure):
+                self.report(signal.failure)
+            return
+        if self._scope is not None and self._ends_instance(signal):
+            self._scope.deadline = min(self._scope.deadline, current_time() + self._runtime.settings.grace)
+        if self.signals is None:
+            self.signals = deque()
+        self.signals.append(signal)
+
+    def take_signal(self) -> Instruction:
+        """Take the next signal: return `STOPPED`, or raise the order to restart or the failure."""
+        assert self.signals  # the caller has checked it
+        signal = self.signals.popleft()
+        if isinstance(signal, Exception):
+            raise signal
+        return signal
+
+    def drop_signals(self) -> list[Exception]:
+        """Drop the waiting signals, because the instance ends. Reports the failures among them, and returns them."""
+        signals, self.signals = self.signals, None
+        failures = [each.failure for each in signals or () if isinstance(each, UndecidedFailure)]
+        for failure in failures:
+            self.report(failure)
+        return failures
+
+    def _ends_instance(self, signal: Signal) -> bool:
+        """Whether the actor will not resume after a signal. A stop does not count: it has `stop_at`."""
+        if self._life.has_to_stop:
+            return False
+        if isinstance(signal, UndecidedFailure):
+            return self._expected_directive(signal.failure) is not Directive.resume
+        return isinstance(signal, RestartOrder)
+
+    # --- Cancelling the handler ---------------------------------------------------------------------------------------
+
+    def open_scope(self) -> anyio.CancelScope:
+        """A new scope for the code that the actor awaits. Stops and signals move its deadline."""
+        deadline = self.stop_at
+        if any(map(self._ends_instance, self.signals or ())):
+            deadline = min(deadline, current_time() + self._runtime.settings.grace)
+        self._scope = anyio.CancelScope(deadline=deadline)
+        return self._scope
+
+    def limit_stop(self, stop_at: float) -> None:
+        """The actor has to stop: end its back-off, and cancel its handler at ``stop_at`` at the latest."""
+        self.stop_at = min(self.stop_at, stop_at)
+        if self._backoff is not None:
+            self._backoff.cancel()
+        if self._scope is not None:
+            self._scope.deadline = self.stop_at
+
+    def time_out(self, error: Exception) -> None:
+        """Cancel the handler at once, because it has used up its time. The actor then fails with the error."""
+        assert self._scope is not None  # the actor awaits the handler
+        self._scope.cancel()
+        self.add_signal(OverdueHandler(error))
+
+    def raise_cancelling_signal(self, dispatcher: Dispatcher) -> None:
+        """The scope was cancelled. Unless the actor stops, give up the present message, and raise the responsible signal."""
+        if self._life.is_stopping or not self.signals:
+            return
+        signal = next(filter(self._ends_instance, self.signals), self.signals[0])
+        if not isinstance(signal, Exception):
+            return
+        self.signals.remove(signal)
+        why = "its group restarts" if isinstance(signal, RestartOrder) else "a background task or a child failed"
+        if isinstance(signal, OverdueHandler):
+            why = "it took too long"
+        dispatcher.report_cancelled(why)
+        present = self._present
+        if present.slot is not None and present.slot.repeated:  # a durable actor was searching for the first reply
+            error = OutcomeUnknownError(f"{self._ref.path} may have handled the message before, and was cancelled")
+            repeat_or_fail(present.slot, error)
+            present.slot = None
+        present.fail_ask(signal.failure, f"had its handler cancelled, because {why}")
+        raise signal
+
+    # --- Decisions ----------------------------------------------------------------------------------------------------
+
+    def recovers_from(self, error: BaseException) -> bool:
+        """Decide about a failure or a signal that the loop has raised. Returns whether the actor resumes or restarts."""
+        if isinstance(error, RestartOrder):
+            return self._begin_restart(error)
+        failure = error.failure if isinstance(error, UndecidedFailure) else as_failure(error)
+        assert failure is not None  # the caller has checked it
+        verdict = self._verdict(failure, is_counted=not isinstance(error, StoredMessageFailure))
+        if isinstance(verdict, RestartOrder):
+            self._fail_message(failure, "and restarts")
+            return self._begin_restart(verdict)
+        if verdict is Directive.resume and self._behavior.handler is not None:
+            self._fail_message(failure, "and goes on")
+            return True
+        if verdict is Directive.escalate:
+            add_note(failure, f"escalated by {self._ref.path}")
+            self.end_with(failure, "and escalates")
+            self._parent.escalate(failure)
+        else:
+            self.end_with(failure)
+        return False
+
+    def end_with(self, failure: Exception, consequence: str = "and stops") -> None:
+        """Make a failure the reason for the end of the actor."""
+        self.failure = failure
+        self._fail_message(failure, consequence)
+
+    def _verdict(self, failure: Exception, *, is_counted: bool) -> Directive | RestartOrder:
+        """The decision about a failure. ``is_counted`` is whether a restart counts towards the limit of the strategy."""
+        if self._life.has_to_stop:
+            return Directive.stop
+        if isinstance(failure, NotWatchableError):
+            return Directive.resume  # a wrong ref in a message must not cost the actor its state
+        strategies = self._behavior.blueprint.strategies
+        order = next((each for each in self.signals or () if isinstance(each, RestartOrder)), None)
+        has_one = len(strategies) == 1  # otherwise the order may come from another strategy
+        if order is not None and has_one and self._expected_directive(failure) is Directive.restart:
+            return RestartOrder(failure, order.delay)  # the group has counted this restart
+        for strategy in strategies:
+            verdict = self._apply(strategy, failure, self._windows_of(strategy) if is_counted else {})
+            if verdict is not Directive.escalate:
+                return verdict
+        return self._last_directive
+
+    def _windows_of(self, strategy: SupervisionStrategy) -> MutableMapping[SupervisionStrategy, RestartWindow]:
+        if strategy.shares_window:
+            return self._parent.restart_windows
+        if self._restart_windows is None:
+            self._restart_windows = {}
+        return self._restart_windows
+
+    def _apply(
+        self, strategy: SupervisionStrategy, failure: Exception, windows: MutableMapping[SupervisionStrategy, RestartWindow]
+    ) -> Directive | RestartOrder:
+        """Ask one strategy, and pass its decision to the siblings that it includes."""
+        runtime, path = self._runtime, self._ref.path
+        siblings: list[Child] = []
+        try:
+            siblings = self._parent.affected_siblings(self._ref, strategy)
+            directive, delay, reason = decide([strategy], failure, windows, current_time(), runtime.env.rng)
+        except Exception as error:  # a method or function of the program
+            if runtime.repeat_log.allows_failure(path, error):
+                runtime.log.error("%s is stopped, because its strategy failed", path, exc_info=error)
+            directive, delay, reason = FailureDecision(Directive.stop)
+        if reason and runtime.repeat_log.allows(f"stops of {family_of(path)} by a strategy"):
+            company = f" with {len(siblings)} of its siblings" if siblings else ""
+            runtime.log.error("%s is stopped%s, because %s", path, company, reason)
+        for sibling in siblings:
+            if directive is Directive.restart:
+                sibling.signal(RestartOrder(failure, delay))
+            elif directive is Directive.stop:
+                sibling.stop(runtime.settings.grace)
+        return RestartOrder(failure, delay) if directive is Directive.restart else directive
+
+    def _expected_directive(self, failure: Exception) -> Directive:
+        """The decision of the strategies about a failure. Counts no restart and notifies no sibling."""
+        if isinstance(failure, NotWatchableError):
+            return Directive.resume
+        with suppress(Exception):  # raised by a function of the program
+            for strategy in self._behavior.blueprint.strategies:
+                if (directive := strategy.decide(failure)) is not Directive.escalate:
+                    return directive
+            return self._last_directive
+        return Directive.stop
 
     @property
-    def closing(self) -> bool:
-        """Whether the children have been requested to stop, or have ended. Then no child can be added."""
-        return self._closing.is_set()
+    def _last_directive(self) -> Directive:
+        """The decision if all strategies escalate, or if there are none."""
+        return Directive.escalate if self._behavior.blueprint.strategies and not self._stops_escalation else Directive.stop
 
-    def descendants(self) -> Iterator[ActorView]:
-        """All actors below the parent. No recursion: trees may be deeper than Python's stack."""
-        remaining = [self]
-        while remaining:
-            for cell in list(remaining.pop().cells.values()):  # another thread may ask for the statistics
-                yield cell
-                if cell.children is not None:
-                    remaining.append(cell.children)
+    def escalate_waiting(self) -> None:
+        """The actor ends by itself: escalate the waiting failures of descendants that it would have escalated later."""
+        for failure in self.drop_signals():
+            if self._expected_directive(failure) is Directive.escalate:
+                add_note(failure, f"escalated by {self._ref.path}")
+                self._parent.escalate(failure)
 
-    def background_tasks(self) -> list[ActorTask]:
-        """The tasks of `start_task` that run."""
-        return [each.task for each in self._tasks if each.task is not None]
+    # --- The end of an instance ---------------------------------------------------------------------------------------
 
-    def name_for(self, name: str | None) -> str:
-        """Check the name of a new child, or create one if it is None.
+    def _begin_restart(self, order: RestartOrder) -> bool:
+        """Enter `RESTARTING`, unless the actor has to stop. Later failures of the old instance have no effect."""
+        if self._life.has_to_stop:
+            return False
+        self._life.enter(RESTARTING)
+        self.restart = order
+        self.drop_signals()
+        return True
 
-        Raises:
-            NameInUseError: another child has the name, or it is reserved.
-            SystemClosedError: the parent is stopping.
-        """
-        if self._closing.is_set():
-            raise SystemClosedError(f"{self.path or 'the system'} is stopping: nothing can be spawned in it")
-        if name is None:
-            self._unnamed += 1
-            return f"${self._unnamed}"
-        if check_name(name).startswith("$"):
-            raise NameInUseError(f"{name!r}: names that begin with $ are given by the system")
-        if name in self.cells:
-            is_stopping = self.cells[name].has_to_stop
-            remedy = "is still stopping: wait for its end" if is_stopping else "is alive: stop it first"
-            raise NameInUseError(f"{self.path}/{name} {remedy}, or use another name")
-        return name
+    async def run_pre_restart(self, failure: Exception) -> None:
+        """Run the `pre_restart` hooks. Their failures are only reported: another restart would skip the back-off."""
+        failed = partial(self.report, text="pre_restart of %s failed")
+        guard = limit_hooks(f"pre_restart of {self._ref.path}", self._runtime.settings.grace, self._runtime.log, failed)
+        await run_pre_restart(self._behavior, guard, failure)
 
-    @delay_ctrl_c
-    def add(self, cell: ActorView) -> None:
-        """Start the task of a new child, and register its services."""
-        services = cell.blueprint.services
-        if services:
-            cell.runtime.services.remote.check(cell, cell.initial, services)
-        self._start(_guarded(cell, cell.run), name=cell.path)
-        self.cells[cell.name] = cell
-        if services:
-            cell.runtime.services.offer(cell, services)
+    async def back_off(self, delay: float) -> None:
+        """Wait before a restart, unless the actor has to stop. Other tasks run also without a delay."""
+        if not self._life.is_stopping:
+            with anyio.move_on_after(delay) as self._backoff:
+                await anyio.sleep_forever()
+            self._backoff = None
 
-    def forget(self, cell: ActorView) -> None:
-        """Remove a child that has ended; its name is free again."""
-        self.cells.pop(cell.name, None)
+    async def run_post_stop(self) -> None:
+        """Run the `post_stop` hooks, shielded and for at most `hook_timeout` seconds. Their first failure is the actor's."""
 
-    def open_work(self, waited: float = 0.0) -> list[BackgroundTask]:
-        """The background tasks for which a planned stop still waits after ``waited`` seconds."""
-        return [task for task in self._tasks if task.patience > waited]
+        def failed(error: Exception) -> None:
+            if self.failure is None:
+                self.failure = error
+            self.report(error, "post_stop of %s failed")
 
-    def contain(self, task: ActorTask | None) -> bool:
-        """Whether a task is a background task of the parent, or belongs to an actor below the parent."""
-        group: Children | None = None if task is None else task.group
-        while group is not None and group is not self:
-            group = None if group._owner is None else group._owner.parent
-        return group is self
+        timeout, behavior = self._runtime.settings.hook_timeout, self._behavior
+        guard = limit_hooks(f"post_stop of {self._ref.path}", timeout, self._runtime.log, failed, shield=True)
+        await run_last_hooks((each.post_stop for each in reversed(behavior.blueprint.hooks)), guard, behavior.context)
 
-    def does_open_work(self, task: ActorTask | None) -> bool:
-        """Whether a task belongs to an actor below the parent, or to a background task for which a planned stop waits."""
-        own = None if task is None else next((each for each in self._tasks if each.task is task), None)
-        return self.contain(task) if own is None else own.patience > 0
+    def clear(self) -> None:
+        """Drop all exceptions and scopes, because the actor has ended. A traceback keeps all its frames alive."""
+        self.signals = self.restart = self.failure = self._scope = self._backoff = self._restart_windows = None
 
-    @delay_ctrl_c
-    def start_task(self, run: Callable[[], Awaitable[object]], name: str, patience: float) -> None:
-        """Run a background task of the parent until the children stop. Its failure is handled as a failure of the parent."""
-        if self._closing.is_set():
-            raise SystemClosedError(f"{self.path} is stopping: nothing can be started in it")
-        task = BackgroundTask(patience)
-        assert self._owner is not None  # only actors have background tasks
-        self._start(_guarded(self._owner, self._run_task), run, name, task, name=f"{self.path} ({name})")
-        self._tasks[task] = None
+    # --- Reports ------------------------------------------------------------------------------------------------------
 
-    def _start(self, run: Callable[..., Awaitable[object]], *args: object, name: str) -> None:
-        """Run a task in the nursery, or queue it until the nursery is open."""
-        context = copy_context() if self.context is None else self.context  # an empty one is false
+    def _fail_message(self, failure: Exception, consequence: str) -> None:
+        """Report a failure, fail the ask of the present message, and drop the message."""
+        self._present.fail_ask(failure, "failed")
+        message, self._present.message = self._present.message, None
+        # Otherwise, each `ActorFailed` could cause the next.
+        self.report(failure, f"%s failed, {consequence}", published=not isinstance(message, events.ActorFailed))
 
-        def start(nursery: Nursery) -> None:
-            context.run(partial(nursery.start_soon, run, *args, name=name))
-
-        if self._nursery is None:
-            self._waiting.append(start)
-            return
-        try:
-            start(self._nursery)
-        except RuntimeError as error:  # the nursery was cancelled and has ended, but `supervise` has not continued yet
-            raise SystemClosedError(f"{self.path or 'the system'} is stopping: nothing can be started in it") from error
-
-    def escalate(self, failure: Exception) -> None:
-        """Pass the failure of a child to the nearest ancestor with a strategy, or raise it from the system's block.
-
-        Ancestors without a strategy are skipped. But an entity, a singleton or a broadcasted actor always gets the failure,
-        and never passes it on.
-        """
-        children = self
-        while (owner := children._owner) is not None and not owner.stops_escalation:
-            if owner.blueprint.strategies and not owner.ended:
-                break
-            children = owner.parent
-        if children._owner is not None:
-            children._owner.signal(UndecidedFailure(failure))
-        elif children._nursery is not None:
-            children._nursery.start_soon(_raise, failure, name="an escalated failure")
-
-    def start_beside(self, other: Children) -> None:
-        """Start the supervisor task in the nursery of ``other``."""
-        other._start(other._supervise_within, self, name=f"{self.path} (supervisor)")
-
-    async def close(self, stop_at: float) -> None:
-        """Stop all children and wait for their end. Their handlers are cancelled at ``stop_at``, in scheduler time."""
-        self.tell_stop(stop_at)
-        try:
-            await self._done.wait()
-        except KeyboardInterrupt:  # a second Ctrl-C; it cancels nothing by itself
-            self.tell_stop(current_time())
-            raise
-        finally:  # the children were cancelled as well, if their parent was
-            with anyio.CancelScope(shield=True):
-                await self._done.wait()
-
-    def tell_stop(self, stop_at: float) -> None:
-        """Request all children to stop, and accept no new ones. No recursion: trees may be deeper than the stack."""
-        remaining: list[Children] = [self]
-        while remaining:
-            children = remaining.pop()
-            children._closing.set()
-            for task in list(children._tasks):
-                task.scope.cancel()
-            for cell in list(children.cells.values()):
-                below = cell.stop_by(stop_at)
-                if below is not None:
-                    remaining.append(below)
-
-    def _open(self, nursery: Nursery) -> None:
-        # A separate function, because local variables of the supervisor task would keep the last child alive.
-        self._nursery = nursery
-        for start in self._waiting:
-            start(nursery)
-        self._waiting.clear()
-
-    def _supervise_within(self, inner: Children) -> Awaitable[None]:
-        assert self._nursery is not None  # it starts the task
-        return inner.supervise(self._nursery)
-
-    @delay_ctrl_c
-    async def supervise(self, outer: Nursery) -> None:
-        """The supervisor task: runs the children until `close`. ``outer`` is the nursery of this task."""
-        raised: BaseException | None = None
-        try:
-            async with open_nursery() as nursery:
-                self._open(nursery)
-                try:
-                    await self._closing.wait()
-                except anyio.get_cancelled_exc_class():
-                    if nursery.cancel_scope.cancel_called:  # a child ends the system: its siblings may take long to end
-                        outer.cancel_scope.cancel()
-                    raise
-        except BaseExceptionGroup as group:
-            raised = flatten(group, anyio.get_cancelled_exc_class())  # a group per level would be nested too deeply
-        finally:
-            self._nursery = None
-            self._closing.set()  # also after a cancellation: a new child would never run
-            self._done.set()
-        if raised is not None:
-            try:
-                raise raised
-            finally:
-                del raised  # a traceback refers to this frame: leave no cycle
-
-    async def _run_task(self, run: Callable[[], Awaitable[object]], name: str, task: BackgroundTask) -> None:
-        assert self._owner is not None  # only actors have background tasks
-        task.task = ActorTask(self._owner, self, name)
-        task.task.begin_step()
-        try:
-            with catch_task_failures(self._task_failed), task.scope:
-                result = run()
-                check_awaitable(f"the result of {task.task.name}", result)  # else the traceback would name no function
-                await result
-        finally:
-            task.task.end()
-            del self._tasks[task]
-
-    def _task_failed(self, failure: Exception) -> None:
-        assert self._owner is not None  # only actors start background tasks
-        if self.closing:
-            self._owner.report_failure(failure)
-        else:
-            self._owner.signal(UndecidedFailure(failure))
-
-
-async def _raise(failure: Exception) -> None:
-    raise failure
-
-
-def draw(top_level: Children) -> Iterator[str]:
-    """Yield a line for each descendant, with branches."""
-    remaining = _branches(top_level, "")
-    while remaining:
-        cell, indent, is_last = remaining.pop()
-        yield f"{indent}{'└── ' if is_last else '├── '}{cell.name}  {cell.state}, {cell.queued} queued"
-        if cell.children is not None:
-            remaining += _branches(cell.children, f"{indent}{'    ' if is_last else '│   '}")
-
-
-def _branches(children: Children, indent: str) -> list[tuple[ActorView, str, bool]]:
-    """The children, the last one first, each with its indentation, and whether it is the last."""
-    cells = list(children.cells.values())
-    return [(cell, indent, cell is cells[-1]) for cell in reversed(cells)]
+    def report(self, failure: Exception, text: str = "%s failed while it stopped", *, published: bool = True) -> None:
+        """Log and publish a failure of the actor; ``text`` contains a placeholder for the path."""
+        path, log = self._ref.path, self._runtime.log
+        if self._runtime.repeat_log.allows_failure(path, failure):
+            if isinstance(failure, UnstorableIdError):
+                log.error("%s", failure)
+            elif isinstance(failure, StaleOwnerError):  # hundreds may follow a pause of the node
+                log.warning("%s: %s", text % path, failure)
+            else:
+                log.error(text, path, exc_info=failure)
+        if published:
+            self._runtime.publish(events.ActorFailed, self._ref, failure)
+        notify_failure_observers(self._ref, failure)

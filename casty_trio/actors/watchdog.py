@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextvars import Context
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 
@@ -27,8 +27,9 @@ from casty_trio.event_loop.interface import module_of
 from casty_trio.model.events import LoopBlocked
 
 if TYPE_CHECKING:
+    from casty_trio.actors.cell import ActorCell
+    from casty_trio.actors.children import Children
     from casty_trio.actors.interfaces import RuntimeView
-    from casty_trio.actors.supervision import Children
 
 CHECKS_PER_LIMIT = 4
 """The number of checks within the limit. So a block is detected at most a quarter of the limit too late."""
@@ -157,7 +158,7 @@ MOST_NAMED: Final = 10
 LIBRARIES: Final = frozenset({"trio", "casty_trio", "anyio", "asyncio", "uvloop", "outcome", "contextlib"})
 
 
-async def log_busy_actors(runtime: RuntimeView, top_level: Children) -> None:
+async def log_busy_actors(runtime: RuntimeView, top_level: Children[ActorCell[Any]]) -> None:
     """Log which actors are still busy 1, 2, 4, ... seconds after all actors of a system have begun to stop."""
     began, next_log = current_time(), 1.0
     while True:
@@ -171,10 +172,10 @@ async def log_busy_actors(runtime: RuntimeView, top_level: Children) -> None:
         next_log = 2 * passed
 
 
-def busy_tasks(top_level: Children) -> Iterator[ActorTask]:
+def busy_tasks(top_level: Children[ActorCell[Any]]) -> Iterator[ActorTask]:
     """The tasks of stopping actors that do not end: those of handlers and hooks, and background tasks."""
     for cell in top_level.descendants():
-        below: Children | None = cell.children
+        below = cell.children
         if below is not None and below.closing and (below.cells or below.background_tasks()):
             yield from below.background_tasks()
         elif cell.task is not None and cell.stopping:

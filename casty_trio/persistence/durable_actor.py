@@ -38,7 +38,7 @@ from msgspec.structs import replace
 
 from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, StoredItem, UnclearMessage
 from casty_trio.actors.refs import AskedMessage, format_ask_id, repeat_or_fail
-from casty_trio.actors.supervision import StoredMessageFailure
+from casty_trio.actors.signals import StoredMessageFailure
 from casty_trio.errors import (
     AskError,
     CastyError,
@@ -84,7 +84,7 @@ from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import is_data, runtime_class
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import ActorView
+    from casty_trio.actors.cell import ActorCell
     from casty_trio.actors.refs import AskId, ReplySlot
     from casty_trio.model.ref import ActorRef
     from casty_trio.persistence.store_calls import StoreCalls
@@ -210,7 +210,7 @@ class DurableActor:
 
     def __init__(
         self,
-        cell: ActorView,
+        cell: ActorCell[Any],
         state: DurableState,
         key: Key,
         changes: ChangeQueue,
@@ -221,7 +221,7 @@ class DurableActor:
         on_newer: Callable[[int, CastyError], None],
         on_changed: Callable[[DurableActor], None],
     ) -> None:
-        self.cell: ActorView = cell
+        self.cell: ActorCell[Any] = cell
         self.inbox: ActorInbox = ActorInbox(cell, codec, self._read_messages, on_newer)
         self.key: Key = key
         self.state: DurableState = state
@@ -243,7 +243,7 @@ class DurableActor:
 
     def handle(self, ctx: Any, message: Any) -> Result:
         """Handle one message. `ActorCell` calls this method in place of the program's handler."""
-        if type(message) is MessagesWaiting:  # from a timer of the actor; `ActorCell` handles the requests of others
+        if type(message) is MessagesWaiting:  # from a timer of the actor; `Dispatcher` handles the requests of others
             return self.inbox.read()
         if self.has_expired_claim:
             return self._claim_again(ctx, message)
@@ -252,7 +252,7 @@ class DurableActor:
         item = self.inbox.current
         if item is not None and self.inbox.is_repeated(item):
             return self._repeat_stored(ctx, item)
-        slot: ReplySlot | None = self.cell.slot
+        slot: ReplySlot | None = self.cell.present.slot
         ask_id = None if slot is None else slot.ask_id
         if slot is not None and ask_id is not None:
             if slot.repeated:
@@ -265,11 +265,11 @@ class DurableActor:
         """Claim an empty row again, because it may have been removed or deleted. Then handle the message."""
         is_stored = self.inbox.current is not None
         self.inbox.forget_unhandled()  # another owner may have handled them meanwhile
-        self.cell.put_next([MESSAGES_WAITING])
+        self.cell.ref.put_next([MESSAGES_WAITING])
         await self.wait_stored()
         if self._loss is not None:
-            if self.cell.slot is not None:
-                self.cell.slot.fail(self._loss)
+            if self.cell.present.slot is not None:
+                self.cell.present.slot.fail(self._loss)
             return None
         claim, stored = replace(self.changes.claim, number=self._calls.new_number(), former=0), None
         with suppress(StaleOwnerError):
@@ -387,7 +387,7 @@ class DurableActor:
         change, result, calls = self._run_handler(ctx, message, ask_id)
         if slot is not None:
             self._add_answer(slot, ask_id, change, calls)
-            if result is UNHANDLED and slot.held_by is self.cell:
+            if result is UNHANDLED and slot.held_by is self.cell.present:
                 fail: Callable[[AskError], object] = slot.fail
                 calls.append(HeldCall(fail, unhandled_error(self.cell.path)))
         if change is not None:
@@ -401,11 +401,11 @@ class DurableActor:
         newest.held += calls
         if slot is not None:
             newest.asks.append(slot)
-        elif is_told and (change or calls) and len(self.cell.extras.stash) <= stashed and not self.cell.has_to_stop:
+        elif is_told and (change or calls) and len(self.cell.extras.stash) <= stashed and not self.cell.life.has_to_stop:
             newest.told.append(message)  # a stashed message moves with the stash, and a stop message stays here
         is_full = len(self.changes) >= MOST_CHANGES or (change is None and len(newest.held) >= MOST_CHANGES)
         if result is SAME and is_full:
-            self.cell.end_message()  # if the actor is cancelled while it waits, the change is stored nevertheless
+            self.cell.dispatcher.end_message()  # if the actor is cancelled while it waits, the change is stored nevertheless
             return self.wait_stored(min(len(self.changes), MOST_CHANGES) - 1)
         return result
 
@@ -449,7 +449,7 @@ class DurableActor:
             change = Change(self.changes.revision, cause=item)
             self.inbox.failed(item, change)  # if it is in the stash, it is skipped there
             self._add(change)
-            self.cell.put_next([MESSAGES_WAITING])
+            self.cell.ref.put_next([MESSAGES_WAITING])
             raise StoredMessageFailure(failure) from None
         finally:
             stash.stored = None
@@ -476,7 +476,7 @@ class DurableActor:
 
     def _on_erased(self) -> None:
         if self.changes.is_empty:  # otherwise, a later message has already created a new state
-            self.cell.on_erased()
+            self.cell.policy.on_erased()
 
     def _store_message(self, change: Change, call: HeldMessage) -> HeldCall:
         """Add a message for an entity to a change. Returns the call that remains for the time after the commit."""
@@ -511,7 +511,8 @@ class DurableActor:
                 waiting.append(call)
             elif call.is_start:
                 name, delay, message, interval = call.args
-                waiting.append(HeldCall(timers.start_reserved, timers.reserve(name, message, interval), delay))
+                start: Callable[..., object] = timers.start_reserved
+                waiting.append(HeldCall(start, timers.reserve(name, message, interval), delay))
             else:
                 timers.cancel(call.name)
         return waiting
@@ -528,7 +529,7 @@ class DurableActor:
             if held_reply(slot, calls) is None:
                 return
             self.cell.extras.stash.detach(slot)
-            slot.held_by = self.cell
+            slot.held_by = self.cell.present
         if change is not None and ask_id is not None:
             stored_id = format_ask_id(ask_id)
             self._answering.add(stored_id)
@@ -596,8 +597,8 @@ class DurableActor:
                 repeat_or_fail(slot, error)
             drop_calls(change.held)
         self._waiting.unpark_all()
-        if not self.cell.ended:
-            self.cell.changes_lost(error)
+        if not self.cell.ended and not self.cell.policy.recovers_lost_changes(error):
+            self.cell.stop(self.cell.runtime.settings.grace)
 
     def on_actor_ended(self, ref: ActorRef[Any], failure: Exception | None) -> None:
         """See `Watcher`."""
@@ -1014,7 +1015,7 @@ class ActorInbox:
 
     def __init__(
         self,
-        cell: ActorView,
+        cell: ActorCell[Any],
         codec: StateCodec,
         read: Callable[[int], Awaitable[list[StoredMessage]]],
         on_newer: Callable[[int, CastyError], None],
@@ -1048,7 +1049,7 @@ class ActorInbox:
 
     async def read(self) -> None:
         """Put the waiting messages at the front of the mailbox, and set timers for those that are due later."""
-        self._cell.drop_requests()
+        self._cell.dispatcher.drop_requests()
         limit = MOST_MESSAGES + len(self._unhandled)
         found = await self._read(limit)
         items: list[object] = []
@@ -1073,7 +1074,7 @@ class ActorInbox:
             self._repeats_left = 0
         if due >= limit and not is_blocked:  # otherwise, a search wakes the actor when the failed message is due
             items.append(MESSAGES_WAITING)
-        self._cell.put_next(items)
+        self._cell.ref.put_next(items)
 
     def _decode(self, stored: StoredMessage) -> StoredItem:
         """A message that cannot be decoded fails when its turn comes."""
@@ -1086,7 +1087,7 @@ class ActorInbox:
 
     def _begin(self, item: StoredItem) -> bool:
         """The turn of a message has come. Returns False if it must not be handled."""
-        if self._cell.extras.durable.inbox is not self:
+        if cast("DurableActor", self._cell.extras.durable).inbox is not self:
             return False  # the actor has lost its changes, and has loaded its state and its messages again
         if self._unhandled.get(item.stored.position) is not item:
             return False  # its timer was cancelled, or it is read again after a failure

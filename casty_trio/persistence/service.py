@@ -22,7 +22,7 @@ import anyio
 from anyio.lowlevel import checkpoint
 from msgspec.structs import replace
 
-from casty_trio.actors.hosted_cell import HostedCell
+from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.actors.mailbox import MESSAGES_WAITING
 from casty_trio.actors.refs import AskedMessage
 from casty_trio.actors.service_nursery import ServiceNursery
@@ -75,7 +75,8 @@ from casty_trio.persistence.store_calls import (
 )
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import ActorView
+    from casty_trio.actors.cell import ActorCell
+    from casty_trio.actors.local_refs import LocalRef
     from casty_trio.actors.runtime import ActorRuntime
     from casty_trio.serialization.state_codec import StateCodec
 
@@ -105,7 +106,7 @@ The search for actors that an operator has deleted follows each release."""
 
 
 class PersistenceService:
-    """The durable actors of one system. `ActorCell` calls `begin` for a durable behaviour.
+    """The durable actors of one system. `CurrentBehavior` calls `begin` for a durable behaviour.
 
     Parameters:
         runtime: the actors of the system.
@@ -144,7 +145,7 @@ class PersistenceService:
         self._woken: set[Key] = set()  # actors that a search has woken, and that have not read their messages
         self._newer: set[int] = set()  # positions of messages that only an updated node can read
         self._has_more_actors = False  # whether this node has got a shard since the last search
-        self._loading: dict[ActorView, Key] = {}  # actors that wait for their state
+        self._loading: dict[ActorCell[Any], Key] = {}  # actors that wait for their state
         self._cleanup = Cleanup(calls, runtime.all_settings, self._actors, self._loading, forget_entity)
         self._changed = BatchQueue[DurableActor](lambda actor: actor.key)  # actors with changes that are not stored yet
         self._ended_claims: dict[Key, StateClaim] = {}  # of stopped actors, until they are released
@@ -193,7 +194,7 @@ class PersistenceService:
 
     # --- Actors -------------------------------------------------------------------------------------------------------
 
-    async def begin(self, cell: ActorView, behavior: Durable[Any]) -> Behavior[Any]:
+    async def begin(self, ref: LocalRef[Any], behavior: Durable[Any]) -> Behavior[Any]:
         """Load the state of an actor, and return the behaviour that handles its messages.
 
         Raises:
@@ -202,6 +203,7 @@ class PersistenceService:
             StoreUnavailableError: the store keeps refusing the row of this actor.
             UsageError: the actor has no id.
         """
+        cell = ref.cell
         key, cluster, token = self._identity(cell, behavior)
         actor = self._actors.get(key)
         if actor is not None and actor.cell is cell:
@@ -211,7 +213,7 @@ class PersistenceService:
             cell.ref.accept(MESSAGES_WAITING)  # the restart has ended the timers: set them again, after unstashed messages
             return Behaviors.receive(actor.handle)
         self._loading[cell] = key
-        member = self._runtime.uid if isinstance(cell, HostedCell) else 0
+        member = self._runtime.uid if cell.policy.is_hosted else 0
         claim = StateClaim(*key, self._calls.new_number(), cluster, token, member=member)
         try:
             while actor is not None and actor.cell.ended and actor.changes:
@@ -237,7 +239,7 @@ class PersistenceService:
             await actor.inbox.read()
         return Behaviors.receive(actor.handle)
 
-    async def _claim(self, cell: ActorView, state: DurableState, claim: StateClaim) -> tuple[DurableActor, StoredState]:
+    async def _claim(self, cell: ActorCell[Any], state: DurableState, claim: StateClaim) -> tuple[DurableActor, StoredState]:
         """Claim the row of an actor. Returns the actor, whose state is not loaded yet, and the row."""
         key = claim.kind, claim.entity_id
         has_stopped_here = self._ended_claims.pop(key, None) is not None
@@ -258,7 +260,7 @@ class PersistenceService:
             actor.inbox.expect_repeats()
         return actor, stored
 
-    async def check_not_stored(self, cell: ActorView) -> None:
+    async def check_not_stored(self, cell: ActorCell[Any]) -> None:
         """Check that an entity has no stored state. It is not durable here, although others of its type are durable.
 
         Raises:
@@ -274,7 +276,7 @@ class PersistenceService:
                 "before you start a version in which the type is no longer durable"
             )
 
-    def _identity(self, cell: ActorView, behavior: Durable[Any]) -> tuple[Key, int, tuple[int, int]]:
+    def _identity(self, cell: ActorCell[Any], behavior: Durable[Any]) -> tuple[Key, int, tuple[int, int]]:
         """The key of an actor's state, and the cluster and fencing token of its owner."""
         entity: EntityInfo | None = None
         with suppress(UsageError):
@@ -377,10 +379,10 @@ class PersistenceService:
         self._woken.difference_update(keys)
         return list(found.values())
 
-    def take_messages(self, cell: ActorView) -> Awaitable[None] | None:
+    def take_messages(self, ref: LocalRef[Any]) -> Awaitable[None] | None:
         """Read the messages that wait for an actor in the store. The actor awaits the result before it handles others."""
-        actor: DurableActor | None = cell.extras.durable
-        if actor is not None:
+        cell, actor = ref.cell, ref.cell.extras.durable
+        if isinstance(actor, DurableActor):
             return actor.inbox.read()
         try:
             entity = cell.context.entity
@@ -390,9 +392,9 @@ class PersistenceService:
             return None
         return self._take(cell, (entity.shard_type, entity.entity_id))
 
-    async def _take(self, cell: ActorView, key: Key) -> None:
+    async def _take(self, cell: ActorCell[Any], key: Key) -> None:
         """Take the messages of an entity that is not durable, and put them before its other messages."""
-        cell.drop_requests()
+        cell.dispatcher.drop_requests()
         take = partial(checked_list, self._store.take_messages, *key, MOST_MESSAGES, of=StoredMessage)
         stored = await self._calls.retry(take)
         self._woken.discard(key)
@@ -405,7 +407,7 @@ class PersistenceService:
                 self._runtime.dead_letter(error, cell.ref, "a stored message that cannot be read")
         if len(stored) >= MOST_MESSAGES:
             messages.append(MESSAGES_WAITING)
-        cell.put_next(messages)
+        cell.ref.put_next(messages)
 
     def _on_newer(self, position: int, error: CastyError) -> None:
         """An actor cannot read a message of a newer version or an unknown class. Do not wake actors for it."""
@@ -602,15 +604,15 @@ class PersistenceService:
         self._throttled_log.warning(path, text, path, reason)  # thousands may lose changes after a restored backup
         self._drop(actor, OutcomeUnknownError(f"{path}: this change may be lost: {reason}"))
 
-    def abandon(self, cell: HostedCell) -> None:
+    def abandon(self, hosted: HostedActor) -> None:
         """Give up the unstored changes of an actor that has to stop, because it moves to a node that reaches the store.
 
         Its told messages go back to its mailbox, and move with it. Its asks fail, so that other nodes repeat them.
         """
-        actor = cell.extras.durable
+        cell, actor = hosted.cell, hosted.cell.extras.durable
         if isinstance(actor, DurableActor) and actor.changes:
-            cell.put_next(actor.told_messages())
-            cell.leave_queued_messages()
+            cell.ref.put_next(actor.told_messages())
+            hosted.leave_queued_messages()
             self._drop(actor, OutcomeUnknownError(f"{cell.path}: {UNCLEAR}"))
 
     def _drop(self, actor: DurableActor, error: AskError) -> None:

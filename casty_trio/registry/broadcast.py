@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 import anyio
 from anyio.lowlevel import checkpoint
 
-from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.policy import ActorPolicy
 from casty_trio.actors.refs import AskableRef, ExpectedInstance, LastingRef, WatchableRef
 from casty_trio.errors import (
     AskError,
@@ -49,12 +49,12 @@ def spawn_broadcasted(
     if name is None:
         raise UsageError("a broadcasted behaviour needs a name: the other nodes spawn it under the same")
     cluster.node.codec.register_handled(broadcasted.message_types, f"the behaviour of {name!r}")
-    cluster.runtime.spawn_cell(broadcasted.behavior, name, BroadcastedCell, mailbox)
+    cluster.runtime.spawn_cell(broadcasted.behavior, name, mailbox, policy=BroadcastPolicy())
     return AllMembersRef(cluster, name)
 
 
-class BroadcastedCell(ActorCell[Any]):
-    """The actor of a broadcasted behaviour on this node. An escalated failure stops only this actor."""
+class BroadcastPolicy(ActorPolicy):
+    """The policy for the actor of a broadcasted behaviour on this node. An escalated failure stops only this actor."""
 
     __slots__ = ()
     stops_escalation: ClassVar[bool] = True

@@ -14,8 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iter
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from casty_trio.actors.cell import ActorCell
-from casty_trio.actors.refs import LocalRef
+from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.actors.subscriptions import RemoteListings, next_report
 from casty_trio.cluster.client_topology import ClientFeed
@@ -202,14 +201,14 @@ class ReceptionistService(RemoteListings):
 
     # --- Calls of the local receptionist ------------------------------------------------------------------------------
 
-    def check(self, cell: ActorCell[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None:
-        types = behavior_message_types(behavior) or behavior_message_types(cell.initial)
-        self.cluster.node.codec.register_handled(types, f"the behaviour of {cell.path}")
+    def check(self, ref: LocalRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None:
+        types = behavior_message_types(behavior) or behavior_message_types(ref.cell.behavior.initial)
+        self.cluster.node.codec.register_handled(types, f"the behaviour of {ref.path}")
         for key in keys:
-            self.registry.state.check_room(_entry(key.name, cell.ref))
+            self.registry.state.check_room(_entry(key.name, ref))
 
     def register(self, name: str, ref: LocalRef[Any]) -> None:
-        self.cluster.node.codec.register_sendable(behavior_message_types(ref.cell.initial))
+        self.cluster.node.codec.register_sendable(behavior_message_types(ref.cell.behavior.initial))
         self.registry.add(_entry(name, ref))
 
     def deregister(self, name: str, ref: LocalRef[Any]) -> None:

@@ -22,7 +22,8 @@ import anyio
 import msgspec
 from anyio.lowlevel import cancel_shielded_checkpoint, checkpoint_if_cancelled
 
-from casty_trio.actors.refs import AdapterRef, LastingRef, LocalRef, bound_to, registered_actor
+from casty_trio.actors.local_refs import AdapterRef, LocalRef
+from casty_trio.actors.refs import LastingRef, bound_to, registered_actor
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.actors.subscriptions import ActorEntries
 from casty_trio.cluster.service import ClusterService
@@ -199,7 +200,7 @@ class TopicService(PubSub):
         if isinstance(subscriber, AdapterRef):
             self.cluster.node.peers.keep_adapter(subscriber)
         else:
-            self.cluster.node.codec.register_sendable(behavior_message_types(subscriber.cell.initial))
+            self.cluster.node.codec.register_sendable(behavior_message_types(subscriber.cell.behavior.initial))
         if self._local.add(entry.lookup_key, entry, subscriber, subscriber):
             self.registry.add(entry)
             self._invalidate((entry.lookup_key,))

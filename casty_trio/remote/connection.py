@@ -21,8 +21,7 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.ask import fail_unsent
-from casty_trio.actors.interfaces import ActorView
-from casty_trio.actors.refs import AskId, Carrier, LocalRef, ReplySlot, SentAsk, WatchableRef, Watcher
+from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk, WatchableRef, Watcher
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.errors import (
     AskError,
@@ -80,7 +79,7 @@ class RemoteReplyRef(ReplySlot):
     """The reply ref of an ask that has come in over a connection."""
 
     __slots__ = ("__weakref__", "_asked", "_secret", "connection", "nested", "number")
-    held_by: LocalRef[Any] | ActorView | None
+    held_by: object
 
     def __init__(self, connection: PeerConnection, number: int, deadline: float, asked: tuple[str, ...] = ()) -> None:
         self.carrier: Carrier | None = None
@@ -93,7 +92,7 @@ class RemoteReplyRef(ReplySlot):
         self.repeated: int = 0
         self.given_id: AskId | None = None
         self.nested: bool = False
-        self.callee: ActorView | None = None
+        self.callee: Callee | None = None
         self._asked = asked
         self._secret = 0
 

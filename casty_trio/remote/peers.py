@@ -32,17 +32,8 @@ import anyio
 from anyio.lowlevel import cancel_shielded_checkpoint, checkpoint, checkpoint_if_cancelled
 
 from casty_trio.actors.ask import AskSlot, fail_unsent
-from casty_trio.actors.refs import (
-    ADAPTER,
-    AdapterRef,
-    LocalRef,
-    ReplySlot,
-    WatchableRef,
-    Watcher,
-    instance_of,
-    own_adapter,
-    repeat_or_fail,
-)
+from casty_trio.actors.local_refs import AdapterRef, LocalRef, own_adapter
+from casty_trio.actors.refs import ADAPTER, ReplySlot, WatchableRef, Watcher, instance_of, repeat_or_fail
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.env import running_thread
@@ -873,11 +864,11 @@ class Peers:
         actor = self.runtime.lookup(path.removesuffix(ADAPTER))
         if not isinstance(actor, LocalRef):
             return None
-        return own_adapter(actor) if number in (0, actor.incarnation) else actor.cell.extras.adapters.get(number)
+        return own_adapter(actor) if number in (0, actor.incarnation) else actor.cell.extras.watches.adapters.get(number)
 
     def keep_adapter(self, ref: AdapterRef[Any]) -> None:
         """Let other nodes reach a message adapter until its actor ends. An `own_adapter` is created again when needed."""
-        number, adapters = ref.address.incarnation, ref.cell.extras.adapters
+        number, adapters = ref.address.incarnation, ref.cell.extras.watches.adapters
         if number not in adapters and number != ref.cell.ref.incarnation:
             adapters[number] = ref
             if len(adapters) > MAX_ADAPTERS:

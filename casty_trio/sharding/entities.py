@@ -12,7 +12,7 @@ The states of one entity:
 | state | `EntityChildren.targets` | next state |
 | --- | --- | --- |
 | absent | no entry | A message starts the entity. If entities are remembered, messages wait until its id is stored |
-| running | ref of the `EntityCell` | stopping if it is passivated or its shard leaves; absent if its actor ends by itself |
+| running | ref of the `Entity` | stopping if it is passivated or its shard leaves; absent if its actor ends by itself |
 | stopping | `PausedEntity` with the actor | running if it is used again or its next actor starts; otherwise absent |
 """
 
@@ -22,22 +22,23 @@ import contextvars
 import math
 import sys
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from typing import Any, ClassVar, Final, TypeAlias, cast
+from functools import partial
+from typing import Any, Final, TypeAlias, cast
 
 import anyio
 from anyio.lowlevel import checkpoint
 from msgspec.structs import replace
 
-from casty_trio.actors.cell import ActorCell, NextAction, Pending
+from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.children import Children
 from casty_trio.actors.context import Context
 from casty_trio.actors.deferred_messages import Mode
-from casty_trio.actors.hosted_cell import DOWNED_GRACE, HostedCell, MembershipStatusView
-from casty_trio.actors.interfaces import ActorView
-from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, StopAfterQueue
-from casty_trio.actors.refs import ADAPTER, AdaptedMessage, ExpectedInstance, LocalRef, ReplySlot, WatchableRef, bound_to
-from casty_trio.actors.supervision import Children
+from casty_trio.actors.hosted_actor import DOWNED_GRACE, HostedActor
+from casty_trio.actors.local_refs import LocalRef
+from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, PipedResult, StopAfterQueue
+from casty_trio.actors.refs import ADAPTER, AdaptedMessage, ExpectedInstance, ReplySlot, WatchableRef, bound_to
 from casty_trio.errors import (
     ActorStoppedError,
     AskError,
@@ -52,8 +53,8 @@ from casty_trio.held_calls import (
     hold,
 )
 from casty_trio.model.address import quote_name
-from casty_trio.model.behavior import STOPPED, Behaviors, Daemons, Durable, Sharded
-from casty_trio.model.context import Mailbox
+from casty_trio.model.behavior import STOPPED, Behaviors, Daemons, Sharded
+from casty_trio.model.context import Behavior, Mailbox
 from casty_trio.model.entity import EntityInfo, EntityStore, Passivation, daemon_id
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.refs import EncodedMessage
@@ -89,151 +90,139 @@ MOVED: Final = "its shard has moved to another node"
 class EntityContext(Context[Any]):
     """The context of an entity's handler. `self` is the ref by type and id, which stays valid when the entity moves."""
 
-    __slots__ = ()
-    _cell: EntityCell
+    __slots__ = ("_entity",)
+
+    def __init__(self, entity: Entity, cell: ActorCell[Any]) -> None:
+        super().__init__(cell)
+        self._entity = entity
 
     @property
     def self(self) -> ActorRef[Any]:
-        return self._cell.entities.entity_ref(self._cell.entity_id)
+        return self._entity.entities.entity_ref(self._entity.entity_id)
 
     @property
     def entity(self) -> EntityInfo:
-        cell = self._cell
-        return EntityInfo(cell.entities.router.shard_type, cell.entity_id, cell.shard, cell.fencing_token, cell.cluster)
+        own = self._entity
+        return EntityInfo(own.entities.router.shard_type, own.entity_id, own.shard, own.fencing_token, own.cluster)
 
     def passivate(self) -> None:
-        cell = self._cell
+        cell, entity, request = self._cell, self._entity, self._entity.planned_stop
         cell.runtime.check_thread()
-        is_done = cell.got_stop_message and not HostedCell.has_open_work(cell)  # queued messages do not count
-        if is_done or cell.handles_stop_message:
+        got_stop_message = request is not None and request.end_limit is not None
+        handles_it = request is not None and cell.present.message is request.message
+        if got_stop_message and (handles_it or not entity.work.exists()):  # queued messages do not count
             # The same as returning `stopped()`, which a durable handler cannot return together with a new state.
             if not hold(cell.signal, STOPPED):
                 cell.signal(STOPPED)
             return
         if hold(self.passivate):
             return
-        cell.entities.passivate(cell)
-        if cell.paused is not None:
-            cell.paused.requested = True
+        entity.entities.passivate(entity)
+        if entity.paused is not None:
+            entity.paused.requested = True
 
 
-class EntityCell(HostedCell):
-    """The actor of one entity.
+class Entity(HostedActor):
+    """The present actor of one entity.
 
     Attributes:
+        entities: the entities of the same type on this node.
         paused: takes the entity's messages while the actor stops; None otherwise.
         cancelled: whether the actor's task was cancelled.
     """
 
-    __slots__ = ("_lost_changes", "cancelled", "cluster", "entity_id", "fencing_token", "in_use_at", "paused", "shard")
-    ref_type: ClassVar[type[LocalRef[Any]]] = EntityActorRef
-    ref: EntityActorRef  # pyright: ignore[reportIncompatibleVariableOverride] # only the constructor sets it
-    mailbox: EntityMailbox  # pyright: ignore[reportIncompatibleVariableOverride] # the same
-    context_type: ClassVar[type[Context[Any]]] = EntityContext
+    __slots__ = (
+        "_in_use_at",
+        "_lost_changes",
+        "cancelled",
+        "cluster",
+        "entities",
+        "entity_id",
+        "fencing_token",
+        "mailbox",
+        "paused",
+        "ref",
+        "shard",
+    )
 
     def __init__(self, entities: EntityChildren, entity_id: str, name: str, shard: int) -> None:
-        factory, cluster = entities.behavior.factory, entities.node.cluster
-        behavior = Behaviors.setup(lambda _: factory(entity_id))  # runs in the entity's task, so a failure concerns it alone
-        super().__init__(cluster.runtime, entities, name, behavior, None)
+        sharded, cluster = entities.behavior, entities.node.cluster
+        self.entities: EntityChildren = entities
         self.entity_id: str = entity_id
-        self.host: MembershipStatusView = cluster
         self.shard: int = shard
         self.fencing_token: tuple[int, int] = entities.router.assignments.fencing_token(shard)
         self.cluster: int = cluster.state.cluster
         self.paused: PausedEntity | None = None
         self.cancelled: bool = False
-        self._lost_changes: bool = False
-        self.in_use_at: float = -math.inf  # when `has_open_work` has last found messages that may cancel the stop
-
-    def _open_mailbox(self, bound: Mailbox | None) -> EntityMailbox:
-        return EntityMailbox(self, self.entities.mailbox, has_burst=self.entities.behavior.mailbox is None)
-
-    @property
-    def entities(self) -> EntityChildren:
-        """The entities of the same type on this node."""
-        assert isinstance(self.parent, EntityChildren)  # entities have no other parent
-        return self.parent
-
-    @property
-    def handler_timeout(self) -> float:
-        return self.entities.behavior.handler_timeout
-
-    @property
-    def blocks_sender(self) -> bool:
-        return self.mailbox.has_urgent_query
+        self._lost_changes = False
+        self._in_use_at = -math.inf  # when `has_open_work` has last found messages that may cancel the stop
+        self.mailbox: EntityMailbox = EntityMailbox(
+            self, entities.mailbox, has_burst=sharded.mailbox is None, take_kept=self._take_oldest_kept
+        )
+        behavior = Behaviors.setup(lambda _: sharded.factory(entity_id))  # in its own task, so a failure concerns it alone
+        cell = ActorCell(
+            cluster.runtime, entities, name, behavior, self.mailbox, self, EntityActorRef, partial(EntityContext, self)
+        )
+        self.ref: EntityActorRef = cell.ref
+        super().__init__(cell, cluster)
 
     @property
     def has_failed(self) -> bool:
         """Whether it has ended with a failure, or because its changes could not be stored."""
-        return self._lost_changes or self.last_failure is not None
+        return self._lost_changes or self.cell.last_failure is not None
 
-    def changes_lost(self, error: AskError) -> None:
-        self._lost_changes = True
-        super().changes_lost(error)
-
-    def on_erased(self) -> None:
-        """Passivate the entity without its stop message, whose handler could store a state again."""
-        if self.paused is None and not (self.has_to_stop or self.ended or isinstance(self.entities.behavior, Daemons)):
-            self.entities.pause(self).requested = True
-            self.stop_after_queue(None, self.runtime.all_settings.entities.stop_timeout)
-            self.leave_queued_messages()
-
-    @property
-    def _ends_unused(self) -> bool:
-        """Whether the actor ends by itself without having handled a message. The next actor would do the same, and so on."""
-        return not (self.handled or self.told_to_stop or self.cancelled or self.entities.is_draining(self.shard))
+    def take_result(self, message: object) -> None:
+        """Queue a message that its open work has sent. It is not deferred."""
+        if self.deferred is None:
+            self.ref.tell(message)
+        else:
+            self.mailbox.put(PipedResult(message))
 
     def has_unfinished_messages(self) -> bool:
         """Whether messages are in its mailbox or its stash, or its children have some to handle. Then it is in use.
 
         Stashed asks that are over do not count, and are discarded.
         """
-        stash = None if self._extras is None else self._extras.stash
+        stash = self.cell.extras.used_stash
         if stash:
             stash.discard_ended_asks()
-        return bool(self.mailbox.items or stash or self.deferred) or self.has_busy_children
+        return bool(self.mailbox.items or stash or self.deferred) or self.work.has_busy_children
 
-    def has_open_work(self, waited: float = 0.0) -> bool:
-        """As in `HostedCell`. If the entity need not stop, unfinished messages count, too.
+    def blocks_sender(self) -> bool:
+        return self.mailbox.has_urgent_query
 
-        After them, the time limits for other work begin again.
-        """
+    def _take_oldest_kept(self) -> list[object]:
+        return [] if self.paused is None else self.paused.take_oldest()
+
+    # --- The planned stop ---------------------------------------------------------------------------------------------
+
+    def has_open_work(self, waited: float) -> bool:
+        """If the entity need not stop, unfinished messages count, too. After them, the time limits begin again."""
         is_optional = self.paused is not None and self.paused.can_continue and not self.paused.requested
         now = current_time()
         if is_optional and self.has_unfinished_messages():
-            self.in_use_at = now
+            self._in_use_at = now
             return True
-        return super().has_open_work(min(waited, now - self.in_use_at))
+        return self.work.exists(min(waited, now - self._in_use_at))
 
-    def _finish_start(self, result: Any, action: NextAction) -> Pending:
-        pending = super()._finish_start(result, action)
-        return self._refuse_if_stored() if pending is None and self.entities.only_others_are_durable else pending
+    def waits_longer(self, request: StopAfterQueue, waited: float) -> bool:
+        """If messages have come for the entity meanwhile, this actor may cancel its stop and handle them."""
+        waits, cell = super().waits_longer(request, waited), self.cell
+        is_idle = not (self.mailbox.items or cell.extras.is_storing) and cell.busy_since is None  # else it may reply soon
+        if self.paused is not None and self.paused.has_messages and (is_idle or not waits):
+            self.entities.use_again(self.paused)
+        return waits or self.paused is None  # `use_again` sets it to None if the actor continues with these messages
 
-    async def _refuse_if_stored(self) -> Any:
-        """Fail if the entity has a stored state: its type is durable in the version of other nodes, and not in this one."""
-        handler, self._handler = self._handler, None  # it has not started yet, so no strategy can resume it
-        if self.runtime.persistence is not None:
-            await self.runtime.persistence.check_not_stored(self)
-        self._handler = handler
-        return None
+    @property
+    def stop_setting(self) -> str:
+        is_passivated = self.paused is not None and self.paused.can_continue
+        return "EntitySettings.stop_timeout" if is_passivated else "ShardingSettings.leave_timeout"
 
-    def _apply_other(self, result: Any) -> Awaitable[Any]:
-        if isinstance(result, Durable):
-            self.entities.has_durable = True
-            self.entities.node.add_durable_type(self.entities.router.shard_type)
-            return self._load(cast("Any", result))
-        return super()._apply_other(result)
-
-    async def _load(self, behavior: Durable[Any]) -> Any:
-        begin = super()._apply_other
-
-        async def attempt(token: tuple[int, int]) -> Any:
-            self.fencing_token = token
-            return await begin(behavior)
-
-        if self._durable is not None:  # a restart claims nothing
-            return await begin(behavior)
-        return await self.entities.router.claim(self.shard, self.fencing_token, attempt)
+    def on_ignored_stop(self) -> None:
+        name = self.entities.router.shard_type
+        text = "entities of %r do not stop soon after their stop message: have them return stopped() when they get it"
+        self.entities.node.throttled_log.warning(("deaf", name), text, name)
+        super().on_ignored_stop()
 
     def stop_without_store(self) -> None:
         assert self.paused is not None  # its shard is draining
@@ -241,74 +230,95 @@ class EntityCell(HostedCell):
         super().stop_without_store()
         self.paused.unhandled += later
 
-    def put_next(self, items: Sequence[object]) -> None:
-        self.mailbox.protect(items)
-        super().put_next(items)
-
-    def _handle_special(self, item: object) -> Any:
-        if type(item) is EncodedMessage:  # it has come while the mailbox had no room
-            try:
-                item = AdaptedMessage(lambda message: message, item.decode())
-            except DecodeError as error:
-                text = "a message for %s is refused: %s"
-                self.entities.node.throttled_log.warning(("message", self.parent.path), text, self.path, error)
-                self.discard(error, str(error))
-                return None
-        return super()._handle_special(item)
-
-    def _look_at_work(self, request: StopAfterQueue) -> bool:
-        waits = super()._look_at_work(request)
-        is_idle = not self.mailbox.items and self.busy_since is None and not self.is_storing  # else it may be about to reply
-        if self.paused is not None and self.paused.has_messages and (is_idle or not waits):
-            self.entities.use_again(self.paused)
-        return waits or self.paused is None  # `use_again` sets it to None if the actor continues with these messages
+    # --- The policy ---------------------------------------------------------------------------------------------------
 
     @property
-    def _advice(self) -> str:
-        is_passivated = self.paused is not None and self.paused.can_continue
-        return "EntitySettings.stop_timeout" if is_passivated else "ShardingSettings.leave_timeout"
+    def handler_timeout(self) -> float:
+        return self.entities.behavior.handler_timeout
 
-    def _on_ignored_stop(self) -> None:
-        name = self.entities.router.shard_type
-        text = "entities of %r do not stop soon after their stop message: have them return stopped() when they get it"
-        self.entities.node.throttled_log.warning(("deaf", name), text, name)
-        super()._on_ignored_stop()
+    async def load(self, load_state: Callable[[], Awaitable[Behavior[Any]]]) -> Behavior[Any]:
+        """Claim the row with the fencing token of the shard, and with a higher one if the store refuses that."""
 
-    async def _close(self, failure: Exception | None) -> Exception | None:
+        async def attempt(token: tuple[int, int]) -> Behavior[Any]:
+            self.fencing_token = token
+            return await load_state()
+
+        self.entities.has_durable = True
+        self.entities.node.add_durable_type(self.entities.router.shard_type)
+        if self.cell.extras.durable is not None:  # a restart claims nothing
+            return await load_state()
+        return await self.entities.router.claim(self.shard, self.fencing_token, attempt)
+
+    def check_start(self) -> Awaitable[None] | None:
+        """Fail if the entity has a stored state: its type is durable in the version of other nodes, and not in this one."""
+        persistence = self.cell.runtime.persistence
+        if persistence is None or not self.entities.only_others_are_durable:
+            return None
+        return persistence.check_not_stored(self.cell)
+
+    def screen(self, item: object) -> object | None:
+        """Decode a message that has come while the mailbox had no room."""
+        if type(item) is not EncodedMessage:
+            return super().screen(item)
+        try:
+            return AdaptedMessage(lambda message: message, item.decode())
+        except DecodeError as error:
+            text = "a message for %s is refused: %s"
+            self.entities.node.throttled_log.warning(("message", self.entities.path), text, self.cell.path, error)
+            self.ref.discard(error, str(error))
+            return None
+
+    def recovers_lost_changes(self, error: AskError) -> bool:
+        self._lost_changes = True
+        return False
+
+    def on_erased(self) -> None:
+        """Passivate the entity without its stop message, whose handler could store a state again."""
+        if self.paused is None and not (self.cell.life.has_to_stop or isinstance(self.entities.behavior, Daemons)):
+            self.entities.pause(self).requested = True
+            self.stop_after_queue(None, self.cell.runtime.all_settings.entities.stop_timeout)
+            self.leave_queued_messages()
+
+    async def before_close(self, failure: Exception | None) -> None:
         self.cancelled = sys.exception() is not None
         has_timed_out = isinstance(failure, HandlerTimeoutError) and self.has_unfinished_messages()
         if self.paused is None and (has_timed_out or (self.deferred and not self.told_to_stop)):
             self.entities.pause(self)  # the next actor gets the messages that wait behind a slow one, or for a move
-        if isinstance(failure, StaleOwnerError) and self._durable is None:  # the program has a store of its own
+        if isinstance(failure, StaleOwnerError) and self.cell.extras.durable is None:  # the program has a store of its own
             self.entities.router.request_higher_token(self.shard, self.fencing_token)
-        return await super()._close(failure)
 
-    def _leave_queued(self, item: object, failure: Exception | None = None) -> None:
+    def takes_over(self, item: object, failure: Exception | None) -> bool:
+        """Keep a message for the next actor, unless that would end as this one does: by itself, without handling any."""
         message, slot = content_of(item)
-        if failure is None and self._stop_requested and self._ends_unused:
-            self.discard(item, "its factory has stopped it at once", UnknownActorError)
-        elif self.paused is None or self._ends_unused or type(message) is AdaptedMessage:  # an adapter ends with its actor
-            super()._leave_queued(item, failure)
-        else:
-            self.mailbox.sent -= 1  # the next actor counts the message
-            self.paused.unhandled.append((self.entity_id, message, slot))
+        if not (
+            self.cell.dispatcher.handled or self.told_to_stop or self.cancelled or self.entities.is_draining(self.shard)
+        ):
+            if failure is not None or not self.cell.life.is_stopping:
+                return False
+            self.ref.discard(item, "its factory has stopped it at once", UnknownActorError)
+            return True
+        if self.paused is None or type(message) is AdaptedMessage:  # an adapter ends with its actor
+            return False
+        self.mailbox.sent -= 1  # the next actor counts the message
+        self.paused.unhandled.append((self.entity_id, message, slot))
+        return True
 
 
 class PausedEntity:
     """Keeps the messages of an entity whose actor stops.
 
     Attributes:
-        cell: the actor.
+        entity: the actor.
         unhandled: messages that the actor has left in its mailbox when it ended.
         refusal: the reason for which the messages become dead letters, if they do.
         shard_stays: whether the actor stops only because its shard was to leave, which was then cancelled.
         requested: whether the actor has called `passivate`.
     """
 
-    __slots__ = ("_queued", "cell", "refusal", "requested", "shard_stays", "unhandled")
+    __slots__ = ("_queued", "entity", "refusal", "requested", "shard_stays", "unhandled")
 
-    def __init__(self, cell: EntityCell) -> None:
-        self.cell: EntityCell = cell
+    def __init__(self, entity: Entity) -> None:
+        self.entity: Entity = entity
         self.unhandled: list[EntityMessage] = []
         self.refusal: str | None = None
         self.shard_stays: bool = False
@@ -323,33 +333,33 @@ class PausedEntity:
     @property
     def can_continue(self) -> bool:
         """Whether the entity could continue here."""
-        return self.refusal is None and not self.cell.entities.is_draining(self.cell.shard)
+        return self.refusal is None and not self.entity.entities.is_draining(self.entity.shard)
 
     def tell(self, message: Any) -> None:
         self.deliver(message, None)
 
     def deliver(self, message: Any, slot: ReplySlot | None) -> None:
         if slot is not None:
-            self.cell.refuse_circular_ask()
-            slot.held_by = self.cell.ref
-        elif self.cell.runs_current_task:
-            self.cell.take_result(message)
+            self.entity.ref.refuse_circular_ask()
+            slot.held_by = self.entity.ref
+        elif self.entity.work.includes_caller:
+            self.entity.take_result(message)
             return
-        self.cell.ref.admit(message, slot, self._keep)
+        self.entity.ref.admit(message, slot, self._keep)
 
     def _keep(self, item: object) -> None:
-        self.cell.mailbox.sent -= 1  # the actor that gets the message counts it
-        self.cell.mailbox.reserve(item)
-        self._queued.append((self.cell.entity_id, *content_of(item)))
-        if self.cell.waits_for_work:
-            self.cell.entities.use_again(self)
+        self.entity.mailbox.sent -= 1  # the actor that gets the message counts it
+        self.entity.mailbox.reserve(item)
+        self._queued.append((self.entity.entity_id, *content_of(item)))
+        if self.entity.waits_for_work:
+            self.entity.entities.use_again(self)
 
     def take(self) -> list[EntityMessage]:
         """Remove and return all messages, in order."""
         messages = self.unhandled + self._queued
         self.unhandled, self._queued = [], []
         for _, message, _ in messages:
-            self.cell.mailbox.load.remove(message)
+            self.entity.mailbox.load.remove(message)
         return messages
 
     def take_oldest(self) -> list[object]:
@@ -358,7 +368,7 @@ class PausedEntity:
         if not messages:
             return []
         _, message, slot = messages.pop(0)
-        self.cell.mailbox.sent += 1  # as for any message that the mailbox drops
+        self.entity.mailbox.sent += 1  # as for any message that the mailbox drops
         return [mailbox_item(message, slot)]
 
 
@@ -369,7 +379,7 @@ EntityTarget: TypeAlias = LocalRef[Any] | PausedEntity
 # --- All entities of a type -------------------------------------------------------------------------------------------
 
 
-class EntityChildren(Children):
+class EntityChildren(Children[ActorCell[Any]]):
     """The entities of one type on this node. Implements `LocalEntities` for the router and for the store of remembered ids.
 
     Parameters:
@@ -414,7 +424,7 @@ class EntityChildren(Children):
         self.targets: dict[str, EntityTarget] = {}
         self._direct: dict[str, EntityTarget] = {}  # the targets in shards that this node owns, and that do not move
         self._unstored: dict[str, list[EntityMessage]] = {}  # for entities that may start when their ids are stored
-        self._shards: dict[int, dict[str, EntityCell]] = {}
+        self._shards: dict[int, dict[str, Entity]] = {}
         self.preparations: dict[int, ShardPreparation] = {}
         self._draining: dict[int, list[PausedEntity]] = {}  # shards that leave, with the entities that stop only for that
         self._expected: dict[str, ExpectedInstance] = {}  # watched entities whose messages are held
@@ -425,7 +435,7 @@ class EntityChildren(Children):
         self._idle_time = passivation.idle
         self._checks_idle = False
         self._limit = passivation.limit
-        self._recent: OrderedDict[str, EntityCell] = OrderedDict()
+        self._recent: OrderedDict[str, Entity] = OrderedDict()
         self.find: Callable[[str], EntityTarget | None] = self._direct.get if self._limit == math.inf else self._find
         self.remembering: RememberedEntities | None = None
         if store is not None:
@@ -440,10 +450,17 @@ class EntityChildren(Children):
         shard = self.router.shard_of(entity_id)
         return not (self.is_draining(shard) or self.remembering.knows(shard, entity_id))
 
+    def running(self, entity_id: str) -> Entity | None:
+        """The actor of an entity on this node, even if it is stopping; None if there is none."""
+        target = self.targets.get(entity_id)
+        if isinstance(target, PausedEntity):
+            return target.entity
+        return None if target is None else cast("Entity", target.cell.policy)  # there are no other children
+
     def has_room(self, entity_id: str) -> bool:
         """Whether an entity has an actor here whose mailbox takes a message of `send` now."""
-        target = self.targets.get(entity_id)
-        return target is not None and cast("EntityMailbox", target.cell.mailbox).has_room
+        entity = self.running(entity_id)
+        return entity is not None and entity.mailbox.has_room
 
     def deliver(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
         target = self.targets.get(entity_id)
@@ -506,8 +523,8 @@ class EntityChildren(Children):
         return self._finishing or self.closing
 
     @property
-    def _cells(self) -> list[EntityCell]:
-        return [cell for cells in self._shards.values() for cell in cells.values()]
+    def _all(self) -> list[Entity]:
+        return [entity for actors in self._shards.values() for entity in actors.values()]
 
     @property
     def empty(self) -> bool:
@@ -523,24 +540,24 @@ class EntityChildren(Children):
         if shard not in self._shards:
             self.router.assignments.mark_used(shard)
             self.node.timer.wake()
-        cell = EntityCell(self, entity_id, quote_name(entity_id), shard)
-        self.add(cell)
-        self.targets[entity_id] = cell.ref
+        entity = Entity(self, entity_id, quote_name(entity_id), shard)
+        self.add(entity.cell)
+        self.targets[entity_id] = entity.ref
         if shard in self.preparations:
-            self.preparations[shard].add(cell)
+            self.preparations[shard].add(entity)
         elif self.router.assignments.is_here(shard):
-            self._direct[entity_id] = cell.ref
-        self._shards.setdefault(shard, {})[entity_id] = cell
+            self._direct[entity_id] = entity.ref
+        self._shards.setdefault(shard, {})[entity_id] = entity
         if entity_id in self._unread:
             self._unread.remove(entity_id)
-            cell.ref.accept(MESSAGES_WAITING)
-        self._limit_running(cell)
+            entity.ref.accept(MESSAGES_WAITING)
+        self._limit_running(entity)
         if self._idle_time < math.inf and not self._checks_idle:
             self._checks_idle = True
             self.node.nursery.start_soon(self._passivate_idle, f"passivates idle entities of {self.router.shard_type}")
         expected = self._expected.pop(entity_id, None)
         if expected is not None:
-            expected.found([cell.ref])
+            expected.found([entity.ref])
 
     def start_absent(self, entity_id: str) -> bool:
         if self.stopping or entity_id in self.targets or self.is_draining(self.router.shard_of(entity_id)):
@@ -568,18 +585,18 @@ class EntityChildren(Children):
             self.router.held.load.remove(message)
         return messages
 
-    def passivate(self, cell: EntityCell, *, leave_queued: bool = False) -> None:
+    def passivate(self, entity: Entity, *, leave_queued: bool = False) -> None:
         """Stop an actor when it has handled its queued messages; with ``leave_queued``, only the current one.
 
         If the actor is stopping already, it only checks again whether it still has to wait.
         """
-        if cell.paused is not None or cell.has_to_stop:
-            cell.review_stop()  # there may be another reason now, which does not wait for stashed messages
+        if entity.paused is not None or entity.cell.life.has_to_stop:
+            entity.review_stop()  # there may be another reason now, which does not wait for stashed messages
             return
-        self.pause(cell)
-        cell.stop_after_queue(self.behavior.stop_message, cell.runtime.all_settings.entities.stop_timeout)
+        self.pause(entity)
+        entity.stop_after_queue(self.behavior.stop_message, entity.cell.runtime.all_settings.entities.stop_timeout)
         if leave_queued:
-            cell.leave_queued_messages()
+            entity.leave_queued_messages()
 
     def forget_deleted(self, entity_id: str, has_new_state: bool) -> None:
         """An operator has deleted an entity, with its remembered id. Stop its actor, unless that has stored a new state."""
@@ -589,22 +606,22 @@ class EntityChildren(Children):
         if self.remembering is not None:
             (self.remembering.remember if has_new_state else self.remembering.stopped)(shard, entity_id)
         if target is not None and not has_new_state:
-            cell = self._shards[shard][entity_id]
-            if cell.paused is None:
-                self.pause(cell)  # the next actor gets its messages
-            cell.stop(self.node.runtime.settings.grace)
+            entity = self._shards[shard][entity_id]
+            if entity.paused is None:
+                self.pause(entity)  # the next actor gets its messages
+            entity.cell.stop(self.node.runtime.settings.grace)
 
-    def pause(self, cell: EntityCell) -> PausedEntity:
+    def pause(self, entity: Entity) -> PausedEntity:
         """Keep the messages of an actor that stops for the next one."""
-        cell.paused = paused = PausedEntity(cell)
-        self._set_target(cell, paused)
-        self._forget_recent(cell)
+        entity.paused = paused = PausedEntity(entity)
+        self._set_target(entity, paused)
+        self._forget_recent(entity)
         return paused
 
-    def _set_target(self, cell: EntityCell, target: EntityTarget) -> None:
-        self.targets[cell.entity_id] = target
-        if cell.entity_id in self._direct:
-            self._direct[cell.entity_id] = target
+    def _set_target(self, entity: Entity, target: EntityTarget) -> None:
+        self.targets[entity.entity_id] = target
+        if entity.entity_id in self._direct:
+            self._direct[entity.entity_id] = target
 
     def use_again(self, paused: PausedEntity) -> None:
         """Messages have come for an actor that is about to stop. If possible, this actor handles them.
@@ -612,35 +629,36 @@ class EntityChildren(Children):
         An actor that has called `passivate` may have saved its state already, so the messages wait for the next one,
         unless the actor may need them to answer an ask.
         """
-        if paused.can_continue and (paused.cell.needs_messages or not paused.requested):
+        if paused.can_continue and (paused.entity.work.needs_messages or not paused.requested):
             self._resume(paused)
 
     def _resume(self, paused: PausedEntity) -> None:
         """Cancel the stop of an actor, unless it is too late. The actor gets the messages that were kept."""
-        cell = paused.cell
-        if not cell.cancel_stop():
-            paused.shard_stays = cell.planned_stop is not None
+        entity = paused.entity
+        if not entity.cancel_stop():
+            paused.shard_stays = entity.planned_stop is not None
             return
-        cell.paused = None
-        self._set_target(cell, cell.ref)
+        entity.paused = None
+        self._set_target(entity, entity.ref)
         for _, message, slot in paused.take():
-            cell.ref.accept(mailbox_item(message, slot))  # not `deliver`: the caller may be another task than the asker
-        self._limit_running(cell)
+            entity.ref.accept(mailbox_item(message, slot))  # not `deliver`: the caller may be another task than the asker
+        self._limit_running(entity)
         if paused.requested:
-            cell.context.passivate()  # which remembers that the actor has requested it
+            entity.cell.context.passivate()  # which remembers that the actor has requested it
 
-    def forget(self, cell: ActorView) -> None:
+    def forget(self, cell: ActorCell[Any]) -> None:
         """An actor has ended. If it was paused, its messages go to the next actor, or to the new owner of the shard."""
         super().forget(cell)
-        assert isinstance(cell, EntityCell)  # there are no other children
-        entity_id, shard, paused = cell.entity_id, cell.shard, cell.paused
+        entity = cell.policy
+        assert isinstance(entity, Entity)  # there are no other children
+        entity_id, shard, paused = entity.entity_id, entity.shard, entity.paused
         del self.targets[entity_id]
         self._direct.pop(entity_id, None)
-        self._forget_recent(cell)
+        self._forget_recent(entity)
         running = self._shards[shard]
         del running[entity_id]
         if shard in self.preparations:
-            self.preparations[shard].remove(cell)
+            self.preparations[shard].remove(entity)
         if paused is not None:
             for message in paused.take():
                 if paused.refusal is not None:
@@ -649,29 +667,29 @@ class EntityChildren(Children):
                     self.outgoing.add(shard, message)
                 else:
                     self.deliver_accepted(*message, has_moved=False)  # which starts the next actor
-        cell.mailbox.dismiss_senders()
+        entity.mailbox.dismiss_senders()
         if self.remembering is not None and entity_id not in self.targets and entity_id not in self._unstored:
-            self._update_remembered(cell, self.remembering)
+            self._update_remembered(entity, self.remembering)
         if not running:
             if self.is_draining(shard):
                 self._end_drain(shard)
             del self._shards[shard]
             self._on_shard_stopped(shard)
 
-    def _update_remembered(self, cell: EntityCell, remembering: RememberedEntities) -> None:
+    def _update_remembered(self, entity: Entity, remembering: RememberedEntities) -> None:
         """An entity has ended, and no other actor follows now. Forget its id, or start it again later.
 
         The reason for the end is known only now: a stopping actor may fail, and its shard may stay after all.
         """
-        if self.is_draining(cell.shard) or self.stopping:
+        if self.is_draining(entity.shard) or self.stopping:
             return
-        was_passivated = cell.planned_stop is not None and cell.paused is not None and cell.paused.refusal is None
-        if cell.paused is not None and cell.paused.shard_stays:
-            remembering.revive(cell.entity_id)
-        elif cell.cancelled or (cell.has_failed and not was_passivated):  # cancelled: it has not stopped in time
-            remembering.failed(cell.entity_id)
-        elif was_passivated or not cell.told_to_stop:
-            remembering.stopped(cell.shard, cell.entity_id)
+        was_passivated = entity.planned_stop is not None and entity.paused is not None and entity.paused.refusal is None
+        if entity.paused is not None and entity.paused.shard_stays:
+            remembering.revive(entity.entity_id)
+        elif entity.cancelled or (entity.has_failed and not was_passivated):  # cancelled: it has not stopped in time
+            remembering.failed(entity.entity_id)
+        elif was_passivated or not entity.told_to_stop:
+            remembering.stopped(entity.shard, entity.entity_id)
 
     # --- Idle and least recently used entities ------------------------------------------------------------------------
 
@@ -680,36 +698,36 @@ class EntityChildren(Children):
 
         Messages cost nothing extra: every actor counts them in any case, and the counts are compared now and then.
         """
-        unchanged: dict[EntityCell, tuple[int, int]] = {}  # number of messages, and for how many checks it has been the same
+        unchanged: dict[Entity, tuple[int, int]] = {}  # number of messages, and for how many checks it has been the same
         while self.targets:
             await anyio.sleep(max(self._idle_time / CHECKS, MIN_INTERVAL))
             before, unchanged = unchanged, {}
-            for position, cell in enumerate(self._cells):
+            for position, entity in enumerate(self._all):
                 if position % CHECKED_TOGETHER == 0:
                     await checkpoint()
-                if cell.ended or cell.paused is not None:
+                if entity.cell.ended or entity.paused is not None:
                     continue
-                last_count, checks = before.get(cell, (-1, 0))
-                count = cell.mailbox.sent - cell.own_messages
-                is_used = count != last_count or cell.busy_since is not None or cell.has_unfinished_messages()
+                last_count, checks = before.get(entity, (-1, 0))
+                count = entity.mailbox.sent - entity.cell.dispatcher.own_messages
+                is_used = count != last_count or entity.cell.busy_since is not None or entity.has_unfinished_messages()
                 if is_used or checks + 1 < CHECKS:
-                    unchanged[cell] = count, 0 if is_used else checks + 1
+                    unchanged[entity] = count, 0 if is_used else checks + 1
                 else:
-                    self.passivate(cell)
+                    self.passivate(entity)
         self._checks_idle = False
 
-    def _limit_running(self, cell: EntityCell) -> None:
+    def _limit_running(self, entity: Entity) -> None:
         """An actor runs from now on. If there are too many, passivate the least recently used one."""
         if self._limit < math.inf:
-            self._recent[cell.entity_id] = cell
+            self._recent[entity.entity_id] = entity
             if len(self._recent) > self._limit:
                 oldest = next(iter(self._recent.values()))
                 self.passivate(oldest)
                 self._forget_recent(oldest)  # even if it was stopping already, so that the next one is another actor
 
-    def _forget_recent(self, cell: EntityCell) -> None:
-        if self._recent.get(cell.entity_id) is cell:
-            del self._recent[cell.entity_id]
+    def _forget_recent(self, entity: Entity) -> None:
+        if self._recent.get(entity.entity_id) is entity:
+            del self._recent[entity.entity_id]
 
     def _find(self, entity_id: str) -> EntityTarget | None:
         target = self._direct.get(entity_id)
@@ -770,8 +788,8 @@ class EntityChildren(Children):
     def prepare_shard(self, shard: int) -> None:
         """Let the entities of a shard come to rest; see `ShardPreparation`."""
         self.stop_direct_delivery(shard)  # `Region` has to find the results of their tasks among the messages
-        cells = self._shards.get(shard, {}).values()
-        self.preparations[shard] = ShardPreparation(cells, self.node.remote.circular_asks.hurry)
+        actors = self._shards.get(shard, {}).values()
+        self.preparations[shard] = ShardPreparation(actors, self.node.remote.circular_asks.hurry)
 
     def drain_shard(self, shard: int) -> None:
         """Let the entities of a shard stop, and leave their queued messages. `on_shard_stopped` follows, perhaps at once."""
@@ -782,12 +800,12 @@ class EntityChildren(Children):
         stopping = self._draining[shard] = list[PausedEntity]()
         for message in self._take_unstored(self._unstored_ids(shard)):
             self.outgoing.add(shard, message)
-        for cell in self._shards.get(shard, {}).values():
-            if cell.paused is None:
-                self.passivate(cell, leave_queued=True)
-                stopping.append(cell.paused or self.pause(cell))  # None if it is stopping by itself
+        for entity in self._shards.get(shard, {}).values():
+            if entity.paused is None:
+                self.passivate(entity, leave_queued=True)
+                stopping.append(entity.paused or self.pause(entity))  # None if it is stopping by itself
             else:
-                cell.review_stop()
+                entity.review_stop()
         if shard not in self._shards:
             self._end_drain(shard)
             self._on_shard_stopped(shard)
@@ -806,8 +824,8 @@ class EntityChildren(Children):
             self._resume(paused)
         if self.router.assignments.is_here(shard):
             self.allow_direct_delivery(shard)
-        for cell in self._shards.get(shard, {}).values():
-            cell.review_stop()  # of those that were stopping before
+        for entity in self._shards.get(shard, {}).values():
+            entity.review_stop()  # of those that were stopping before
         if self._finishing:
             self.finish()
         for message in self.outgoing.take_back(shard):
@@ -817,29 +835,29 @@ class EntityChildren(Children):
 
     def is_busy(self, shard: int) -> bool:
         """Whether a stopping entity of a shard has open work, or waits for a reply or for room to send."""
-        cells = self._shards.get(shard, {}).values()
-        tasks = frozenset([cell.task for cell in cells]).union(*(cell.working_tasks for cell in cells))
+        actors = self._shards.get(shard, {}).values()
+        tasks = frozenset([entity.cell.task for entity in actors]).union(*(entity.work.tasks for entity in actors))
         waiting = [*(slot.asker for slot in self.node.runtime.asks), *self.node.senders.values()]
-        return any(cell.waits_for_work for cell in cells) or any(task is not None and task in tasks for task in waiting)
+        return any(entity.waits_for_work for entity in actors) or any(task is not None and task in tasks for task in waiting)
 
     def end_work(self, shard: int) -> None:
         """Let the stopping entities of a shard give up their open work. They still get their stop message."""
-        for cell in self._shards.get(shard, {}).values():
-            cell.hurry_stop()
+        for entity in self._shards.get(shard, {}).values():
+            entity.hurry_stop()
 
     def stop_shard(self, shard: int, grace: float) -> None:
         """Stop the entities of a shard after the current message, whose handler is cancelled after ``grace`` seconds."""
         if not self.is_draining(shard):
             self.refuse_unstored(MOVED, shard)
-        for cell in list(self._shards.get(shard, {}).values()):
-            if cell.paused is not None and not self.is_draining(shard):
-                cell.paused.refusal = MOVED
-            cell.stop(grace)
+        for entity in list(self._shards.get(shard, {}).values()):
+            if entity.paused is not None and not self.is_draining(shard):
+                entity.paused.refusal = MOVED
+            entity.cell.stop(grace)
 
     def stop_without_store(self, shard: int) -> None:
         """Stop the entities of a draining shard without waiting for their commits."""
-        for cell in list(self._shards.get(shard, {}).values()):
-            cell.stop_without_store()
+        for entity in list(self._shards.get(shard, {}).values()):
+            entity.stop_without_store()
 
     def abort_shard(self, shard: int) -> None:
         """Stop the entities of a shard that another node has."""
@@ -851,7 +869,9 @@ class EntityChildren(Children):
 
     def has_tasks(self, before: float) -> bool:
         """Whether a task of `pipe_to_self` or `start_soon` runs that is open work, and has begun before a point in time."""
-        tasks = (task for cell in self._cells if cell.children is not None for task in cell.children.open_work())
+        tasks = (
+            task for entity in self._all if entity.cell.children is not None for task in entity.cell.children.open_work()
+        )
         return any(task.began <= before for task in tasks)
 
     def finish(self) -> None:
@@ -861,16 +881,16 @@ class EntityChildren(Children):
         """
         self._finishing = True
         self.refuse_unstored(self._why_stopping)
-        for shard, cells in self._shards.items():
-            for cell in () if self.is_draining(shard) else list(cells.values()):
-                self.passivate(cell)
-                if cell.paused is not None:
-                    cell.paused.refusal = self._why_stopping
+        for shard, actors in self._shards.items():
+            for entity in () if self.is_draining(shard) else list(actors.values()):
+                self.passivate(entity)
+                if entity.paused is not None:
+                    entity.paused.refusal = self._why_stopping
 
     def hurry_stops(self) -> None:
         """Let stopping entities leave their queued messages."""
-        for cell in self._cells:
-            cell.hurry_stop()
+        for entity in self._all:
+            entity.hurry_stop()
 
     def stop_entities(self, reason: str, *, at_once: bool = False) -> None:
         """Stop all entities after the current message. Messages that wait for them become dead letters with the reason."""
@@ -878,10 +898,10 @@ class EntityChildren(Children):
         self._direct.clear()
         self.preparations.clear()
         self.refuse_unstored(reason)
-        for target in list(self.targets.values()):
-            if isinstance(target, PausedEntity):
-                target.refusal = reason
-            target.cell.stop(min(grace, DOWNED_GRACE) if at_once else grace)
+        for entity in [each for entity_id in self.targets if (each := self.running(entity_id)) is not None]:
+            if entity.paused is not None:
+                entity.paused.refusal = reason
+            entity.cell.stop(min(grace, DOWNED_GRACE) if at_once else grace)
 
     def stop_for_good(self) -> None:
         """Stop all entities for good, because this node is about to leave. Messages that still come are dead letters."""
@@ -927,10 +947,9 @@ class EntityChildren(Children):
 
     def _running_instance(self, entity_id: str) -> WatchableRef[Any] | None:
         """None while messages for the entity are held."""
-        target = self.targets.get(entity_id)
-        if target is not None:
-            instance: WatchableRef[Any] = target.cell.ref
-            return instance
+        entity = self.running(entity_id)
+        if entity is not None:
+            return entity.ref
         if entity_id in self._unstored:
             return None
         owner = self.router.owner_of(self.router.shard_of(entity_id))

@@ -17,16 +17,18 @@ While the actor stops, `PausedEntity` keeps new messages. They count towards the
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
 from casty_trio.actors.actor_task import running_task
+from casty_trio.actors.hosted_actor import HostedActor
+from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.mailbox import UNCOUNTED, MessagesWaiting
 from casty_trio.actors.mailbox_channel import MailboxChannel
 from casty_trio.actors.message_size import MessageLoad
-from casty_trio.actors.refs import AskedMessage, LocalRef, ReplySlot
+from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.errors import MailboxFullError
 from casty_trio.model.context import Mailbox
 from casty_trio.sharding.held_messages import AcceptedMessage, mailbox_item
@@ -75,27 +77,35 @@ class EntityActorRef(LocalRef[Any]):
             return
         self._mailbox.admit(message, slot, put)
         if not self._mailbox.sent & self.mask:
-            self.cell.check_queue()
+            self.check_queue()
 
     def hurry(self, slot: ReplySlot) -> None:
         self._mailbox.hurry(slot)
+
+    def put_next(self, items: Sequence[object]) -> None:
+        self._mailbox.protect(items)
+        super().put_next(items)
 
 
 class EntityMailbox(MailboxChannel[Any]):
     """The mailbox of the present actor of an entity.
 
     Parameters:
-        cell: the actor.
+        entity: the actor.
         bound: the limits and the overflow rule.
         has_burst: whether the limits are the default; see `DEFAULT_BURST`.
+        take_kept: removes and returns the oldest message that is kept for the next actor, if there is one.
     """
 
-    __slots__ = ("_burst", "_cell", "_delayed", "_extra_asks", "_queries", "_stored")
+    __slots__ = ("_burst", "_delayed", "_entity", "_extra_asks", "_queries", "_stored", "_take_kept")
     load: MessageLoad  # pyright: ignore[reportIncompatibleVariableOverride] # only the constructor sets it
 
-    def __init__(self, cell: Any, bound: Mailbox, *, has_burst: bool) -> None:
+    def __init__(
+        self, entity: HostedActor, bound: Mailbox, *, has_burst: bool, take_kept: Callable[[], list[object]]
+    ) -> None:
         super().__init__(MessageLoad(bound.capacity, bound.max_bytes or math.inf), bound.overflow)
-        self._cell = cell
+        self._entity = entity
+        self._take_kept = take_kept
         self._burst = DEFAULT_BURST if has_burst else 0
         self._delayed = 0  # how many of the oldest messages have waited for a move
         self._queries: dict[int, ReplySlot] = {}  # by `id`, the oldest first
@@ -120,7 +130,7 @@ class EntityMailbox(MailboxChannel[Any]):
             is_filled = self.load.is_full and self.overflow != "reject"
             self._extra_asks = min(self._extra_asks + 1, MOST_CREDIT) if is_filled else 0
         else:
-            self._cell.runtime.slow_actors.log_full_queue(self._cell)
+            self._entity.cell.runtime.slow_actors.log_full_queue(self._entity.cell)
             self.owner.drop(mailbox_item(message.message, slot), "the mailbox is at its hard limit", MailboxFullError)
 
     def _admits(self, item: object) -> bool:
@@ -142,11 +152,11 @@ class EntityMailbox(MailboxChannel[Any]):
         - There would be room without the messages that wait, or have waited, for a move. ``drop_oldest`` applies anyway.
         - It is the one ask that may follow a `send` that has filled the mailbox. ``reject`` allows none.
         """
-        cell = self._cell
-        is_own = cell.runs_current_task or (cell.task is not None and running_task() is cell.task)
+        entity, task = self._entity, self._entity.cell.task
+        is_own = entity.work.includes_caller or (task is not None and running_task() is task)
         if is_own or type(item) is MessagesWaiting:
             return True
-        self._delayed = max(self._delayed, len(cell.deferred or ()))
+        self._delayed = max(self._delayed, len(entity.deferred or ()))
         if self._delayed and self.load.count - self._delayed < self.load.capacity and self.overflow != "drop_oldest":
             return True
         if type(item) is AskedMessage and self._extra_asks:
@@ -155,7 +165,7 @@ class EntityMailbox(MailboxChannel[Any]):
         return False
 
     def _overflow(self, item: Any, put: Callable[[Any], None]) -> None:
-        self._cell.runtime.slow_actors.log_full_queue(self._cell)
+        self._entity.cell.runtime.slow_actors.log_full_queue(self._entity.cell)
         super()._overflow(item, put)
 
     def hurry(self, slot: ReplySlot) -> None:
@@ -169,6 +179,11 @@ class EntityMailbox(MailboxChannel[Any]):
             if type(item) is not AskedMessage or item.slot.is_urgent:
                 place = index + 1
 
+    def put_front(self, items: Sequence[Any]) -> None:
+        if self._entity.deferred is not None:
+            self._entity.deferred.put_back()  # the new items come before these, too
+        super().put_front(items)
+
     def protect(self, stored: Iterable[object]) -> None:
         """Keep ``drop_oldest`` from dropping messages that come from the store."""
         if self.overflow == "drop_oldest":
@@ -179,12 +194,11 @@ class EntityMailbox(MailboxChannel[Any]):
 
     def _take_oldest(self) -> list[object]:
         """Deferred messages are older than the queued ones, and those for the next actor are younger."""
-        cell = self._cell
-        oldest: list[object] = [] if cell.deferred is None else cell.deferred.take_oldest(self._may_drop)
+        deferred = self._entity.deferred
+        oldest: list[object] = [] if deferred is None else deferred.take_oldest(self._may_drop)
         if not oldest and (queued := super()._take_oldest()):
             return queued
-        if not oldest and cell.paused is not None:
-            oldest = cell.paused.take_oldest()
+        oldest = oldest or self._take_kept()
         for item in oldest:
             self.load.remove(item)
         return oldest

@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from casty_trio.actors.deferred_messages import DeferredMessages, Mode, ShardRules
-from casty_trio.actors.hosted_cell import HostedCell
+from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.actors.refs import ReplySlot
 from casty_trio.event_loop import current_time
 
@@ -50,37 +50,37 @@ class ShardPreparation:
     """The entities of one shard that is to move. The region calls `check` at short intervals.
 
     Parameters:
-        cells: the running entities.
+        entities: the running entities.
         hurry: marks the asks for which an ask waits, directly or not, as urgent.
 
     Attributes:
         rules: say which messages the entities defer.
     """
 
-    def __init__(self, cells: Iterable[HostedCell], hurry: Callable[[ReplySlot], None]) -> None:
+    def __init__(self, entities: Iterable[HostedActor], hurry: Callable[[ReplySlot], None]) -> None:
         self.rules: ShardRules = ShardRules()
         self._hurry = hurry
-        self._cells: dict[HostedCell, DeferredMessages] = {}
-        self._watched: dict[HostedCell, None] = {}  # with deferred messages or work; looked at in each check
-        self._starting: set[HostedCell] = set()  # started during this pause
+        self._entities: dict[HostedActor, DeferredMessages] = {}
+        self._watched: dict[HostedActor, None] = {}  # with deferred messages or work; looked at in each check
+        self._starting: set[HostedActor] = set()  # started during this pause
         self._backlogs: list[DeferredMessages] = []  # handled until the first pause ends
         self._long_backlogs: list[DeferredMessages] = []  # handled until the node is short of time
-        for cell in cells:
-            self._accept_backlog(cell, self._attach(cell))
-        self._working = list(self._cells)  # the next step waits for these
+        for entity in entities:
+            self._accept_backlog(entity, self._attach(entity))
+        self._working = list(self._entities)  # the next step waits for these
         self._hurry_at = -math.inf
         self._pause = FIRST_PAUSE
         self._pause_ends = self._scan_at = current_time() + FIRST_PAUSE
 
-    def add(self, cell: HostedCell) -> None:
+    def add(self, entity: HostedActor) -> None:
         """An entity starts. The work of its start delays no pause, because there may always be an entity that starts."""
-        self._attach(cell)
+        self._attach(entity)
         if self.rules.mode is Mode.PAUSED:
-            self._starting.add(cell)
+            self._starting.add(entity)
 
-    def remove(self, cell: HostedCell) -> None:
+    def remove(self, entity: HostedActor) -> None:
         """An entity has ended."""
-        del self._cells[cell]
+        del self._entities[entity]
 
     def check(self, *, must_move: bool) -> None:
         """Look at the work of the entities, and change the mode if it is time."""
@@ -88,7 +88,7 @@ class ShardPreparation:
             return
         if self.rules.is_short_of_time:
             self._end_backlogs(self._long_backlogs)
-        self._working = [cell for cell in self._working if self._works(cell)]
+        self._working = [entity for entity in self._working if self._works(entity)]
         if self.rules.mode is Mode.SERVING and not self._working:
             self._begin_pause(math.inf if must_move else LONGEST_PAUSE)
         if self.rules.mode is Mode.PAUSED:
@@ -98,29 +98,31 @@ class ShardPreparation:
 
     def end(self) -> None:
         """The shard stays: its entities handle all messages again."""
-        for cell, deferred in self._cells.items():
+        for entity, deferred in self._entities.items():
             deferred.put_back(force=True)
-            cell.deferred = None
+            entity.deferred = None
 
-    def _attach(self, cell: HostedCell) -> DeferredMessages:
-        cell.deferred = self._cells[cell] = DeferredMessages(cell, self.rules, lambda: self._watched.setdefault(cell))
-        return cell.deferred
+    def _attach(self, entity: HostedActor) -> DeferredMessages:
+        entity.deferred = self._entities[entity] = DeferredMessages(
+            entity.cell.mailbox, entity.work, entity.blocks_sender, self.rules, lambda: self._watched.setdefault(entity)
+        )
+        return entity.deferred
 
-    def _accept_backlog(self, cell: HostedCell, deferred: DeferredMessages) -> None:
+    def _accept_backlog(self, entity: HostedActor, deferred: DeferredMessages) -> None:
         """Let an entity handle its queued messages for one pause, or longer if results of its tasks may be among them."""
         deferred.admit_queued()
-        (self._backlogs if cell.children is None else self._long_backlogs).append(deferred)
+        (self._backlogs if entity.cell.children is None else self._long_backlogs).append(deferred)
 
     def _end_backlogs(self, backlogs: list[DeferredMessages]) -> None:
         while backlogs:
             backlogs.pop().end_admission()
 
-    def _works(self, cell: HostedCell) -> bool:
-        deferred = self._cells.get(cell)
-        if deferred is None or not cell.has_started:
+    def _works(self, entity: HostedActor) -> bool:
+        deferred = self._entities.get(entity)
+        if deferred is None or entity.cell.behavior.handler is None:
             return False
-        deferred.observe(cell.handler_began)
-        return cell.is_working or deferred.has_admitted
+        deferred.observe(_handler_began(entity))
+        return entity.cell.handles_message or entity.work.exists() or deferred.has_admitted
 
     def _begin_pause(self, longest: float) -> None:
         self.rules.mode = Mode.PAUSED
@@ -130,7 +132,7 @@ class ShardPreparation:
     def _check_pause(self) -> None:
         is_over = current_time() >= self._pause_ends
         if is_over or not self._working:  # urgent asks may have given work to others
-            self._working = [cell for cell in self._cells if cell not in self._starting and self._works(cell)]
+            self._working = [entity for entity in self._entities if entity not in self._starting and self._works(entity)]
         if not self._working:
             self.rules.mode = Mode.READY
         elif is_over:
@@ -140,7 +142,7 @@ class ShardPreparation:
         """Mark the asks for which the remaining work waits."""
         if current_time() >= self._hurry_at:
             self._hurry_at = current_time() + HURRY_INTERVAL
-            tasks = [task for cell in self._working for task in (cell.task, *cell.working_tasks) if task is not None]
+            tasks = [task for entity in self._working for task in (entity.cell.task, *entity.work.tasks) if task is not None]
             for slot in [slot for task in tasks for slot in task.asks.values()]:
                 self._hurry(slot)
 
@@ -148,19 +150,25 @@ class ShardPreparation:
         self.rules.mode = Mode.SERVING
         self._starting.clear()
         self._end_backlogs(self._backlogs)
-        for deferred in self._cells.values():
+        for deferred in self._entities.values():
             deferred.put_back()  # also closed entities handle their timers now
 
     def _review_watched(self) -> None:
         watched = list(self._watched)
         if current_time() >= self._scan_at:
             self._scan_at = current_time() + SCAN_INTERVAL
-            watched = list(self._cells)
+            watched = list(self._entities)
         self._watched = {}
-        for cell in watched:
-            deferred = self._cells.get(cell)
+        for entity in watched:
+            deferred = self._entities.get(entity)
             if deferred is not None:
-                deferred.observe(cell.handler_began)
+                deferred.observe(_handler_began(entity))
                 deferred.review()
                 if deferred.needs_review:
-                    self._watched[cell] = None
+                    self._watched[entity] = None
+
+
+def _handler_began(entity: HostedActor) -> float:
+    """Since when an entity has been busy with handlers, in scheduler time; infinity if no handler is running."""
+    cell = entity.cell
+    return cell.busy_since if cell.busy_since is not None and cell.handles_message else math.inf

@@ -2,14 +2,14 @@
 
 | Object | Task |
 | --- | --- |
-| `RegionCell` | the actor that is the parent of the entities |
+| `RegionPolicy` | the policy of the actor that is the parent of the entities |
 | `Region` | starts, moves and stops the shards on this node |
 | `EntityChildren` | the entities on this node |
 | `ShardRouter` | sends messages to the owners of shards, or holds them |
 | `RegionAssignments` | the owner of each shard |
 | `MoveSchedule` | how long a moving shard waits for its entities |
 
-Messages do not pass through the mailbox of the `RegionCell`. Its ref (`RegionRef`) and the refs of entities (`EntityRef`)
+Messages do not pass through the mailbox of that actor. Its ref (`RegionRef`) and the refs of entities (`EntityRef`)
 deliver them synchronously, in the task of the sender. If the entity runs here, its mailbox gets the message at once.
 Otherwise, the `ShardRouter` gets it.
 
@@ -18,7 +18,7 @@ of their senders (`ShardRouter.held`). Messages that the entities have not handl
 (`OutgoingHandOff`, `IncomingHandOff`). Only a node that leaves cancels work, when its time is over, and a node that has
 lost the store. `region_assignments` describes the steps of a move.
 
-When the type is stopped on this node, the region hands its shards off to other members, and only then ends (`RegionCell`).
+When the type is stopped on this node, the region hands its shards off to other members, and only then ends (`RegionPolicy`).
 """
 
 from __future__ import annotations
@@ -28,13 +28,14 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final, TypeVar, cast
 
-import anyio
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.deferred_messages import Mode
+from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.message_size import estimate_size
-from casty_trio.actors.refs import AskableRef, LastingRef, LocalRef, ReplySlot, WatchableRef
+from casty_trio.actors.policy import ActorPolicy
+from casty_trio.actors.refs import AskableRef, LastingRef, ReplySlot, WatchableRef
 from casty_trio.cluster.state_machines import EffectQueue
 from casty_trio.errors import ActorStoppedError, AskError, CircularAskError, OutcomeUnknownError, ShardCountError, UsageError
 from casty_trio.event_loop import current_time
@@ -50,7 +51,7 @@ from casty_trio.model.failures import describe_error
 from casty_trio.model.ref import ActorRef, DaemonsRef
 from casty_trio.model.statistics import RegionState, ShardingStatistics
 from casty_trio.sharding.coordinator import describe_config
-from casty_trio.sharding.entities import EntityCell, EntityChildren
+from casty_trio.sharding.entities import EntityChildren
 from casty_trio.sharding.held_messages import AcceptedMessage, IncomingHandOff
 from casty_trio.sharding.messages import (
     Epoch,
@@ -184,37 +185,23 @@ class DaemonRef(RegionRef[M], DaemonsRef[M]):
 # --- The parent of the entities ---------------------------------------------------------------------------------------
 
 
-class RegionCell(ActorCell[Any]):
-    """The actor that is the parent of a type's entities. Before it ends, it hands the shards off."""
+class RegionPolicy(ActorPolicy):
+    """The policy of the actor that is the parent of a type's entities. Before it ends, it hands the shards off."""
 
-    __slots__ = ()
-    ref_type: ClassVar[type[LocalRef[Any]]] = RegionRef
+    __slots__ = ("region",)
+    region: Region
 
-    @property
-    def _region(self) -> Region:
-        return cast("RegionRef[Any]", self.ref).region  # see `ref_type`
+    async def before_close(self, failure: Exception | None) -> None:
+        cell = self.region.cell
+        stop_at = cell.supervision.stop_at
+        with cell.supervision.open_scope():  # a second stop may move its deadline
+            await self.region.hand_off(stop_at if stop_at < math.inf else current_time() + cell.runtime.settings.grace)
 
-    async def _close(self, failure: Exception | None) -> Exception | None:
-        region = self._region
-        try:
-            with anyio.CancelScope(deadline=self._stop_at) as self._scope:  # `stop_by` changes its deadline
-                was_told = self._stop_at < math.inf
-                await region.hand_off(self._stop_at if was_told else current_time() + self.runtime.settings.grace)
-        finally:
-            failure = await super()._close(failure)
-        await region.wait_handed_off()
-        return failure
+    async def after_close(self) -> None:
+        await self.region.wait_handed_off()
 
-    def _end(self, failure: Exception | None) -> None:
-        super()._end(failure)
-        self._region.on_end()
-
-
-class DaemonCell(RegionCell):
-    """The parent of the daemons on this node. Each daemon is an `EntityCell`."""
-
-    __slots__ = ()
-    ref_type: ClassVar[type[LocalRef[Any]]] = DaemonRef
+    def on_ended(self) -> None:
+        self.region.on_end()
 
 
 # --- The region -------------------------------------------------------------------------------------------------------
@@ -229,7 +216,7 @@ class Region:
     Parameters:
         node: members and connections.
         behavior: the spawned behaviour.
-        cell: the `RegionCell` that is the parent of the entities.
+        cell: the parent of the entities, with a `RegionRef` and a `RegionPolicy`.
         store: remembers the ids of the entities, if they are to be remembered.
         find_region: finds the region of a type, or creates one that forwards or holds messages.
 
@@ -249,7 +236,7 @@ class Region:
         store: EntityStore | None,
         find_region: Callable[[str], Region | None],
     ) -> None:
-        cast("RegionRef[Any]", cell.ref).region = self  # `RegionCell` creates no other ref
+        cell.ref.region = cast("RegionPolicy", cell.policy).region = self
         self.node: NodeContext = node
         self.shard_type: str = cell.name
         self.cell: ActorCell[Any] = cell
@@ -323,12 +310,11 @@ class Region:
 
     def _route(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
         check_entity_message(self.shard_type, entity_id, message)
-        target = self.entities.targets.get(entity_id)
-        cell = target.cell if target is not None else None
-        if slot is not None and cell is not None:  # the message may be held until the actor has ended
-            cell.refuse_circular_ask()
-        if slot is None and isinstance(cell, EntityCell) and cell.runs_current_task:
-            cell.take_result(message)  # a result, for which the actor waits before its shard moves
+        entity = self.entities.running(entity_id)
+        if slot is not None and entity is not None:  # the message may be held until the actor has ended
+            entity.ref.refuse_circular_ask()
+        if slot is None and entity is not None and entity.work.includes_caller:
+            entity.take_result(message)  # a result, for which the actor waits before its shard moves
         else:
             self.node.runtime.check_thread()
             self.router.route((entity_id, message, slot))
@@ -349,16 +335,15 @@ class Region:
             CircularAskError: the mailbox is full, and the entity waits for the caller.
         """
         key, windows = (self.shard_type, entity_id), self.node.send_windows
-        target = self.entities.targets.get(entity_id)
-        if target is not None:
-            cell = cast("EntityCell", target.cell)
-            if cell.deferred is not None and cell.runs_current_task:
+        entity = self.entities.running(entity_id)
+        if entity is not None:
+            if entity.deferred is not None and entity.work.includes_caller:
                 return  # deferred messages may fill the mailbox until this task has ended
             has_room = self.entities.has_room(entity_id)
             if has_room and self._find_direct(entity_id) is not None and not windows.has_waiting(key):
                 return
             try:
-                cell.refuse_circular_ask()
+                entity.ref.refuse_circular_ask()
             except CircularAskError:  # a query would not be answered
                 if has_room:
                     return
@@ -369,8 +354,8 @@ class Region:
         await windows.spend(key, estimate_size(message, CREDIT_BYTES), query)
 
     async def _send_accepted(self, entity_id: str, accepted: AcceptedMessage) -> None:
-        target = self.entities.targets.get(entity_id)
-        if target is not None and cast("EntityCell", target.cell).runs_current_task:
+        entity = self.entities.running(entity_id)
+        if entity is not None and entity.work.includes_caller:
             self.deliver(entity_id, accepted.message, None)  # a result, which does not wait for a move
         elif not await self.router.send(entity_id, accepted):
             if self.current is self:

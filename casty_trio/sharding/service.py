@@ -24,8 +24,9 @@ from typing import Any, Final
 
 import anyio
 
+from casty_trio.actors.children import Children
+from casty_trio.actors.context import new_cell
 from casty_trio.actors.mailbox import MESSAGES_WAITING
-from casty_trio.actors.supervision import Children
 from casty_trio.cluster.client_topology import ClientTopology
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import UnknownActorError, UsageError
@@ -61,7 +62,7 @@ from casty_trio.sharding.messages import (
     SendToNode,
     ShardTypeMessage,
 )
-from casty_trio.sharding.region import DaemonCell, EntityRef, Region, RegionCell, wait_shards_moved
+from casty_trio.sharding.region import DaemonRef, EntityRef, Region, RegionPolicy, RegionRef, wait_shards_moved
 from casty_trio.sharding.remembered_entities import DaemonIds
 from casty_trio.sharding.routing import TERMS_PER_GENERATION, UNKNOWN_TYPE_TIMEOUT, NodeContext, unknown_type_error
 from casty_trio.transport import messages as wire
@@ -245,8 +246,8 @@ class ShardingService:
         store: EntityStore | None = DaemonIds(sharded.num_shards) if isinstance(sharded, Daemons) else None
         if sharded.remember_entities:
             store = self._create_entity_store(name, sharded.num_shards)
-        cell_type = DaemonCell if isinstance(sharded, Daemons) else RegionCell
-        cell = self._runtime.spawn_cell(Behaviors.ignore(), name, cell_type)  # the entities get all messages
+        new_ref = DaemonRef[Any] if isinstance(sharded, Daemons) else RegionRef[Any]
+        cell = self._runtime.spawn_cell(Behaviors.ignore(), name, policy=RegionPolicy(), new_ref=new_ref)
         if sharded.remember_entities:
             self._node.remembered_types.add(name)
         region = Region(self._node, sharded, cell, store, self._region_for)
@@ -275,7 +276,9 @@ class ShardingService:
     def _forwarding_region(self, shard_type: str, num_shards: int, role: str = "") -> Region:
         """A region that hosts nothing and forwards messages."""
         behavior = Sharded[Any](lambda _: Behaviors.ignore(), num_shards, (), role, proxy=True)
-        cell = RegionCell(self._runtime, Children(""), shard_type, Behaviors.ignore(), None)
+        cell = new_cell(
+            self._runtime, Children(""), shard_type, Behaviors.ignore(), policy=RegionPolicy(), new_ref=RegionRef
+        )
         region = Region(self._node, behavior, cell, None, self._region_for)
         region.router.forwards = True
         return region

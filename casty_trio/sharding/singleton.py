@@ -1,13 +1,13 @@
 """Singletons on one cluster node: what `spawn` creates for `Behaviors.singleton`.
 
-Every node that spawns a singleton has a `SingletonCell` under the name of the singleton. The ref of this cell passes
+Every node that spawns a singleton has a parent actor under the name of the singleton. The ref of the parent passes
 messages to the `SingletonManager`. The manager sends them to the actor, on any node, or holds them while the actor moves.
 
-The cell has these children:
+The parent has these children:
 
-- `SingletonInstanceCell` is the actor. Only the host has it.
-- `RemainingMessagesCell`, on every node, receives the messages that the actor has left on another node when it moved. They
-  go ahead of the messages that are held on this node.
+- `SingletonInstance` is the actor. Only the host has it.
+- The actor of a `RemainingMessagesRef`, on every node, receives the messages that the actor has left on another node
+  when it moved. They go ahead of the messages that are held on this node.
 
 `SingletonState` decides which node runs the actor. The manager passes in events, and then does what its phase requires.
 `LeaseHolder` holds the lease that a singleton may need.
@@ -27,19 +27,13 @@ from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.cell import ActorCell
-from casty_trio.actors.context import Context
-from casty_trio.actors.hosted_cell import DOWNED_GRACE, HostedCell
-from casty_trio.actors.refs import (
-    AdaptedMessage,
-    ExpectedInstance,
-    LastingRef,
-    LocalRef,
-    ReplySlot,
-    WatchableRef,
-    bound_to,
-)
+from casty_trio.actors.context import Context, new_cell
+from casty_trio.actors.hosted_actor import DOWNED_GRACE, HostedActor
+from casty_trio.actors.local_refs import LocalRef
+from casty_trio.actors.policy import ActorPolicy
+from casty_trio.actors.refs import AdaptedMessage, ExpectedInstance, LastingRef, ReplySlot, WatchableRef, bound_to
 from casty_trio.actors.service_nursery import ServiceNursery
-from casty_trio.actors.supervision import RestartOrder
+from casty_trio.actors.signals import RestartOrder
 from casty_trio.cluster.downing import removal_margin
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import (
@@ -53,8 +47,8 @@ from casty_trio.errors import (
 )
 from casty_trio.event_loop import current_time, open_nursery
 from casty_trio.failure_guards import catch_failures
-from casty_trio.model.behavior import Behaviors, Durable, Singleton, check_initial_behavior, collect_wrappers
-from casty_trio.model.context import Mailbox
+from casty_trio.model.behavior import Behaviors, Singleton, check_initial_behavior, collect_wrappers
+from casty_trio.model.context import Behavior, Mailbox
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.failures import describe_error
 from casty_trio.model.lease import Lease, LeaseAcquired, LeaseFailed, LeaseLost, check_ttl
@@ -132,25 +126,19 @@ class SingletonRef(LocalRef[M], LastingRef[M]):
         await self.manager.send(message)
 
 
-class SingletonCell(ActorCell[Any]):
-    """The parent of a singleton's actor, on every node that has spawned the singleton. It handles no messages."""
+class SingletonParentPolicy(ActorPolicy):
+    """The policy of the parent of a singleton's actor, on every node that has spawned it. The parent handles no messages."""
 
-    __slots__ = ()
-    ref_type: ClassVar[type[LocalRef[Any]]] = SingletonRef
-    ref: SingletonRef[Any]  # pyright: ignore[reportIncompatibleVariableOverride] # only the constructor sets it
+    __slots__ = ("manager",)
+    manager: SingletonManager
 
-    async def _close(self, failure: Exception | None) -> Exception | None:
-        try:
-            self.ref.manager.retire()
-            with anyio.CancelScope(deadline=self._stop_at) as self._scope:  # `stop_by` may set an earlier deadline
-                await self.ref.manager.wait_released()
-        finally:
-            failure = await super()._close(failure)
-        return failure
+    async def before_close(self, failure: Exception | None) -> None:
+        self.manager.retire()
+        with self.manager.cell.supervision.open_scope():  # a second stop may move its deadline
+            await self.manager.wait_released()
 
-    def _end(self, failure: Exception | None) -> None:
-        super()._end(failure)
-        self.ref.manager.on_parent_ended()
+    def on_ended(self) -> None:
+        self.manager.on_parent_ended()
 
 
 class RemainingMessagesRef(SingletonRef[M]):
@@ -162,89 +150,99 @@ class RemainingMessagesRef(SingletonRef[M]):
         self.manager.keep(message, slot)
 
 
-class RemainingMessagesCell(ActorCell[Any]):
-    """The actor of a `RemainingMessagesRef`."""
-
-    __slots__ = ()
-    ref_type: ClassVar[type[LocalRef[Any]]] = RemainingMessagesRef
-    ref: RemainingMessagesRef[Any]  # pyright: ignore[reportIncompatibleVariableOverride] # as above
-
-
 class SingletonContext(Context[Any]):
     """The context of the singleton's handler. `self` is the ref that stays valid when the actor moves."""
 
-    __slots__ = ()
-    _cell: SingletonInstanceCell
+    __slots__ = ("_lasting_ref",)
+
+    def __init__(self, lasting_ref: ActorRef[Any], cell: ActorCell[Any]) -> None:
+        super().__init__(cell)
+        self._lasting_ref = lasting_ref
 
     @property
     def self(self) -> ActorRef[Any]:
-        return self._cell.manager.cell.ref
+        return self._lasting_ref
 
 
-class SingletonInstanceCell(HostedCell):
+class SingletonInstanceRef(LocalRef[M]):
+    """The ref to one actor of a singleton."""
+
+    __slots__ = ()
+
+    def drop(self, item: object, reason: str, error: type[AskError]) -> None:
+        instance = cast("SingletonInstance", self.cell.policy)
+        if self.cell.ended and instance.keeps_messages:  # the sender has found this actor before it ended
+            instance.manager.keep(*content_of(item))
+        else:
+            super().drop(item, reason, error)
+
+
+class SingletonInstance(HostedActor):
     """The actor of a singleton.
 
     Attributes:
         keeps_messages: whether unhandled messages go to the next actor, instead of becoming dead letters.
     """
 
-    __slots__ = ("keeps_messages", "manager")
-    context_type: ClassVar[type[Context[Any]]] = SingletonContext
-    manager: SingletonManager
-    keeps_messages: bool
+    __slots__ = ("keeps_messages", "manager", "ref")
 
-    def _leave_queued(self, item: object, failure: Exception | None = None) -> None:
-        if self.keeps_messages:
-            self.mailbox.release(item)
-            self.mailbox.sent -= 1  # the next actor counts the message
-            self.manager.keep(*content_of(item))
-        else:
-            super()._leave_queued(item, failure)
+    def __init__(self, manager: SingletonManager, behavior: Behavior[Any], mailbox: Mailbox | None) -> None:
+        parent = manager.cell
+        self.manager: SingletonManager = manager
+        self.keeps_messages: bool = False
+        cell = new_cell(
+            parent.runtime,
+            parent.ensure_children(),
+            "instance",
+            behavior,
+            mailbox,
+            policy=self,
+            new_ref=SingletonInstanceRef,
+            new_context=partial(SingletonContext, parent.ref),
+        )
+        self.ref: LocalRef[Any] = cell.ref
+        super().__init__(cell, manager)
 
-    def discard(
-        self,
-        item: object,
-        reason: str,
-        error: type[AskError] = ActorStoppedError,
-        cause: Exception | None = None,
-    ) -> None:
-        if self.ended and self.keeps_messages:  # the sender has found this actor before it ended
-            self.manager.keep(*content_of(item))
-        else:
-            super().discard(item, reason, error, cause)
+    def load(self, load_state: Callable[[], Awaitable[Behavior[Any]]]) -> Awaitable[Behavior[Any]]:
+        self.manager.require_store()
+        return load_state()
 
-    def _apply_other(self, result: Any) -> Awaitable[Any]:
-        if isinstance(result, Durable):
-            self.manager.require_store()
-        return super()._apply_other(result)
-
-    def changes_lost(self, error: AskError) -> None:
+    def recovers_lost_changes(self, error: AskError) -> bool:
         """Restart with the stored state. Unlike an entity, a singleton does not start again with the next message."""
-        self.signal(RestartOrder(error, RELOAD_DELAY))
+        self.cell.signal(RestartOrder(error, RELOAD_DELAY))
+        return True
 
-    def _end(self, failure: Exception | None) -> None:
-        super()._end(failure)
+    def takes_over(self, item: object, failure: Exception | None) -> bool:
+        if not self.keeps_messages:
+            return False
+        self.cell.mailbox.release(item)
+        self.cell.mailbox.sent -= 1  # the next actor counts the message
+        self.manager.keep(*content_of(item))
+        return True
+
+    def on_ended(self) -> None:
+        super().on_ended()
         self.manager.on_actor_ended()
 
 
-async def stop_in_steps(cell: SingletonInstanceCell, patience: float) -> None:
-    """Limit the time of a planned stop until the actor gets its stop message. `HostedCell` limits the time after that.
+async def stop_in_steps(instance: SingletonInstance, patience: float) -> None:
+    """Limit the time of a planned stop until the actor gets its stop message. `HostedActor` limits the time after that.
 
     1. The actor has some time to handle its queued messages.
     2. After that, it leaves them, and stops after the current message, or after the stop message.
     3. A handler that does not return within the grace period is cancelled.
 
     Parameters:
-        cell: the actor.
+        instance: the actor.
         patience: the seconds for the queued messages.
     """
     with anyio.move_on_after(patience):
-        await cell.wait_stopped()
-    cell.hurry_stop()
-    with anyio.move_on_after(cell.runtime.settings.grace):
-        await cell.wait_stopped()
-    if not cell.has_to_stop:
-        cell.stop(0.0)  # the current message has had the grace period already
+        await instance.ref.wait_stopped()
+    instance.hurry_stop()
+    with anyio.move_on_after(instance.cell.runtime.settings.grace):
+        await instance.ref.wait_stopped()
+    if not instance.cell.life.has_to_stop:
+        instance.cell.stop(0.0)  # the current message has had the grace period already
 
 
 # --- The lease --------------------------------------------------------------------------------------------------------
@@ -392,9 +390,9 @@ class SingletonManager:
     """
 
     def __init__(
-        self, service: SingletonService, cell: SingletonCell, behavior: Singleton[Any], mailbox: Mailbox | None
+        self, service: SingletonService, cell: ActorCell[Any], behavior: Singleton[Any], mailbox: Mailbox | None
     ) -> None:
-        self.cell: SingletonCell = cell
+        self.cell: ActorCell[Any] = cell
         self.name: str = cell.name
         self._path = cell.path
         self._behavior = behavior
@@ -408,7 +406,7 @@ class SingletonManager:
         self._changed = anyio.Event()
         self._needs_store = False
 
-        self._instance: SingletonInstanceCell | None = None
+        self._instance: SingletonInstance | None = None
         self._lease: LeaseHolder | None = None
         self._expected: ExpectedInstance | None = None  # a watch that waits for the actor
 
@@ -420,8 +418,8 @@ class SingletonManager:
 
         children = cell.ensure_children()
         children.context = copy_context()  # of the code that spawns the singleton, whenever the actor starts
-        remaining = RemainingMessagesCell(self._runtime, children, REMAINING, Behaviors.ignore(), None)
-        cell.ref.manager = remaining.ref.manager = self
+        remaining = new_cell(self._runtime, children, REMAINING, Behaviors.ignore(), new_ref=RemainingMessagesRef)
+        cell.ref.manager = remaining.ref.manager = cast("SingletonParentPolicy", cell.policy).manager = self
         children.add(remaining)
 
     def _new_state(self) -> SingletonState:
@@ -441,7 +439,7 @@ class SingletonManager:
     @property
     def is_empty(self) -> bool:
         """Whether the actor does not run on this node."""
-        return self._instance is None or self._instance.ended
+        return self._instance is None or self._instance.cell.ended
 
     # --- Events -------------------------------------------------------------------------------------------------------
 
@@ -541,7 +539,7 @@ class SingletonManager:
         self._runtime.check_thread()
         message = self._node.check.copy(message)
         target = self._direct_target
-        if target is None and slot is None and instance is not None and instance.runs_current_task:
+        if target is None and slot is None and instance is not None and instance.work.includes_caller:
             target = instance.ref  # the actor waits for the result of this task before it moves
         if target is not None:
             target.deliver(message, slot)
@@ -706,7 +704,7 @@ class SingletonManager:
         self.find_host()
         if self._state.phase is SingletonPhase.STARTING:
             self._start()
-        elif self._instance is not None and not self._instance.ended:
+        elif self._instance is not None and not self._instance.cell.ended:
             if self._state.phase is SingletonPhase.STOPPING:
                 self._stop(self._instance)
         elif self._lease is not None:
@@ -742,22 +740,18 @@ class SingletonManager:
                 )
             if self._lease is None or not self._lease.is_held:
                 return
-        children = self.cell.ensure_children()
-        instance = SingletonInstanceCell(self._runtime, children, "instance", self._behavior.behavior, self._mailbox)
-        instance.host = instance.manager = self
-        instance.keeps_messages = False
-        self._instance = instance
-        children.add(instance)
+        self._instance = instance = SingletonInstance(self, self._behavior.behavior, self._mailbox)
+        instance.cell.parent.add(instance.cell)
         self._node.cluster_log.info("the singleton %r starts on this node", self.name)
         self._perform(self._state.started(current_time()))
 
-    def _stop(self, instance: SingletonInstanceCell) -> None:
+    def _stop(self, instance: SingletonInstance) -> None:
         """Let the actor finish its work, and keep the messages that it leaves. If this node was removed, stop it at once."""
         if self._state.me not in self._state.members:
             instance.keeps_messages = False
-            instance.stop(min(DOWNED_GRACE, self._runtime.settings.grace))
+            instance.cell.stop(min(DOWNED_GRACE, self._runtime.settings.grace))
         elif self._lacks_store:
-            if not instance.stopping:
+            if not instance.cell.stopping:
                 self._node.cluster_log.warning("the singleton %r moves to a node that reaches the store", self.name)
             instance.keeps_messages = True
             instance.stop_without_store()
@@ -787,7 +781,7 @@ class SingletonManager:
 
     def _running_instance(self) -> WatchableRef[Any] | None:
         instance = self._instance
-        if instance is not None and (not instance.ended or self._host == self._runtime.uid):
+        if instance is not None and (not instance.cell.ended or self._host == self._runtime.uid):
             return instance.ref
         if self._refusal is not None:
             return ExpectedInstance(self._runtime, self._path, [])
@@ -802,7 +796,7 @@ class SingletonManager:
     async def wait_confirmed(self) -> None:
         """Wait until the actor may continue, or has to stop."""
         await self.cluster.wait_confirmed()
-        while self.is_unconfirmed() and self._instance is not None and not self._instance.stopping:
+        while self.is_unconfirmed() and self._instance is not None and not self._instance.cell.stopping:
             if not self.cluster.is_unconfirmed():  # else a second check has started: `_changed` does not announce its end
                 await self._changed.wait()
             await self.cluster.wait_confirmed()
@@ -832,10 +826,10 @@ class SingletonManager:
     def _stop_without_lease(self) -> None:
         """Stop the actor at once. The singleton moves, to this node again if there is no other."""
         assert self._instance is not None  # the lease was lost while it ran
-        if not self._instance.has_to_stop:  # else it ends by itself, or the singleton moves already
+        if not self._instance.cell.life.has_to_stop:  # else it ends by itself, or the singleton moves already
             self._instance.keeps_messages = True
             self._perform(self._state.give_up(current_time()))
-        self._instance.stop(min(DOWNED_GRACE, self._runtime.settings.grace))
+        self._instance.cell.stop(min(DOWNED_GRACE, self._runtime.settings.grace))
 
 
 # --- All singletons of this node --------------------------------------------------------------------------------------
@@ -873,8 +867,9 @@ class SingletonService:
             reason = f"its former holder may run the actor for lease_lost_after + {LEASE_MARGIN:g} s"
             check_ttl(repr(name), singleton.lease, least, reason)
         self.cluster.node.codec.register_handled(singleton.message_types, f"the behaviour of {name!r}")
-        cell = self.cluster.runtime.spawn_cell(Behaviors.ignore(), name, SingletonCell)
-        assert isinstance(cell, SingletonCell)  # as requested
+        cell = self.cluster.runtime.spawn_cell(
+            Behaviors.ignore(), name, policy=SingletonParentPolicy(), new_ref=SingletonRef
+        )
         manager = self._managers[name] = SingletonManager(self, cell, singleton, mailbox)
         if needs_store:
             manager.require_store()

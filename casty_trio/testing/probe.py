@@ -16,7 +16,7 @@ from typing import Any, ClassVar, Generic, TypeVar, Union, cast, get_args, get_o
 
 import anyio
 
-from casty_trio.actors.refs import LocalRef
+from casty_trio.actors.local_refs import LocalRef
 from casty_trio.errors import UsageError
 from casty_trio.event_loop import ParkingLot
 from casty_trio.model.behavior import Behaviors

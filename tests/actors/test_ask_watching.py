@@ -37,7 +37,7 @@ async def test_answered_watching_ask_leaves_no_watcher() -> None:
         replying: Any = system.spawn(counter())
         total: int = await system.ask(replying, Get, watch=True)
         assert total == 0
-        assert not replying.cell.extras.watchers
+        assert not replying.cell.extras.watches.watchers
 
 
 async def test_ask_or_none_returns_none_only_after_a_timeout(autojump_clock: MockClock) -> None:

@@ -23,7 +23,7 @@ from casty_trio import (
     OneForOneStrategy,
     Terminated,
 )
-from casty_trio.actors.hosted_cell import HostedCell
+from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.errors import CircularAskError, SelfAskError
 from casty_trio.events import DeadLetter, LoopBlocked, SpyEvent
 from casty_trio.settings import ActorSettings
@@ -225,13 +225,19 @@ class Check:
         self._confirmed.set()
 
 
+class Hosted(HostedActor):
+    """An actor that runs as an entity or a singleton does."""
+
+    def __init__(self, system: ActorSystem, behavior: Behavior[Any], check: Check, mailbox: Mailbox | None = None) -> None:
+        super().__init__(runtime_of(system).spawn_cell(behavior, "entity", mailbox, policy=self), check)
+
+
 @pytest.mark.parametrize("mailbox", [None, Mailbox(1, overflow="reject")])
 async def test_suspended_entity_replies_when_membership_is_confirmed(mailbox: Mailbox | None) -> None:
     """C6. Meanwhile, the ask takes a place in a bounded mailbox."""
     async with ActorSystem() as system:
-        cell = runtime_of(system).spawn_cell(counter(3), "entity", HostedCell, mailbox)
-        assert isinstance(cell, HostedCell)
-        cell.host = check = Check()
+        check = Check()
+        cell = Hosted(system, counter(3), check, mailbox).cell
         await wait_all_tasks_blocked()
         check.unconfirmed = True
         replies: list[Any] = []
@@ -242,7 +248,7 @@ async def test_suspended_entity_replies_when_membership_is_confirmed(mailbox: Ma
         async with anyio.create_task_group() as nursery:
             nursery.start_soon(ask)
             await wait_all_tasks_blocked()
-            assert (replies, cell.handled) == ([], 0)
+            assert (replies, cell.dispatcher.handled) == ([], 0)
             assert cell.ref.takes_messages() == (mailbox is None)
             check.confirm()
         assert replies == [3]
@@ -253,16 +259,14 @@ async def test_ask_without_a_reply_counts_as_open_work() -> None:
     reply_refs: list[Ref] = []
     async with ActorSystem() as system:
         behavior: Behavior[Any] = Behaviors.receive(lambda ctx, reply_to: reply_refs.append(reply_to))
-        cell = runtime_of(system).spawn_cell(behavior, "entity", HostedCell)
-        assert isinstance(cell, HostedCell)
-        cell.host = Check()
+        actor = Hosted(system, behavior, Check())
         await wait_all_tasks_blocked()
         async with anyio.create_task_group() as nursery:
-            nursery.start_soon(system.ask, cell.ref, lambda reply_to: reply_to)
+            nursery.start_soon(system.ask, actor.cell.ref, lambda reply_to: reply_to)
             await wait_all_tasks_blocked()
-            assert cell.has_open_work()
+            assert actor.work.exists()
             reply_refs[0].tell(None)
-        assert not cell.has_open_work()
+        assert not actor.work.exists()
 
 
 async def test_watchdog_names_the_asked_actor() -> None:
@@ -378,16 +382,9 @@ async def test_suspended_singleton_runs_its_hooks_when_membership_is_confirmed()
     check = Check()
     check.unconfirmed = True
 
-    class Suspended(HostedCell):
-        __slots__ = ()
-
-        def __init__(self, *args: Any) -> None:
-            super().__init__(*args)
-            self.host = check
-
     behavior = Behaviors.with_lifecycle(counter(), pre_start=lambda ctx: events.append("pre_start"))
     async with ActorSystem() as system:
-        runtime_of(system).spawn_cell(behavior, "singleton", Suspended)
+        Hosted(system, behavior, check)
         await wait_all_tasks_blocked()
         assert events == []
         check.confirm()

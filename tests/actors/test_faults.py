@@ -337,7 +337,7 @@ async def test_timed_out_asks_leave_no_watches_or_deadlines(autojump_clock: Mock
         for _ in range(500):
             with pytest.raises(AskTimeoutError):
                 await system.ask(busy, Get, timeout=0.01, watch=True)
-        assert not busy.cell.extras.watchers
+        assert not busy.cell.extras.watches.watchers
         assert len(runtime_of(system).asks._heap) < 200
         assert system.statistics().asks == 0
 

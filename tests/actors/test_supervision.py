@@ -495,7 +495,7 @@ async def test_strategy_returned_with_each_behaviour_keeps_its_restart_count() -
             for message in ["more"] * 50 + ["fail"]:
                 ref.tell(message)
         await system.wait_stopped(ref)
-        assert len(ref.cell.blueprint.strategies) <= 2
+        assert len(ref.cell.behavior.blueprint.strategies) <= 2
 
 
 @pytest.mark.parametrize("asks_before_the_failure", [True, False])

@@ -233,7 +233,7 @@ async def test_unwatch_compares_its_ref_with_no_other_watched_ref() -> None:
         watcher.tell(watch(*refs))
         watcher.tell(unwatch(*refs))
         await wait_all_tasks_blocked()
-        assert not watcher.cell.extras.watching
+        assert not watcher.cell.extras.watches.watching
         assert max(ref.reads for ref in refs) < 10
 
 
@@ -422,7 +422,7 @@ async def test_stopped_watchers_are_removed() -> None:
         await wait_all_tasks_blocked()
         for watcher in watchers[::2]:
             await system.stop(watcher)
-        assert len(target.cell.extras.watchers) == 500
+        assert len(target.cell.extras.watches.watchers) == 500
         await system.stop(target)
         await wait_all_tasks_blocked()
     assert [len(log) for log in logs] == [0, 1] * 500
@@ -440,7 +440,7 @@ async def test_terminated_signals_come_in_the_order_of_the_stops() -> None:
             await system.stop(target)
         await wait_all_tasks_blocked()
         assert [signal.ref for signal in log] == targets
-        assert not watcher.cell.extras.watching
+        assert not watcher.cell.extras.watches.watching
 
 
 async def test_actors_can_watch_each_other() -> None:

@@ -216,7 +216,7 @@ async def test_code_that_creates_an_actor_belongs_to_its_parent(monkeypatch: pyt
     """The watchdog may inspect the stack while the constructor runs, when the new actor has no path yet."""
     found: list[tuple[str, str] | None] = []
     monkeypatch.setattr(
-        "casty_trio.actors.cell.check_initial_behavior",
+        "casty_trio.actors.current_behavior.check_initial_behavior",
         lambda *_: found.append(find_running_actor(running_loop(), sys._getframe())),
     )
 
@@ -248,7 +248,7 @@ async def test_line_that_spawns_actors_is_reported_instead_of_a_line_of_casty_tr
     """L14: a handler may spawn thousands."""
     found: list[tuple[str, str] | None] = []
     monkeypatch.setattr(
-        "casty_trio.actors.cell.check_initial_behavior",
+        "casty_trio.actors.current_behavior.check_initial_behavior",
         lambda *_: found.append(find_running_actor(running_loop(), sys._getframe(1))),
     )
     async with ActorSystem() as system:

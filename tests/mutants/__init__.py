@@ -49,25 +49,25 @@ MUTANTS = [
         "L2",
         "an actor that resumes loses its state",
         "actors/test_supervision.py::test_resumed_actor_keeps_the_state_before_the_failed_message",
-        ("ActorCell._start", "action is NextStep.RESUME", "False"),
+        ("ActorCell._start", "state is RUNNING", "False"),
     ),
     _mutant(
         "L3",
         "a parent does not wait for its children",
         "actors/test_leaving_a_system.py::test_children_end_before_their_parent",
-        ("ActorCell._stop_children", "await ....children.close(...)", "self.children.tell_stop(self._stop_at)"),
+        ("ActorCell._stop_children", "await ....children.close(...)", "self.children.tell_stop(supervision.stop_at)"),
     ),
     _mutant(
         "L4",
         "messages in the mailbox of a stopped actor do not become dead letters",
         "actors/test_faults.py::test_queued_messages_of_a_stopped_actor_are_dead_letters",
-        ("ActorCell._leave_all_messages", "type(item) not in UNCOUNTED", "False"),
+        ("Dispatcher.leave_all", "type(item) not in UNCOUNTED", "False"),
     ),
     _mutant(
         "L5",
         "an ask does not fail when the handler fails",
         "actors/test_supervision.py::test_ask_fails_at_once_if_its_message_fails",
-        ("ActorCell._fail_ask", "....fail(failed)", "None"),
+        ("PresentMessage.fail_ask", "....fail(failed)", "None"),
     ),
     _mutant(
         "L18",
@@ -86,13 +86,13 @@ MUTANTS = [
         "L6",
         "a watcher receives a notice after it has unwatched",
         "actors/test_watch.py::test_no_terminated_after_unwatch",
-        ("ActorCell._handle_terminated", "....end_watch(...)", "self.extras.watching.pop(item.ref, item.ref)"),
+        ("Dispatcher._open_notice", "....end_watch(...)", "self._extras.watches.watching.pop(item.ref, item.ref)"),
     ),
     _mutant(
         "L7",
         "signals wait behind queued messages",
         "actors/test_stop.py::test_stop_comes_before_queued_messages",
-        ("ActorCell._work", "self._signals", "self._signals and not queue"),
+        ("ActorCell._handle_batch", "self.supervision.signals", "self.supervision.signals and not mailbox.items"),
     ),
     _mutant(
         "L8",
@@ -124,7 +124,7 @@ MUTANTS = [
         "L11",
         "an escalation does not reach the parent",
         "actors/test_faults.py::test_escalated_failure_restarts_the_parent",
-        ("ActorCell._supervise", "self.parent.escalate(...)", "None"),
+        ("Supervision.recovers_from", "self._parent.escalate(...)", "None"),
     ),
     _mutant(
         "L12",
@@ -136,7 +136,7 @@ MUTANTS = [
         "L13",
         "timers continue after a restart of their actor",
         "actors/test_timers.py::test_timers_end_when_their_actor_stops_or_restarts",
-        ("ActorCell._end_instance", "....timers.cancel_all()", "None"),
+        ("ActorCell._end_instance", "....cancel_timers()", "None"),
     ),
     _mutant(
         "L13-tasks",
@@ -160,13 +160,13 @@ MUTANTS = [
         "L14",
         "an event is not published",
         "actors/test_events_and_settings.py::test_every_event_is_emitted",
-        ("ActorCell.check_queue", "....publish(events.MailboxHighWater, ..., ...)", "None"),
+        ("LocalRef.check_queue", "....publish(MailboxHighWater, ..., ...)", "None"),
     ),
     _mutant(
         "L14-setting",
         "a setting has no effect",
         "actors/test_events_and_settings.py::test_every_setting_is_read",
-        ("ActorCell._run_post_stop", "....settings.hook_timeout", "1.0"),
+        ("Supervision.run_post_stop", "....settings.hook_timeout", "1.0"),
     ),
     _mutant(
         "C5-busy",
@@ -437,9 +437,9 @@ MUTANTS = [
         "entities of a paused node continue before the node knows that it is still a member",
         "sharding/test_paused_nodes.py::test_removed_node_handles_nothing_after_a_pause",
         (
-            "EntityCell.__init__",
-            "self.host: MembershipStatusView = ...",
-            'self.host: MembershipStatusView = type("Confirmed", (), {"is_unconfirmed": lambda self: False})()',
+            "Entity.__init__",
+            "super().__init__(cell, cluster)",
+            'super().__init__(cell, type("Confirmed", (), {"is_unconfirmed": lambda self: False})())',
         ),
     ),
     _mutant(
@@ -452,7 +452,7 @@ MUTANTS = [
         "S2-work",
         "a shard moves although an entity has open work",
         "sharding/test_moves_with_work.py::test_rebalance_cancels_no_work_and_moves_the_shards_later",
-        ("ShardPreparation._works", "cell.is_working", "False"),
+        ("ShardPreparation._works", "....handles_message or ... or ...", "deferred.has_admitted"),
     ),
     _mutant(
         "S2-overtake",

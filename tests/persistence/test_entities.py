@@ -502,7 +502,7 @@ def test_singleton_that_loads_its_state_again_has_no_additional_watcher() -> Non
         for _ in range(3):
             assert await system.ask(central, deposit(5), timeout=30) == 5
             instance: Any = instance_of(central)
-            watchers.append(len(instance.cell.extras.watchers))
+            watchers.append(len(instance.cell.extras.watches.watchers))
             await store.delete("", "central")
             with pytest.raises(OutcomeUnknownError):
                 await system.ask(central, deposit(1))

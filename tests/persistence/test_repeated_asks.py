@@ -26,7 +26,8 @@ from casty_trio import (
     ShardEnvelope,
     UnknownActorError,
 )
-from casty_trio.actors.refs import LocalRef, ReplySlot
+from casty_trio.actors.local_refs import LocalRef
+from casty_trio.actors.refs import ReplySlot
 from casty_trio.client import runtime
 from casty_trio.errors import ReplyNotSentError
 from casty_trio.persistence import service

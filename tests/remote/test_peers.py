@@ -82,13 +82,13 @@ def test_stored_state_of_peers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
             user.tell("go")
             await until(lambda: len(ref_messages) == 5)
             cell: Any = runtime_of(other)._cell_of(user)
-            assert len(cell.extras.adapters) == 3
+            assert len(cell.extras.watches.adapters) == 3
             other.resolve(uri(1, "/sink")).tell(ref_messages[4])
             dead_letters = collect_events(other, DeadLetter)
             ref_messages[0].ref.tell("forgotten")
             await until(lambda: dead_letters)
             await other.stop(user)
-            assert cell._extras is None
+            assert cell.extras.used_watches is None
             ref_messages[4].ref.tell("over")
             await until(lambda: len(dead_letters) == 2)
             for uid in range(100, 105):

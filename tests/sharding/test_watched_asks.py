@@ -57,7 +57,7 @@ def test_answered_ask_leaves_no_watcher(on_node: Runner) -> None:
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
         assert await node.ask(carts, entity_request("a", GetAll), watch=True) == ()
         entity: Any = node.lookup("/cart/a")
-        assert not entity.cell.extras.watchers
+        assert not entity.cell.extras.watches.watchers
 
     on_node(program)
 

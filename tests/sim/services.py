@@ -8,7 +8,8 @@ from typing import Any, Final
 
 import trio
 
-from casty_trio.actors.refs import AdapterRef, LastingRef, LocalRef
+from casty_trio.actors.local_refs import AdapterRef, LocalRef
+from casty_trio.actors.refs import LastingRef
 from casty_trio.client.client import ClusterClient
 from casty_trio.errors import ConnectError, SystemClosedError
 from casty_trio.model.behavior import Behaviors

@@ -1,0 +1,322 @@
+"""The children and background tasks of one actor, or the top-level actors of a system.
+
+A *supervisor task* holds the nursery of the children. It runs next to the actor, in the nursery of the actor and its
+siblings, and starts with the first spawn. So actors without children have no such task, and the tree of nurseries is the
+tree of actors. Spawning is synchronous: tasks that are started before the nursery is open wait for it. Children always end
+before their parent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, MutableMapping
+from contextvars import Context, copy_context
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from weakref import WeakKeyDictionary
+
+import anyio
+import msgspec
+
+from casty_trio.actors.actor_task import ActorTask
+from casty_trio.actors.life_cycle import ENDED
+from casty_trio.actors.signals import Signal, UndecidedFailure
+from casty_trio.errors import NameInUseError, SystemClosedError
+from casty_trio.event_loop import Nursery, StopScope, current_time, delay_ctrl_c, open_nursery
+from casty_trio.failure_guards import catch_task_failures
+from casty_trio.model.address import check_name
+from casty_trio.model.failures import flatten
+from casty_trio.model.restart_strategies import RestartWindow, SupervisionStrategy
+from casty_trio.validation import check_awaitable
+
+if TYPE_CHECKING:
+    from casty_trio.actors.current_behavior import CurrentBehavior
+    from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.actors.life_cycle import LifeCycle
+    from casty_trio.actors.policy import ActorPolicy
+
+
+class Child(Protocol):
+    """An `ActorCell` as a node in the tree of actors."""
+
+    name: str
+    runtime: RuntimeView
+    life: LifeCycle
+    behavior: CurrentBehavior
+    policy: ActorPolicy
+    parent: Children[Any]
+    children: Children[Any] | None
+
+    @property
+    def path(self) -> str: ...
+    @property
+    def ref(self) -> Any: ...
+    async def run(self) -> None: ...
+    def signal(self, signal: Signal) -> None: ...
+    def stop(self, grace: float) -> None: ...
+    def stop_by(self, stop_at: float) -> Children[Any] | None: ...
+
+
+C = TypeVar("C", bound=Child)
+
+
+def _guarded(cell: Child, run: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Awaitable[None]]:
+    """The function for a task of an actor. On a node, it passes the `HandlerGate`."""
+    gate = cell.runtime.gate
+    return run if gate is None else partial(gate.guard, run)
+
+
+class BackgroundTask(msgspec.Struct, eq=False):
+    """A task that an actor runs beside its handlers.
+
+    Attributes:
+        patience: for how many seconds a planned stop of the actor waits for this task; 0 if it does not.
+        began: when the task was started, in scheduler time.
+        scope: the cancel scope of the task.
+        task: the task, once it runs.
+    """
+
+    patience: float
+    began: float = msgspec.field(default_factory=current_time)
+    scope: StopScope = msgspec.field(default_factory=StopScope)
+    task: ActorTask | None = None
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class Children(Generic[C]):
+    """Names, nursery and end of the actors with one parent.
+
+    Attributes:
+        path: the path of the parent; empty for the system.
+        _owner: the parent; None for the system, and for entities, whose failures never reach their parent.
+        _report_failure: reports the failure of a background task that was stopping already.
+        cells: the living children, by name.
+        context: the `contextvars` context in which all children run; None if each child copies the one of its spawner.
+        restart_windows: the restart counters of strategies that count the restarts of all their actors together.
+    """
+
+    path: str
+    _owner: C | None = None
+    _report_failure: Callable[[Exception], None] | None = None
+    cells: dict[str, C] = field(default_factory=lambda: {})
+    context: Context | None = None
+    restart_windows: MutableMapping[SupervisionStrategy, RestartWindow] = field(
+        init=False, default_factory=lambda: WeakKeyDictionary()
+    )
+    _tasks: dict[BackgroundTask, None] = field(default_factory=lambda: {})
+    _waiting: list[Callable[[Nursery], object]] = field(default_factory=lambda: [])
+    _unnamed: int = 0
+    _nursery: Nursery | None = None
+    _closing: anyio.Event = field(default_factory=anyio.Event)
+    _done: anyio.Event = field(default_factory=anyio.Event)
+
+    @property
+    def closing(self) -> bool:
+        """Whether the children have been requested to stop, or have ended. Then no child can be added."""
+        return self._closing.is_set()
+
+    def descendants(self) -> Iterator[C]:
+        """All actors below the parent. No recursion: trees may be deeper than Python's stack."""
+        remaining = [self]
+        while remaining:
+            for cell in list(remaining.pop().cells.values()):  # another thread may ask for the statistics
+                yield cell
+                if cell.children is not None:
+                    remaining.append(cell.children)
+
+    def background_tasks(self) -> list[ActorTask]:
+        """The tasks of `start_task` that run."""
+        return [each.task for each in self._tasks if each.task is not None]
+
+    def name_for(self, name: str | None) -> str:
+        """Check the name of a new child, or create one if it is None.
+
+        Raises:
+            NameInUseError: another child has the name, or it is reserved.
+            SystemClosedError: the parent is stopping.
+        """
+        if self._closing.is_set():
+            raise SystemClosedError(f"{self.path or 'the system'} is stopping: nothing can be spawned in it")
+        if name is None:
+            self._unnamed += 1
+            return f"${self._unnamed}"
+        if check_name(name).startswith("$"):
+            raise NameInUseError(f"{name!r}: names that begin with $ are given by the system")
+        if name in self.cells:
+            is_stopping = self.cells[name].life.has_to_stop
+            remedy = "is still stopping: wait for its end" if is_stopping else "is alive: stop it first"
+            raise NameInUseError(f"{self.path}/{name} {remedy}, or use another name")
+        return name
+
+    @delay_ctrl_c
+    def add(self, cell: C) -> None:
+        """Start the task of a new child, and register its services."""
+        services = cell.behavior.blueprint.services
+        if services:
+            cell.runtime.services.remote.check(cell.ref, cell.behavior.initial, services)
+        self._start(_guarded(cell, cell.run), name=cell.path)
+        self.cells[cell.name] = cell
+        if services:
+            cell.runtime.services.offer(cell.ref, services)
+
+    def forget(self, cell: C) -> None:
+        """Remove a child that has ended; its name is free again."""
+        self.cells.pop(cell.name, None)
+
+    def open_work(self, waited: float = 0.0) -> list[BackgroundTask]:
+        """The background tasks for which a planned stop still waits after ``waited`` seconds."""
+        return [task for task in self._tasks if task.patience > waited]
+
+    def contain(self, task: ActorTask | None) -> bool:
+        """Whether a task is a background task of the parent, or belongs to an actor below the parent."""
+        group: Children[C] | None = None if task is None else task.group
+        while group is not None and group is not self:
+            group = None if group._owner is None else group._owner.parent
+        return group is self
+
+    def does_open_work(self, task: ActorTask | None) -> bool:
+        """Whether a task belongs to an actor below the parent, or to a background task for which a planned stop waits."""
+        own = None if task is None else next((each for each in self._tasks if each.task is task), None)
+        return self.contain(task) if own is None else own.patience > 0
+
+    @delay_ctrl_c
+    def start_task(self, run: Callable[[], Awaitable[object]], name: str, patience: float) -> None:
+        """Run a background task of the parent until the children stop. Its failure is handled as a failure of the parent."""
+        if self._closing.is_set():
+            raise SystemClosedError(f"{self.path} is stopping: nothing can be started in it")
+        task = BackgroundTask(patience)
+        assert self._owner is not None  # only actors have background tasks
+        self._start(_guarded(self._owner, self._run_task), run, name, task, name=f"{self.path} ({name})")
+        self._tasks[task] = None
+
+    def _start(self, run: Callable[..., Awaitable[object]], *args: object, name: str) -> None:
+        """Run a task in the nursery, or queue it until the nursery is open."""
+        context = copy_context() if self.context is None else self.context  # an empty one is false
+
+        def start(nursery: Nursery) -> None:
+            context.run(partial(nursery.start_soon, run, *args, name=name))
+
+        if self._nursery is None:
+            self._waiting.append(start)
+            return
+        try:
+            start(self._nursery)
+        except RuntimeError as error:  # the nursery was cancelled and has ended, but `supervise` has not continued yet
+            raise SystemClosedError(f"{self.path or 'the system'} is stopping: nothing can be started in it") from error
+
+    def escalate(self, failure: Exception) -> None:
+        """Pass the failure of a child to the nearest ancestor with a strategy, or raise it from the system's block.
+
+        Ancestors without a strategy are skipped. But an entity, a singleton or a broadcasted actor always gets the failure,
+        and never passes it on.
+        """
+        children = self
+        while (owner := children._owner) is not None and not owner.policy.stops_escalation:
+            if owner.behavior.blueprint.strategies and owner.life.state is not ENDED:
+                break
+            children = owner.parent
+        if children._owner is not None:
+            children._owner.signal(UndecidedFailure(failure))
+        elif children._nursery is not None:
+            children._nursery.start_soon(_raise, failure, name="an escalated failure")
+
+    def affected_siblings(self, failed: object, strategy: SupervisionStrategy) -> list[Child]:
+        """The other children that the decision of a strategy includes. ``failed`` is the ref of the failed child."""
+        if type(strategy).affected is SupervisionStrategy.affected:  # only the failed actor: do not look at all siblings
+            return []
+        group = [
+            each for each in self.cells.values() if each.ref is failed or strategy in each.behavior.blueprint.strategies
+        ]
+        place = next(index for index, each in enumerate(group) if each.ref is failed)
+        affected = strategy.affected(place, len(group))
+        return [each for index, each in enumerate(group) if index in affected and index != place]
+
+    def start_beside(self, other: Children[C]) -> None:
+        """Start the supervisor task in the nursery of ``other``."""
+        other._start(other._supervise_within, self, name=f"{self.path} (supervisor)")
+
+    async def close(self, stop_at: float) -> None:
+        """Stop all children and wait for their end. Their handlers are cancelled at ``stop_at``, in scheduler time."""
+        self.tell_stop(stop_at)
+        try:
+            await self._done.wait()
+        except KeyboardInterrupt:  # a second Ctrl-C; it cancels nothing by itself
+            self.tell_stop(current_time())
+            raise
+        finally:  # the children were cancelled as well, if their parent was
+            with anyio.CancelScope(shield=True):
+                await self._done.wait()
+
+    def tell_stop(self, stop_at: float) -> None:
+        """Request all children to stop, and accept no new ones. No recursion: trees may be deeper than the stack."""
+        remaining: list[Children[C]] = [self]
+        while remaining:
+            children = remaining.pop()
+            children._closing.set()
+            for task in list(children._tasks):
+                task.scope.cancel()
+            for cell in list(children.cells.values()):
+                below = cell.stop_by(stop_at)
+                if below is not None:
+                    remaining.append(below)
+
+    def _open(self, nursery: Nursery) -> None:
+        # A separate function, because local variables of the supervisor task would keep the last child alive.
+        self._nursery = nursery
+        for start in self._waiting:
+            start(nursery)
+        self._waiting.clear()
+
+    def _supervise_within(self, inner: Children[C]) -> Awaitable[None]:
+        assert self._nursery is not None  # it starts the task
+        return inner.supervise(self._nursery)
+
+    @delay_ctrl_c
+    async def supervise(self, outer: Nursery) -> None:
+        """The supervisor task: runs the children until `close`. ``outer`` is the nursery of this task."""
+        raised: BaseException | None = None
+        try:
+            async with open_nursery() as nursery:
+                self._open(nursery)
+                try:
+                    await self._closing.wait()
+                except anyio.get_cancelled_exc_class():
+                    if nursery.cancel_scope.cancel_called:  # a child ends the system: its siblings may take long to end
+                        outer.cancel_scope.cancel()
+                    raise
+        except BaseExceptionGroup as group:
+            raised = flatten(group, anyio.get_cancelled_exc_class())  # a group per level would be nested too deeply
+        finally:
+            self._nursery = None
+            self._closing.set()  # also after a cancellation: a new child would never run
+            self._done.set()
+        if raised is not None:
+            try:
+                raise raised
+            finally:
+                del raised  # a traceback refers to this frame: leave no cycle
+
+    async def _run_task(self, run: Callable[[], Awaitable[object]], name: str, task: BackgroundTask) -> None:
+        assert self._owner is not None  # only actors have background tasks
+        task.task = ActorTask(self._owner, self, name)
+        task.task.begin_step()
+        try:
+            with catch_task_failures(self._task_failed), task.scope:
+                result = run()
+                check_awaitable(f"the result of {task.task.name}", result)  # else the traceback would name no function
+                await result
+        finally:
+            task.task.end()
+            del self._tasks[task]
+
+    def _task_failed(self, failure: Exception) -> None:
+        assert self._owner is not None  # only actors start background tasks
+        assert self._report_failure is not None
+        if self.closing:
+            self._report_failure(failure)
+        else:
+            self._owner.signal(UndecidedFailure(failure))
+
+
+async def _raise(failure: Exception) -> None:
+    raise failure

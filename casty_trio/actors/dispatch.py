@@ -1,0 +1,274 @@
+"""Dispatch: the way of an item from the mailbox to the handler, or to the dead letters.
+
+A mailbox contains plain messages and envelopes. `Dispatcher.open` does the bookkeeping for one item, and returns what the
+program gets. It calls no handler: `ActorCell` does that.
+
+| Item | Result of `Dispatcher.open` |
+| --- | --- |
+| a plain message | the message |
+| `AskedMessage` | its message; `SKIPPED` if the asker has given up |
+| `AdaptedMessage` | the result of the adapter's function |
+| `Timer`, `PipedResult`, `StoredItem` | its message; `SKIPPED` for a cancelled timer or an outdated stored message |
+| `WatchedActorEnded` | a `WatchNotice`; `SKIPPED` if the watch has ended |
+| `MessagesWaiting` | a `NoMessage` with the `Pause` in which the actor reads its messages from the store |
+| `StopAfterQueue` | the stop message, or a `NoMessage` with `STOPPED`; `SKIPPED` while the stop waits for open work |
+
+Each message is counted once as sent, by `MailboxChannel.sent`, and once as handled or as a dead letter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import msgspec
+
+from casty_trio.actors.mailbox import (
+    UNCOUNTED,
+    MessagesWaiting,
+    PipedResult,
+    StopAfterQueue,
+    StoredItem,
+    WakeUp,
+    WatchedActorEnded,
+)
+from casty_trio.actors.mailbox_channel import ENDED_ASK, MailboxChannel
+from casty_trio.actors.refs import AdaptedMessage, AskedMessage, MailboxRef, ReplySlot
+from casty_trio.errors import ActorFailedError, ActorStoppedError, AskError, OutcomeUnknownError
+from casty_trio.model import events
+from casty_trio.model.behavior import STOPPED, Instruction
+from casty_trio.model.deadlines import Timer
+from casty_trio.model.failures import describe_error, unhandled_error
+from casty_trio.serialization.refs import EncodedMessage
+
+if TYPE_CHECKING:
+    from casty_trio.actors.actor_task import ActorTask
+    from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.actors.optional_parts import OptionalParts
+    from casty_trio.actors.policy import ActorPolicy
+    from casty_trio.actors.present_message import PresentMessage
+
+
+class Pause(msgspec.Struct):
+    """A wait between two messages. It is no handler: it has no time limit, and does not use up the batch."""
+
+    waiting: Awaitable[None]
+
+
+Pending: TypeAlias = Coroutine[Any, Any, Any] | Pause | Instruction | None
+"""The next step of an actor: await a result or a pause, end (`STOPPED`), or take the next message (None)."""
+
+
+class NoMessage(msgspec.Struct):
+    """The result of `Dispatcher.open` for an item that contains nothing for the program."""
+
+    pending: Pending
+
+
+class WatchNotice(msgspec.Struct):
+    """The result of `Dispatcher.open` for the end of a watched actor. It goes to ``on_signal``, not to the handler."""
+
+    signal: events.Terminated
+
+
+SKIPPED: Final = NoMessage(None)
+
+ENVELOPES: frozenset[type[object]] = UNCOUNTED | {AskedMessage, AdaptedMessage, EncodedMessage, MessagesWaiting}
+"""The types of all items that are no plain messages."""
+
+LEFT: Final = "left in the mailbox when the actor stopped"
+
+ENDS_CHILDREN: Final = "the actor waits for the end of its children, so it cannot answer them"
+"""The reason why an ask of a child fails while its parent stops or restarts."""
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class Dispatcher:
+    """Turns the items of one mailbox into messages for the handler, and disposes of those that no handler will get.
+
+    Attributes:
+        handled: the number of messages that the actor has handled.
+        own_messages: the number of messages in ``mailbox.sent`` that came from timers or from the store, not from a sender.
+    """
+
+    _runtime: RuntimeView
+    _ref: MailboxRef[Any]
+    _policy: ActorPolicy
+    _mailbox: MailboxChannel[Any]
+    _present: PresentMessage
+    _extras: OptionalParts
+    handled: int = 0
+    own_messages: int = 0
+
+    # --- To the handler -----------------------------------------------------------------------------------------------
+
+    def open(self, item: Any) -> object:
+        """Make an item that was taken from the mailbox the present message. For the result, see the module."""
+        self.end_message()
+        if self._policy.is_hosted:
+            if (pause := self.pause_if_suspended()) is not None:
+                self._mailbox.put_back([item])
+                return NoMessage(pause)
+            if self._policy.defers(item):
+                return SKIPPED
+        if self._mailbox.load is not None:
+            self._mailbox.release(item)
+        if type(item) is AskedMessage:
+            if not item.slot.closed:
+                return self.open_ask(item.message, item.slot)
+            self._ref.discard(item, ENDED_ASK)
+            return SKIPPED
+        if type(item) in ENVELOPES:
+            return self._open_envelope(self._policy.screen(item))
+        self.handled += 1
+        self._present.message = item
+        return item
+
+    def open_ask(self, message: Any, slot: ReplySlot) -> object:
+        """Like `open`, for the message of an ask. It need not have been in the mailbox."""
+        present = self._present
+        present.slot, slot.held_by = slot, present
+        if slot.watched:
+            self._extras.watches.add_ask(slot)
+        if slot.repeated and self._extras.durable is None:
+            reason = "it may have handled the message before the connection was lost"
+            slot.fail(OutcomeUnknownError(f"{self._ref.path}: {reason}"))
+            self._ref.discard(message, reason)  # without its slot, because the ask must not be repeated
+            return SKIPPED
+        if type(message) is AdaptedMessage:
+            return self._open_envelope(message)
+        self.handled += 1
+        present.message = message
+        return message
+
+    def _open_envelope(self, item: Any) -> object:
+        match item:
+            case None | WakeUp() | Timer(closed=True):
+                return SKIPPED
+            case StoredItem() if not item.begin(item):
+                return SKIPPED
+            case StopAfterQueue(message=None):
+                return NoMessage(STOPPED)
+            case WatchedActorEnded():
+                return self._open_notice(item)
+            case MessagesWaiting():
+                self.handled += 1
+                return self._read_stored_messages()
+            case AdaptedMessage():
+                self.handled += 1  # also if `adapt` raises
+                self._present.message = item.message  # as in dead letters, without the change by the adapter
+                return item.adapt(item.message)
+            case _:
+                return self._open_own_message(item)
+
+    def _open_own_message(self, item: Timer | PipedResult | StoredItem | StopAfterQueue) -> object:
+        """Open a message that the actor has sent to itself. It counts as sent only now."""
+        self._mailbox.sent += 1
+        self.handled += 1
+        if type(item) is Timer:
+            self._extras.timers.fired(item)
+        if type(item) is not PipedResult:  # an entity that gets results is not idle
+            self.own_messages += 1
+        self._present.message = item.message
+        return item.message
+
+    def _open_notice(self, item: WatchedActorEnded) -> WatchNotice | NoMessage:
+        ref = self._extras.watches.end_watch(item.ref)
+        if ref is None:
+            return SKIPPED
+        signal = self._present.message = events.Terminated(ref, item.failure)
+        return WatchNotice(signal)
+
+    def _read_stored_messages(self) -> NoMessage:
+        if self._runtime.persistence is None:
+            text = "a message waits for %s in the store of the cluster: this node needs it, too"
+            self._runtime.log.error(text, self._ref.path)
+            return SKIPPED
+        reading = self._runtime.persistence.take_messages(self._ref)
+        return SKIPPED if reading is None else NoMessage(Pause(reading))
+
+    def drop_requests(self) -> None:
+        """Remove the requests to read stored messages from the mailbox, because the next read fulfils them all."""
+        self.handled += len(self._mailbox.remove(lambda item: type(item) is MessagesWaiting))
+
+    def pause_if_suspended(self) -> Pause | None:
+        """The wait of an actor that its policy has suspended; None if it may run."""
+        return Pause(self._policy.wait_resumed()) if self._policy.is_suspended() else None
+
+    # --- After the handler --------------------------------------------------------------------------------------------
+
+    def detach_answered(self) -> None:
+        """An awaited handler may have stashed its message and answered it. Then the message stays without its ask."""
+        slot, stash = self._present.slot, self._extras.used_stash
+        if slot is not None and stash is not None and slot.closed and slot.deadline > self._runtime.clock():
+            stash.detach(slot)
+
+    def end_message(self) -> None:
+        """The present message was handled: what happens to the actor from now on does not affect its ask."""
+        present, slot = self._present, self._present.slot
+        present.slot = present.message = None
+        if slot is not None and not slot.closed and slot.held_by is present:  # else its message is in the stash
+            self._policy.on_unanswered(slot)
+
+    def report_unhandled(self) -> None:
+        """The handler does not know the present message. Publish it, and fail its ask unless the message is in the stash."""
+        present, slot = self._present, self._present.slot
+        if not isinstance(present.message, events.Event):  # otherwise, each `UnhandledMessage` could cause the next
+            self._runtime.publish(events.UnhandledMessage, present.message, self._ref)
+        if slot is not None and slot.held_by is present and self._extras.durable is None:  # `DurableActor` fails it itself
+            slot.fail(unhandled_error(self._ref.path))
+
+    def report_cancelled(self, why: str) -> None:
+        """Turn the message whose handler was cancelled into a dead letter, unless it is an ask, which fails instead."""
+        message, self._present.message = self._present.message, None
+        is_lost = self._present.slot is None and self._extras.durable is None  # a durable actor reads stored messages again
+        if is_lost and message is not None and not isinstance(message, events.Terminated):
+            self._runtime.dead_letter(message, self._ref, f"its handler was cancelled: {why}")
+
+    # --- Messages that no handler will get ----------------------------------------------------------------------------
+
+    def fail_asks_of(self, is_child: Callable[[ActorTask | None], bool]) -> None:
+        """Fail the waiting asks of the children: they would wait for this actor, while it waits for their end."""
+        for item in self._mailbox.items:
+            if type(item) is AskedMessage and is_child(getattr(item.slot, "asker", None)):
+                item.slot.fail(ActorStoppedError(f"{self._ref.path}: {ENDS_CHILDREN}"))
+
+    def leave_all(self, failure: Exception | None, *, has_started: bool) -> None:
+        """Leave the message whose handler was cancelled, if there is one, and the queued and stashed messages.
+
+        Each queued message makes room for a waiting sender, whose message then follows them.
+
+        Parameters:
+            failure: the failure that ends the actor, if there is one.
+            has_started: whether the actor has had a handler since its last start or restart.
+        """
+        self.report_cancelled("the actor had to stop")
+        if self._present.slot is not None:
+            self._present.slot.fail(ActorStoppedError(f"{self._ref.path} stopped while it handled the message"))
+            self._present.slot = None
+        for item in self.take_all():
+            if type(item) is PipedResult:
+                self._runtime.dead_letter(item.message, self._ref, LEFT)
+            elif type(item) not in UNCOUNTED:
+                self.leave(item, failure, has_started=has_started)
+
+    def take_all(self) -> Iterator[Any]:
+        """Take all stashed, deferred and queued items, in the order in which the actor would have handled them."""
+        self._policy.return_deferred()
+        self._extras.unstash_all()
+        while self._mailbox.items:
+            yield self._mailbox.take()
+
+    def leave(self, item: object, failure: Exception | None = None, *, has_started: bool = True) -> None:
+        """Leave one message of `take_all` to the next instance of the actor, or turn it into a dead letter."""
+        if self._policy.takes_over(item, failure):
+            return
+        self._mailbox.release(item)
+        error: type[AskError] = ActorStoppedError
+        reason = LEFT if failure is None else f"{LEFT} by {describe_error(failure)}"
+        if failure is not None and not has_started:
+            reason, error = f"failed before it could handle anything: {describe_error(failure)}", ActorFailedError
+            if type(item) is AskedMessage and item.slot.repeated:
+                error = OutcomeUnknownError  # a former instance may have handled it, so the next one is asked again
+        self._ref.discard(item, reason, error, failure)

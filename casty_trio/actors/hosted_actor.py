@@ -1,0 +1,220 @@
+"""The policy of actors that run on one node of the cluster only: entities and singletons.
+
+**While it is unconfirmed whether their node is a member**, they wait: if it was removed, other nodes have started them.
+
+**Before a planned stop**, because they are passivated or move, they handle their mailbox and finish their `OpenWork`. A
+`StopAfterQueue` behind the messages in the mailbox starts the stop. If there is open work when its turn comes, the actor
+continues and handles the results of that work. Nothing reports the end of open work, so the actor checks again after another
+eighth of the time that it has waited, and at least once a second.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
+
+import anyio
+
+from casty_trio.actors.deferred_messages import DeferredMessages
+from casty_trio.actors.life_cycle import FINISHING, RUNNING
+from casty_trio.actors.mailbox import UNCOUNTED, StopAfterQueue
+from casty_trio.actors.open_work import OpenWork
+from casty_trio.actors.policy import ActorPolicy
+from casty_trio.actors.refs import AdaptedMessage, AskedMessage, ReplySlot
+from casty_trio.event_loop import current_time
+from casty_trio.model.deadlines import ScheduledCall
+
+if TYPE_CHECKING:
+    from casty_trio.actors.cell import ActorCell
+
+FIRST_LOOK: Final = 0.02
+"""The shortest time after which open work is looked at again, in seconds."""
+
+DOWNED_GRACE: Final = 1.0
+"""Seconds for the current message of an actor whose node was declared down, or has lost the lease of the singleton. Other
+members wait longer than that before they start the actor."""
+
+
+class MembershipStatusView(Protocol):
+    """Tells a `HostedActor` whether it may run."""
+
+    def is_unconfirmed(self) -> bool:
+        """Whether it has to wait."""
+        ...
+
+    async def wait_confirmed(self) -> None:
+        """Wait until it may run, or has to stop."""
+        ...
+
+
+class HostedActor(ActorPolicy):
+    """An entity or a singleton: the policy of its cell, and the handle with which its owner stops it.
+
+    The actor neither starts nor handles a message while the membership of its host is unconfirmed. Its messages stay queued.
+    The cell checks this before each message, because the last handler may have blocked the node.
+
+    Parameters:
+        cell: a cell with this policy, which has not started yet.
+        host: tells whether the actor may run.
+
+    Attributes:
+        cell: the cell of the actor.
+        work: its open work.
+        told_to_stop: whether its system has decided that it stops. Then the asks that are still open fail at its end. An
+            actor that stops by itself may have passed their reply refs on.
+        planned_stop: the item in its mailbox that begins a planned stop, if there is one.
+        deferred: the messages that it does not handle while its shard is about to move; None at other times.
+    """
+
+    __slots__ = ("_host", "cell", "deferred", "planned_stop", "told_to_stop", "work")
+    stops_escalation: ClassVar[bool] = True
+    is_hosted: ClassVar[bool] = True
+
+    def __init__(self, cell: ActorCell[Any], host: MembershipStatusView) -> None:
+        self._host = host
+        self.told_to_stop: bool = False
+        self.planned_stop: StopAfterQueue | None = None
+        self.deferred: DeferredMessages | None = None
+        self.cell: ActorCell[Any] = cell
+        self.work: OpenWork = OpenWork(self.cell)
+
+    def blocks_sender(self) -> bool:
+        """Whether a sender waits for room in its mailbox, and the move of a shard waits for this sender."""
+        return False
+
+    # --- The planned stop ---------------------------------------------------------------------------------------------
+
+    @property
+    def waits_for_work(self) -> bool:
+        """Whether the actor has handled its queued messages, and continues only until its open work is done."""
+        return self.planned_stop is not None and self.planned_stop.next_look is not None
+
+    def stop_after_queue(self, message: object, timeout: float) -> None:
+        """Begin a planned stop.
+
+        Parameters:
+            message: the stop message, which the actor gets in the end, instead of stopping; None without one.
+            timeout: the seconds that the actor has to stop after its stop message.
+        """
+        self.planned_stop = StopAfterQueue(message, timeout)
+        self.cell.mailbox.put(self.planned_stop)
+
+    def cancel_stop(self) -> bool:
+        """Cancel a planned stop. Returns False if the actor has come to its stop message, or stops for another reason."""
+        if self.planned_stop is None or self.cell.life.has_to_stop:
+            return False
+        self.planned_stop = None
+        return True
+
+    def hurry_stop(self) -> None:
+        """Let a planned stop begin after the current message: the actor leaves its queued messages and its open work."""
+        if self.planned_stop is not None and not self.cell.life.has_to_stop:
+            self.leave_queued_messages()
+            if self.planned_stop is not None:
+                self.planned_stop.forced = True
+                self.review_stop()
+
+    def review_stop(self) -> None:
+        """Let a planned stop that waits for open work check now whether it still has to."""
+        request = self.planned_stop
+        if request is not None and request.next_look is not None:
+            request.next_look.closed = True
+            request.next_look = None
+            self.cell.mailbox.put(request)
+
+    def stop_without_store(self) -> None:
+        """Stop at once: this node has lost the store. The next actor gets the messages of the unstored changes."""
+        self.cell.stop(0.0)
+        if self.cell.runtime.persistence is not None:
+            self.cell.runtime.persistence.abandon(self)
+
+    def leave_queued_messages(self) -> None:
+        """Leave the queued messages unhandled, except internal items and messages that only this actor can handle."""
+        own: list[object] = []
+        for item in self.cell.dispatcher.take_all():
+            message = item.message if type(item) is AskedMessage else item
+            if type(message) in UNCOUNTED or type(message) is AdaptedMessage:
+                own.append(item)
+            else:
+                self.cell.dispatcher.leave(item)
+        self.cell.mailbox.put_back(own)
+
+    def waits_longer(self, request: StopAfterQueue, waited: float) -> bool:
+        """Whether a stop that has waited for so many seconds still has to wait. Then also schedule the next check."""
+        if not self.has_open_work(waited):
+            return False
+        request.next_look = ScheduledCall(current_time() + max(FIRST_LOOK, min(waited / 8, 1.0)), self.review_stop)
+        self.cell.runtime.watch_deadline(request.next_look)
+        return True
+
+    def has_open_work(self, waited: float) -> bool:
+        """Whether there is work for which a planned stop still waits after so many seconds."""
+        return self.work.exists(waited)
+
+    def on_ignored_stop(self) -> None:
+        """Stop the actor, which has not stopped by itself after its stop message."""
+        self.cell.stop(self.cell.runtime.settings.grace)
+
+    @property
+    def stop_setting(self) -> str:
+        """The name of the setting that would give its work more time."""
+        return "SingletonSettings.stop_timeout"
+
+    def _may_stop(self, request: StopAfterQueue) -> bool:
+        """The turn of a request has come. Returns False if it was cancelled, or has to wait."""
+        if request is not self.planned_stop:
+            return False
+        if request.forced:
+            return True
+        if self.cell.mailbox.items:  # the result of a task, for example
+            self.cell.mailbox.put(request)
+            return False
+        if request.waits_since is None:
+            request.waits_since = current_time()
+        return not self.waits_longer(request, current_time() - request.waits_since)
+
+    # --- The policy ---------------------------------------------------------------------------------------------------
+
+    def is_suspended(self) -> bool:
+        return self._host.is_unconfirmed() and not self.cell.life.is_stopping
+
+    async def wait_resumed(self) -> None:
+        if self.is_suspended():
+            await self._host.wait_confirmed()
+
+    def defers(self, item: object) -> bool:
+        return self.deferred is not None and self.deferred.defers(item)
+
+    def return_deferred(self) -> None:
+        if self.deferred is not None:
+            self.deferred.put_back(force=True)
+
+    def screen(self, item: object) -> object | None:
+        if type(item) is not StopAfterQueue:
+            return item
+        if not self._may_stop(item):
+            return None
+        self.told_to_stop = True
+        if item.message is not None and self.cell.life.state is RUNNING:
+            self.cell.life.enter(FINISHING)
+            item.end_limit = ScheduledCall(current_time() + item.timeout, self.on_ignored_stop)
+            self.cell.runtime.watch_deadline(item.end_limit)
+        return item
+
+    def on_unanswered(self, slot: ReplySlot) -> None:
+        self.work.add_ask(slot)
+
+    def on_stop_requested(self) -> None:
+        self.told_to_stop = True
+
+    def before_children_stop(self, failure: Exception | None) -> None:
+        """Log and count the work that ends unfinished, because the actor has to stop."""
+        is_cancelled = anyio.current_effective_deadline() == -math.inf  # with the system, so no setting gives it more time
+        if self.told_to_stop and failure is None and not is_cancelled and (work := self.work.describe()):
+            self.cell.runtime.report_cancelled_work(self.cell.path, work, self.stop_setting)
+
+    def on_ended(self) -> None:
+        self.work.end(fail_asks=self.told_to_stop)
+        self.deferred = None
+        if self.planned_stop is not None and self.planned_stop.end_limit is not None:
+            self.planned_stop.end_limit.close()

@@ -1,0 +1,284 @@
+"""The refs to the actors of this system.
+
+`LocalRef.tell` is called more often than anything else: it offers the message to the actor's mailbox.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+
+from anyio.lowlevel import checkpoint
+
+from casty_trio.actors.actor_task import running_task
+from casty_trio.actors.circular_asks import refuse_circular_ask
+from casty_trio.actors.dispatch import ENDS_CHILDREN
+from casty_trio.actors.life_cycle import STOPPING
+from casty_trio.actors.mailbox import UNCOUNTED
+from casty_trio.actors.refs import (
+    ADAPTER,
+    AdaptedMessage,
+    AskedMessage,
+    MailboxRef,
+    ReplySlot,
+    WatchableRef,
+    Watcher,
+    repeat_or_fail,
+)
+from casty_trio.env import running_thread
+from casty_trio.errors import ActorStoppedError, AskError, MailboxFullError, SelfAskError
+from casty_trio.event_loop import delay_ctrl_c
+from casty_trio.held_calls import HeldCall
+from casty_trio.model.address import ActorAddress
+from casty_trio.model.events import MailboxHighWater
+
+if TYPE_CHECKING:
+    from casty_trio.actors.cell import ActorCell
+    from casty_trio.actors.mailbox_channel import MailboxChannel
+
+M = TypeVar("M", contravariant=True)
+
+
+class LocalRef(MailboxRef[M]):
+    """A ref to an actor of this system. Implements `MailboxOwner`."""
+
+    __slots__ = ("__weakref__", "_mailbox", "_next_high_water", "cell", "incarnation", "mask", "thread")
+
+    forwards_messages: ClassVar[bool] = False
+    """Whether the ref passes messages on to other actors. True for refs of sharded types and singletons."""
+
+    def __init__(self, cell: ActorCell[Any]) -> None:
+        self.cell: ActorCell[Any] = cell
+        self.thread: int = cell.runtime.thread
+        self._mailbox: MailboxChannel[Any] = cell.mailbox
+        self._mailbox.owner = self
+        self.incarnation: int = cell.runtime.next_incarnation()
+        self.mask: int = cell.runtime.high_water_mask
+        self._next_high_water = 0  # the number of queued messages that causes the next `MailboxHighWater`
+
+    @property
+    def address(self) -> ActorAddress:
+        cell = self.cell
+        return cell.runtime.address_of(cell.path, self.incarnation)
+
+    def _tell_later(self, message: M) -> HeldCall:
+        self.cell.runtime.check_thread()
+        return super()._tell_later(message)
+
+    def _tell_now(self, message: M) -> None:
+        if running_thread() != self.thread:
+            self.cell.runtime.check_thread()
+        mailbox = self._mailbox
+        mailbox.offer(message)
+        if not mailbox.sent & self.mask:
+            self.check_queue()
+
+    @delay_ctrl_c
+    async def send(self, message: M) -> None:
+        self.cell.runtime.check_thread()
+        await checkpoint()
+        if self._mailbox.make_room():
+            self.tell(message)
+        elif self.cell.task is not None and running_task() is self.cell.task:
+            raise SelfAskError(f"{self.path} waits for room in its own mailbox: tell() itself, or bound it less tightly")
+        else:
+            await self._mailbox.wait_for_room(message, self)
+
+    def hurry(self, slot: ReplySlot) -> None:
+        """An ask for this actor has become urgent: the move of a shard waits for it."""
+
+    def takes_messages(self) -> bool:
+        """Whether the mailbox takes a new message, instead of dropping it."""
+        return self._mailbox.make_room() or self._mailbox.overflow == "drop_oldest"
+
+    def belongs_to(self, runtime: object) -> bool:
+        return self.cell.runtime is runtime
+
+    def add_watcher(self, watcher: Watcher) -> None:
+        cell = self.cell
+        if cell.ended:
+            watcher.on_actor_ended(self, cell.last_failure)
+        else:
+            cell.extras.watches.watchers[watcher] = None
+
+    def remove_watcher(self, watcher: Watcher) -> None:
+        if not self.cell.ended:
+            self.cell.extras.watches.watchers.pop(watcher, None)
+
+    @property
+    def has_ended(self) -> bool:
+        return self.cell.ended
+
+    def is_among(self, children: object) -> bool:
+        return self.cell.parent is children
+
+    def for_instance(self) -> WatchableRef[Any]:
+        return own_adapter(self)
+
+    async def wait_stopped(self) -> None:
+        """Wait until the actor has ended."""
+        await (checkpoint() if self.cell.ended else self.cell.extras.watches.wait_ended())
+
+    def expected_child(self, name: str) -> WatchableRef[Any] | None:
+        """The ref of a child that is about to start and already has messages; None if there is none."""
+        return None
+
+    def put(self, item: object) -> None:
+        """Put an internal item, such as a timer, into the mailbox."""
+        self._mailbox.put(item)
+
+    def accept(self, item: Any) -> None:
+        """Deliver a message that was accepted before and has waited elsewhere: a full mailbox does not refuse it."""
+        self._mailbox.accept(item)
+        if not self._mailbox.sent & self.mask:
+            self.check_queue()
+
+    def put_next(self, items: Sequence[object]) -> None:
+        """Put messages of the store before all others in the mailbox."""
+        self._mailbox.sent += sum(type(item) not in UNCOUNTED for item in items)
+        self._mailbox.put_front(items)
+
+    def check_queue(self) -> None:
+        cell, runtime, queued = self.cell, self.cell.runtime, self.cell.queued
+        runtime.slow_actors.watch_queue(cell)
+        self._next_high_water = min(self._next_high_water, 2 * queued)
+        if queued >= runtime.settings.high_water and queued >= self._next_high_water:
+            self._next_high_water = 2 * queued
+            runtime.slow_actors.log_long_queue(cell)
+            runtime.publish(MailboxHighWater, self, queued)
+
+    def discard(
+        self, item: object, reason: str, error: type[AskError] = ActorStoppedError, cause: Exception | None = None
+    ) -> None:
+        message = item
+        if type(item) is AskedMessage:
+            message = item.message
+            failed = error(f"{self.cell.path}: {reason}")
+            failed.__cause__ = cause
+            repeat_or_fail(item.slot, failed)
+        if type(message) is AdaptedMessage:
+            message = message.message
+        if not self.cell.ended:
+            self._mailbox.sent -= 1  # from now on, the runtime counts it
+        self.cell.runtime.dead_letter(message, self, reason, sent=True)
+
+    def drop(self, item: object, reason: str, error: type[AskError]) -> None:
+        """Turn a counted message into a dead letter, and fail its ask with ``error``."""
+        self.discard(item, reason, error)
+        if error is MailboxFullError:
+            self.check_queue()  # `tell` checks only at some values of ``sent``, which dropped messages do not change
+
+    def is_abandoned(self, item: object) -> bool:
+        """Whether nobody waits for the reply to an item. An ask that the present handler has answered does not count."""
+        return (
+            type(item) is AskedMessage and item.slot.closed and item.slot is not self.cell.present.slot
+        )  # see `ActorStash.detach`
+
+    def deliver(self, message: M, slot: ReplySlot | None) -> None:
+        if slot is None:
+            self.tell(message)
+            return
+        cell = self.cell
+        if running_thread() != self.thread:  # the ref belongs to a system of another thread
+            cell.runtime.check_thread()
+        if self._mailbox.is_awaited and slot.may_call:
+            self._mailbox.sent += 1
+            slot.callee = cell
+            slot.called_with = message
+            return
+        self.refuse_circular_ask()
+        slot.held_by = self
+        item: Any = AskedMessage(message, slot)
+        if reason := self._refusal:
+            self._mailbox.sent += 1
+            self.discard(item, reason)
+            return
+        try:  # noqa: SIM105 - faster than `suppress`
+            self.tell(item)
+        except MailboxFullError:
+            pass  # the ask has failed with the same error
+
+    @property
+    def _refusal(self) -> str:
+        """The reason why an ask of the present task fails at once; empty if it may be answered."""
+        cell, children = self.cell, self.cell.children
+        if cell.life.state is STOPPING and not cell.policy.is_hosted:
+            return "the actor is stopping"
+        return ENDS_CHILDREN if children is not None and children.closing and children.contain(running_task()) else ""
+
+    def refuse_circular_ask(self) -> None:
+        """Raise if this actor cannot answer because it waits for the caller.
+
+        Raises:
+            CircularAskError: it waits for the caller, or is the caller.
+        """
+        cell = self.cell
+        if cell.busy_since is not None or (cell.task is not None and cell.task is running_task()):
+            refuse_circular_ask(cell)
+
+
+class AdapterRef(WatchableRef[M]):
+    """A ref for another type of messages. The actor adapts each message when it handles it.
+
+    Watches and subscriptions of the ref end when the actor restarts, because it makes new adapters then.
+    """
+
+    __slots__ = ("_adapt", "_incarnation", "_ref")
+
+    def __init__(self, ref: LocalRef[Any], adapt: Callable[[M], Any], incarnation: int) -> None:
+        self._ref = ref
+        self._adapt = adapt
+        self._incarnation = incarnation
+
+    @property
+    def cell(self) -> ActorCell[Any]:
+        """The actor behind the ref."""
+        return self._ref.cell
+
+    @property
+    def address(self) -> ActorAddress:
+        cell = self._ref.cell
+        return cell.runtime.address_of(f"{cell.path}{ADAPTER}", self._incarnation)
+
+    def deliver(self, message: M, slot: ReplySlot | None) -> None:
+        self._ref.deliver(AdaptedMessage(self._adapt, message), slot)
+
+    async def send(self, message: M) -> None:
+        await self._ref.send(AdaptedMessage(self._adapt, message))
+
+    def belongs_to(self, runtime: object) -> bool:
+        return self._ref.belongs_to(runtime)
+
+    def add_watcher(self, watcher: Watcher) -> None:
+        cell = self.cell
+        if cell.ended or self._incarnation < cell.extras.watches.first_adapter:
+            watcher.on_actor_ended(self, cell.last_failure)
+        else:
+            cell.extras.watches.adapter_watchers[watcher, self] = None
+
+    def remove_watcher(self, watcher: Watcher) -> None:
+        if not self.cell.ended:
+            self.cell.extras.watches.adapter_watchers.pop((watcher, self), None)
+
+    @property
+    def has_ended(self) -> bool:
+        return self._ref.has_ended
+
+    def is_among(self, children: object) -> bool:
+        return self._ref.is_among(children)
+
+    @property
+    def watched(self) -> WatchableRef[Any]:
+        """The ref with which a watch ends: for an `own_adapter`, that of its actor."""
+        own: LocalRef[Any] = self.cell.ref
+        return own if self._incarnation == own.incarnation else self
+
+
+def own_adapter(instance: LocalRef[Any]) -> AdapterRef[Any]:
+    """An adapter that leaves messages unchanged. All adapters of this kind for one actor are equal."""
+    return AdapterRef(instance, unchanged, instance.incarnation)
+
+
+def unchanged(message: Any) -> Any:
+    """Adapts nothing. But an `AdaptedMessage` is never handed to another instance of the actor."""
+    return message

@@ -1,0 +1,108 @@
+"""The rules by which one kind of actor differs from the others.
+
+All actors run in the same `ActorCell`. The cell asks its `ActorPolicy` wherever the kinds differ. The methods of this base
+class describe an ordinary actor.
+
+| Policy | Actor |
+| --- | --- |
+| `ORDINARY` | any actor of ``spawn`` |
+| `BroadcastPolicy` (`registry.broadcast`) | the actor of a broadcasted behaviour on one node |
+| `Entity` (`sharding.entities`), `SingletonInstance` (`sharding.singleton`) | the two kinds of `HostedActor` |
+| `RegionPolicy` (`sharding.region`), `SingletonParentPolicy` (`sharding.singleton`) | the parents of these actors |
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+if TYPE_CHECKING:
+    from casty_trio.actors.refs import ReplySlot
+    from casty_trio.errors import AskError
+    from casty_trio.model.context import Behavior
+
+
+class ActorPolicy:
+    """Answers the questions of a cell. A policy that has a state belongs to one actor.
+
+    Attributes:
+        stops_escalation: whether an escalated failure that reaches this actor never goes further, but only stops the actor.
+        is_hosted: whether the actor is an entity or a singleton. Only then does the cell ask the policy about each
+            message, and another instance may handle the messages that the actor leaves.
+    """
+
+    __slots__ = ()
+    stops_escalation: ClassVar[bool] = False
+    is_hosted: ClassVar[bool] = False
+
+    @property
+    def handler_timeout(self) -> float:
+        """The seconds after which a handler is cancelled."""
+        return math.inf
+
+    # --- The start ----------------------------------------------------------------------------------------------------
+
+    def load(self, load_state: Callable[[], Awaitable[Behavior[Any]]]) -> Awaitable[Behavior[Any]]:
+        """The actor has a durable behaviour. ``load_state`` claims its row, and returns the behaviour for its messages."""
+        return load_state()
+
+    def check_start(self) -> Awaitable[None] | None:
+        """The actor has its first behaviour. It awaits the result, if there is one. An exception fails the start."""
+        return None
+
+    # --- Messages -----------------------------------------------------------------------------------------------------
+
+    def is_suspended(self) -> bool:
+        """Whether the actor has to await `wait_resumed` before it starts, and before its next message or signal."""
+        return False
+
+    async def wait_resumed(self) -> None:
+        """Wait until the actor may run, or has to stop."""
+
+    def defers(self, item: object) -> bool:
+        """Whether the policy keeps an item that the actor has taken from its mailbox, to put it back later."""
+        return False
+
+    def return_deferred(self) -> None:
+        """Put all deferred items back into the mailbox, because the actor leaves its messages."""
+
+    def screen(self, item: object) -> object | None:
+        """The turn of an internal item has come. Returns the item to handle, or None to skip it."""
+        return item
+
+    def on_unanswered(self, slot: ReplySlot) -> None:
+        """The handler of an ask has returned without a reply."""
+
+    # --- Durable actors -----------------------------------------------------------------------------------------------
+
+    def recovers_lost_changes(self, error: AskError) -> bool:
+        """The last changes cannot be stored, so the present state is invalid. The actor stops if this returns False."""
+        return False
+
+    def on_erased(self) -> None:
+        """``Behaviors.deleted(events=True)`` is stored."""
+
+    # --- The end, in the order of the calls ---------------------------------------------------------------------------
+
+    def on_stop_requested(self) -> None:
+        """Another part of the system has requested a stop."""
+
+    async def before_close(self, failure: Exception | None) -> None:
+        """The actor has left its loop, perhaps with a failure. Its children still run."""
+
+    def before_children_stop(self, failure: Exception | None) -> None:
+        """The changes of a durable actor are stored, and the children and background tasks stop next."""
+
+    def takes_over(self, item: object, failure: Exception | None) -> bool:
+        """Offer a message that the actor leaves unhandled. It becomes a dead letter if this returns False."""
+        return False
+
+    async def after_close(self) -> None:
+        """The children have ended, and the hooks have run."""
+
+    def on_ended(self) -> None:
+        """The actor has ended, and its watchers are notified."""
+
+
+ORDINARY: Final = ActorPolicy()

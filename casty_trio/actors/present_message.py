@@ -1,0 +1,41 @@
+"""The message that an actor handles now."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from casty_trio.errors import ActorFailedError
+from casty_trio.model.failures import describe_error
+
+if TYPE_CHECKING:
+    from casty_trio.actors.refs import MailboxRef, ReplySlot
+
+
+class PresentMessage:
+    """The message that an actor handles now, and its ask. A failure or a cancellation of the handler affects only these.
+
+    Attributes:
+        ref: the ref of the actor.
+        message: the message as it was sent; None between two messages, or if the handler has put it into the stash.
+        slot: the ask that has brought the message; None for other messages.
+    """
+
+    __slots__ = ("message", "ref", "slot")
+
+    def __init__(self, ref: MailboxRef[Any]) -> None:
+        self.ref: MailboxRef[Any] = ref
+        self.message: object = None
+        self.slot: ReplySlot | None = None
+
+    def on_stashed(self, message: object) -> None:
+        """A message is in the stash, so it is not lost if its handler is cancelled."""
+        if message is self.message:
+            self.message = None
+
+    def fail_ask(self, error: Exception, what: str) -> None:
+        """Fail the ask, if there is one. ``what`` says what has happened to the actor."""
+        if self.slot is not None:
+            failed = ActorFailedError(f"{self.ref.path} {what}: {describe_error(error)}")
+            failed.__cause__ = error
+            self.slot.fail(failed)
+            self.slot = None
