@@ -37,6 +37,7 @@ from casty_trio.settings import ClientSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import pack_reply
+from tests.client.desks import contact_of
 from tests.client.fake_nodes import fake_node
 from tests.internals import node_of, services_of
 from tests.sim.shop import (
@@ -80,12 +81,6 @@ def cluster(
             nursery.cancel_scope.cancel()
 
     simulate(scenario, 1, deadline=deadline)
-
-
-def contact_of(hosts: list[Host], client: ClusterClient) -> Host:
-    link = client._parts.contact.link
-    assert link is not None
-    return next(host for host in hosts if host.node.node_id == link.peer.node_id)
 
 
 def isolate(sim: Simulation, *, stalled: bool = True, nodes: int = 3) -> None:

@@ -13,8 +13,8 @@ from casty_trio import ActorRef, Behaviors, ClusterClient, ServiceKey, Settings
 from casty_trio.errors import HandshakeError, SettingsError
 from casty_trio.settings import ReceptionistSettings, load_settings
 from casty_trio.testing import Simulation, simulate
-from tests.client.test_direct_streams import SHARDS, Desks, Where, spawn_desks, to_entity, wait_for_assignments
-from tests.client.test_libraries import NodeInThread
+from tests.client.desks import SHARDS, Desks, Where, spawn_desks, to_entity, wait_for_assignments
+from tests.client.node_in_thread import NodeInThread
 from tests.internals import node_of, services_of
 from tests.sim.shop import NAME, PORT, SHARDS as CARTS, Carts, Ctx, GetAll, Host, entity_request, make_client, make_node
 

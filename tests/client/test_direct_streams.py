@@ -1,7 +1,7 @@
 """Direct streams from a client to the nodes that host its entities."""
 
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -12,7 +12,6 @@ import trio
 
 from casty_trio import (
     ActorRef,
-    AllocationStrategy,
     AskError,
     AskTimeoutError,
     Behavior,
@@ -24,7 +23,6 @@ from casty_trio import (
     ServiceKey,
     Settings,
     ShardEnvelope,
-    ShardHost,
     ShardingSettings,
     Terminated,
 )
@@ -32,85 +30,11 @@ from casty_trio.client.streams import SETTLED, NodeStream
 from casty_trio.errors import HandshakeError
 from casty_trio.testing import Conditions, Simulation, simulate
 from casty_trio.transport.connection import Link
+from tests.client.desks import SHARDS, Desks, NoReply, Note, Notes, Where, spawn_desks, to_entity, wait_for_assignments
 from tests.cluster import simulated_clusters
 from tests.internals import node_of
 from tests.remote.nodes import watcher
 from tests.sim.shop import PORT, Ctx, make_client, make_node, small_link
-
-SHARDS = 4
-
-
-@dataclass(frozen=True)
-class Where:
-    """Requests the name of the node that hosts the entity."""
-
-    reply_to: ActorRef[str]
-
-
-@dataclass(frozen=True)
-class Note:
-    """Adds a number to the notes of the entity."""
-
-    number: int
-
-
-@dataclass(frozen=True)
-class Notes:
-    """Requests the notes of the entity."""
-
-    reply_to: ActorRef[tuple[int, ...]]
-
-
-@dataclass(frozen=True)
-class NoReply:
-    """Gets no reply."""
-
-    reply_to: ActorRef[int]
-
-
-Question = Where | Note | Notes | NoReply
-Desks = ActorRef[ShardEnvelope[Question]]
-
-
-class FixedAllocation(AllocationStrategy):
-    """Allocates each shard to the node whose index, from 0, is in a list. Tests change the list to move shards."""
-
-    def __init__(self, assignments: list[int]) -> None:
-        self._assignments = assignments
-
-    def allocate(self, shard: int, hosts: Sequence[ShardHost]) -> ShardHost:
-        return next((host for host in hosts if host.node_id == f"node-{self._assignments[shard] + 1}"), hosts[0])
-
-    def rebalance(self, hosts: Sequence[ShardHost], moving: int) -> Mapping[int, ShardHost]:
-        current = {shard: host for host in hosts for shard in host.shards}
-        return {shard: target for shard in sorted(current) if (target := self.allocate(shard, hosts)) != current[shard]}
-
-
-def spawn_desks(node: ClusteredActorSystem, assignments: list[int], notes_by_id: dict[str, list[int]]) -> None:
-    """Spawn entities that report their node. ``notes_by_id`` contains their notes, which survive a move."""
-
-    def desk(entity_id: str) -> Behavior[Question]:
-        notes = notes_by_id.setdefault(entity_id, [])
-
-        def receive(ctx: Ctx, message: Question) -> None:
-            match message:
-                case Where(reply_to):
-                    reply_to.tell(node.node_id)
-                case Note(number):
-                    notes.append(number)
-                case Notes(reply_to):
-                    reply_to.tell(tuple(notes))
-                case NoReply():
-                    pass
-
-        return Behaviors.receive(receive)
-
-    node.spawn(Behaviors.sharded(desk, num_shards=SHARDS, allocation=FixedAllocation(assignments)), "desk")
-
-
-def to_entity(entity_id: str, make: Callable[..., Any]) -> Callable[[ActorRef[Any]], ShardEnvelope[Any]]:
-    return lambda reply_to: ShardEnvelope(entity_id, make(reply_to))
-
 
 Program = Callable[[Simulation, list[ClusteredActorSystem], ClusterClient, Desks], Awaitable[object]]
 
@@ -119,13 +43,6 @@ def messages_forwarded_by(node: ClusteredActorSystem) -> int:
     """Number of messages for desks that this node has sent to other nodes."""
     statistics = node.sharding_statistics("desk")
     return statistics.sent
-
-
-async def wait_for_assignments(client: ClusterClient, assignments: list[int]) -> None:
-    """Wait until the client has these shard assignments."""
-    expected = [f"node-{index + 1}" for index in assignments]
-    while [host and host.node_id for host in dict(client.topology.shard_homes).get("desk", ())] != expected:  # noqa: ASYNC110
-        await trio.sleep(0.05)
 
 
 async def find_service(client: ClusterClient, key: ServiceKey[Any]) -> ActorRef[Any]:

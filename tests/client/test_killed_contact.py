@@ -9,7 +9,7 @@ from casty_trio import ActorContext, ActorRef, AskError, Behavior, Behaviors, Cl
 from casty_trio.client.streams import SETTLED
 from casty_trio.events import Connected, Disconnected
 from casty_trio.testing import Simulation, simulate
-from tests.client.test_changing_contacts import contact_of
+from tests.client.desks import contact_of
 from tests.internals import runtime_of
 from tests.sim.shop import PORT, Carts, Host, Name, carts_of, entity_request, make_client
 

@@ -12,7 +12,7 @@ import trio
 from casty_trio import ClusterClient, ClusteredActorSystem, ConnectError
 from casty_trio.errors import HandshakeError
 from casty_trio.testing import Simulation, simulate
-from tests.client.test_libraries import NodeInThread
+from tests.client.node_in_thread import NodeInThread
 from tests.sim.shop import (
     NAME,
     PORT,

@@ -16,7 +16,7 @@ import pytest
 
 from casty_trio import ActorRef, Behaviors, ClusterClient, ServiceKey, ShardEnvelope, UsageError
 from casty_trio.events import ClientEvent
-from tests.client.test_libraries import NodeInThread
+from tests.client.node_in_thread import NodeInThread
 from tests.sim.shop import NAME, SHARDS, Carts, GetAll, Name, Put, entity_request
 
 pytestmark = [pytest.mark.slow, pytest.mark.anyio]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from typing import Any
 
 import anyio
@@ -25,41 +23,12 @@ from casty_trio.model.shared_data import Delta, ValueChange
 from casty_trio.serialization.refs import pack_singleton
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.settings import AccessSettings
-from casty_trio.testing import Simulation
 from casty_trio.transport import messages
-from tests.client.test_libraries import NodeInThread
-from tests.cluster.simulated_clusters import NAME as CLUSTER, PORT, Cluster, cluster, run
+from tests.client.node_in_thread import NodeInThread
+from tests.cluster.simulated_clusters import NAME as CLUSTER, PORT, Cluster
+from tests.data.programs import THREE, Contact, Unknown, User, with_client
 from tests.internals import node_of
 from tests.sim.shop import NAME, small_link
-
-THREE = ("n1", "n2", "n3")
-
-
-@dataclass(frozen=True)
-class User:
-    name: str
-
-
-@dataclass(frozen=True)
-class Contact:
-    ref: ActorRef[User]
-
-
-@dataclass(frozen=True)
-class Unknown:
-    pass
-
-
-def with_client(scenario: Callable[[Cluster, ClusterClient], Awaitable[None]], **keywords: Any) -> None:
-    """Simulate a scenario with three nodes, and a client whose contact is the first one."""
-
-    async def form(sim: Simulation) -> None:
-        async with cluster(sim, *THREE, messages=[User, Contact], **keywords) as nodes:
-            await nodes.form(*THREE)
-            async with ClusterClient([("n1", PORT)], CLUSTER, env=sim.env("client")) as client:
-                await scenario(nodes, client)
-
-    run(form)
 
 
 def test_client_changes_values_of_all_kinds() -> None:

@@ -16,8 +16,7 @@ from casty_trio.model.shared_data import SharedData, SharedValue
 from casty_trio.model.snapshots import ABSENT, SetSnapshot, Trie
 from casty_trio.serialization.codec import Codec
 from tests.cluster.simulated_clusters import Cluster
-from tests.data.test_clients import with_client
-from tests.data.test_shared_data import on_one_node
+from tests.data.programs import on_one_node, with_client
 from tests.sim.shop import small_link
 
 SIZE = 500

@@ -15,9 +15,7 @@ from casty_trio.data import kinds, storage
 from casty_trio.errors import RequestRefusedError
 from casty_trio.model.shared_data import SharedData, SharedValue, ValueChange
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster
-from tests.data.test_clients import Unknown, with_client
-from tests.data.test_shared_data import on_one_node, on_three_nodes
-from tests.data.test_storage import with_clusters
+from tests.data.programs import Unknown, on_one_node, on_three_nodes, with_client, with_clusters
 from tests.internals import services_of
 
 

@@ -20,10 +20,9 @@ from casty_trio.model.shared_views import ItemReader
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
+from tests.data.programs import FIVE, on_one_node, on_three_nodes, start_cluster
 from tests.internals import node_of, services_of
 from tests.sim.shop import Fill, Msg, Name, cart, small_link
-
-FIVE = ("n1", "n2", "n3", "n4", "n5")
 
 
 @dataclass(frozen=True)
@@ -40,29 +39,12 @@ class Point(TypedDict):
     x: int
 
 
-async def start_cluster(nodes: Cluster, *names: str) -> list[ClusteredActorSystem]:
-    """Start nodes, and wait until they are one cluster."""
-    await nodes.form(*names)
-    return [nodes.systems[name] for name in names]
-
-
 def on_five_nodes(scenario: Callable[[Cluster, list[SharedSet[str]]], Awaitable[None]], **keywords: Any) -> None:
     """Simulate a scenario with one set on five nodes."""
 
     async def form(sim: Simulation) -> None:
         async with cluster(sim, *FIVE, **keywords) as nodes:
             await scenario(nodes, [system.data.set("online", str) for system in await start_cluster(nodes, *FIVE)])
-
-    run(form)
-
-
-def on_one_node(scenario: Callable[[SharedData], Awaitable[None]]) -> None:
-    """Simulate a scenario with the shared data of a single node."""
-
-    async def form(sim: Simulation) -> None:
-        async with cluster(sim, "n1") as nodes:
-            [system] = await start_cluster(nodes, "n1")
-            await scenario(system.data)
 
     run(form)
 
@@ -819,19 +801,6 @@ def test_memory_and_counters_have_limits(monkeypatch: pytest.MonkeyPatch) -> Non
                 await system.data.counter("count").add(1)
 
     run(scenario)
-
-
-def on_three_nodes(scenario: Callable[[Cluster, SharedData, SharedData, SharedData], Awaitable[None]]) -> None:
-    """Simulate a scenario in which the clock of n1 is an hour ahead."""
-
-    async def form(sim: Simulation) -> None:
-        sim.host("n1").skew(3_600)
-        async with cluster(sim, *FIVE[:3], downing=None) as nodes:
-            one, two, three = (system.data for system in await start_cluster(nodes, *FIVE[:3]))
-            await three.flag("ready").read("all")
-            await scenario(nodes, one, two, three)
-
-    run(form)
 
 
 def test_later_write_to_a_register_in_a_map_wins_although_its_clock_is_behind() -> None:

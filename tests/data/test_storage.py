@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -15,10 +15,9 @@ from casty_trio.errors import NotEnoughNodesError
 from casty_trio.persistence.store import StateClaim, StateCommit, StoredState
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import Cluster, cluster, run
-from tests.serialization.test_versions import version
+from tests.data.programs import THREE, with_clusters
+from tests.serialization.class_versions import version
 from tests.sim.shop import Name, cart
-
-THREE = ("n1", "n2", "n3")
 
 
 class FailingStore(MemoryStore):
@@ -30,19 +29,6 @@ class FailingStore(MemoryStore):
         if not self.available:
             raise ConnectionError("the table is locked")
         return await super().claim(claims)
-
-
-def with_clusters(*scenarios: Callable[[Cluster], Awaitable[None]], store: MemoryStore | None = None) -> None:
-    """Simulate clusters of three nodes, one after the other, with the same store. All nodes of a cluster end at once."""
-    store = store or MemoryStore()
-
-    async def form(sim: Simulation) -> None:
-        for scenario in scenarios:
-            async with cluster(sim, *THREE, store=store) as nodes:
-                await nodes.form(*THREE)
-                await scenario(nodes)
-
-    run(form)
 
 
 def data(nodes: Cluster, name: str = "n1") -> Any:

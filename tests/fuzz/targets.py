@@ -27,7 +27,7 @@ from casty_trio.settings import ClusterSettings, DetectorSettings, LinkSettings
 from casty_trio.transport import messages as wire
 from casty_trio.transport.frames import Frame, FrameKind, FrameReader
 from casty_trio.transport.session import HANDSHAKING, REFUSALS, Identity, Session, SessionState, SharedSecret
-from tests.serialization.test_codec_laws import CODEC, MESSAGES, FakeRef
+from tests.serialization.generated_messages import CODEC, MESSAGES, FakeRef
 from tests.transport.sessions import client_identity
 
 CORPUS: Final = Path(__file__).with_name("corpus")

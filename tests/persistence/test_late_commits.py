@@ -13,11 +13,10 @@ from casty_trio.data.storage import StoredRows
 from casty_trio.errors import StaleOwnerError
 from casty_trio.model.entity import ShardClaim
 from casty_trio.persistence.entity_store import DurableEntityStore
-from casty_trio.persistence.service import PersistenceService
 from casty_trio.persistence.store import StateCommit
-from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.internals import runtime_of
+from tests.persistence.store_calls import store_calls
 
 pytestmark = pytest.mark.anyio
 
@@ -39,12 +38,6 @@ class LateStore(MemoryStore):
     async def perform_late_commit(self) -> None:
         assert self.late is not None
         await super().commit(self.late)
-
-
-def store_calls(system: ActorSystem) -> StoreCalls:
-    actors = runtime_of(system).persistence
-    assert isinstance(actors, PersistenceService)
-    return actors._calls
 
 
 def entity_store(system: ActorSystem) -> DurableEntityStore:

@@ -18,7 +18,7 @@ from casty_trio.persistence.store import StoredEvent, StoredMessage
 from casty_trio.stores import StateClaim, StateCommit, StoredState
 from tests.internals import runtime_of
 from tests.persistence.accounts import Balance, Command, account, deposit
-from tests.persistence.test_late_commits import store_calls
+from tests.persistence.store_calls import store_calls
 
 pytestmark = pytest.mark.anyio
 

@@ -38,7 +38,7 @@ from casty_trio.stores import StateCommit
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import cluster
 from tests.persistence.accounts import Balance, Command, account, account_entity, deposit
-from tests.persistence.test_entities import NAMES, OWNERS, PORT, Bank
+from tests.persistence.bank import NAMES, OWNERS, PORT, Bank
 from tests.sim.shop import make_client, small_link
 
 pytestmark = pytest.mark.anyio

@@ -6,7 +6,7 @@ import cattrs
 
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec
-from tests.serialization.test_codec_laws import read_ref, write_ref
+from tests.serialization.generated_messages import read_ref, write_ref
 
 
 def state_codec(*types: Any, converter: cattrs.Converter | None = None) -> StateCodec:

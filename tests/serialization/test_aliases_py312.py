@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from casty_trio.serialization.codec import Codec
-from tests.serialization.test_codec_laws import round_trip
+from tests.serialization.generated_messages import round_trip
 
 
 @dataclass(frozen=True)

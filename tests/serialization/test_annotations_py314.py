@@ -15,8 +15,8 @@ from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
 from casty_trio.errors import UnsupportedTypeError
 from casty_trio.model.message_types import factory_message_types, handler_message_types
 from casty_trio.serialization.codec import Codec
+from tests.serialization.generated_messages import round_trip
 from tests.serialization.stored import reloaded
-from tests.serialization.test_codec_laws import round_trip
 
 if TYPE_CHECKING:
     from decimal import Context

@@ -21,7 +21,7 @@ from casty_trio.serialization import type_names
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.type_names import message, wire_name
 from tests.serialization.converter import Wrapped, delegating_converter
-from tests.serialization.test_codec_laws import FakeRef, read_ref, round_trip, write_ref
+from tests.serialization.generated_messages import FakeRef, read_ref, round_trip, write_ref
 
 HERE = "tests.serialization.test_codec"
 T = TypeVar("T")

@@ -18,8 +18,8 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.serialization.value_checks import MAX_DEPTH
+from tests.serialization.generated_messages import read_ref, round_trip, write_ref
 from tests.serialization.stored import reloaded, state_codec
-from tests.serialization.test_codec_laws import read_ref, round_trip, write_ref
 
 
 @dataclass(frozen=True)

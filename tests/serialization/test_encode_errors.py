@@ -15,8 +15,7 @@ from casty_trio.serialization import type_names
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.type_names import message
 from tests.serialization.converter import Wrapped, delegating_converter
-from tests.serialization.test_codec_laws import FakeRef, read_ref, round_trip, write_ref
-from tests.serialization.test_hostile_bytes import UnprintableError
+from tests.serialization.generated_messages import FakeRef, UnprintableError, read_ref, round_trip, write_ref
 
 TOO_LARGE = 2**64
 """Larger than any integer of MessagePack."""

@@ -19,7 +19,7 @@ from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.serialization.type_names import wire_name
 from tests.actors.helpers import Panic
-from tests.serialization.test_codec_laws import (
+from tests.serialization.generated_messages import (
     CODE,
     CODEC,
     MESSAGES,
@@ -27,6 +27,7 @@ from tests.serialization.test_codec_laws import (
     OpenAttrs,
     Simple,
     Unions,
+    UnprintableError,
     read_ref,
     write_ref,
 )
@@ -121,7 +122,7 @@ def test_registered_class_outside_the_union_is_refused() -> None:
 
 
 def _added() -> Any:
-    from tests.serialization.test_codec_laws import Added
+    from tests.serialization.generated_messages import Added
 
     return Added("a")
 
@@ -148,13 +149,6 @@ class PickyInParts:
     def __post_init__(self) -> None:
         if self.n < 0:
             raise KeyError(self.n)
-
-
-class UnprintableError(Exception):
-    """An exception that has no text."""
-
-    def __str__(self) -> str:
-        raise self
 
 
 @dataclass

@@ -26,8 +26,8 @@ from casty_trio.errors import DecodeError, EncodeError, UnsupportedTypeError
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.testing import Simulation, simulate
+from tests.serialization.generated_messages import FakeRef, read_ref, round_trip, write_ref
 from tests.serialization.stored import reloaded, state_codec
-from tests.serialization.test_codec_laws import FakeRef, read_ref, round_trip, write_ref
 from tests.sim.shop import make_client, make_node
 
 T = TypeVar("T")

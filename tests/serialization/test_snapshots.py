@@ -9,8 +9,8 @@ import pytest
 
 from casty_trio.model.snapshots import MapSnapshot, SetSnapshot, Trie
 from casty_trio.serialization.codec import Codec
+from tests.serialization.generated_messages import identical, round_trip
 from tests.serialization.stored import reloaded
-from tests.serialization.test_codec_laws import identical, round_trip
 
 NAMES: Any = SetSnapshot(Trie().updated({"ann": 1, "bob": 1}))
 PATHS: Any = SetSnapshot(Trie().updated({PurePosixPath("/a"): 1}))

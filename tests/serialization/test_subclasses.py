@@ -9,7 +9,7 @@ import pytest
 from casty_trio.errors import EncodeError
 from casty_trio.remote.node import SerializationCheck
 from casty_trio.serialization.codec import Codec
-from tests.serialization.test_codec_laws import round_trip, write_ref
+from tests.serialization.generated_messages import round_trip, write_ref
 
 
 @dataclass(frozen=True)

@@ -15,8 +15,8 @@ from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors,
 from casty_trio.errors import DecodeError, EncodeError
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.type_names import wire_name
+from tests.serialization.generated_messages import read_ref, round_trip, write_ref
 from tests.serialization.stored import reloaded, state_codec
-from tests.serialization.test_codec_laws import read_ref, round_trip, write_ref
 
 
 @dataclass(frozen=True)

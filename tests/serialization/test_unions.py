@@ -11,7 +11,7 @@ import pytest
 from casty_trio.errors import DecodeError, EncodeError, UnknownTypeNameError
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.codec import Codec
-from tests.serialization.test_codec_laws import FakeRef, identical, read_ref, round_trip, write_ref
+from tests.serialization.generated_messages import FakeRef, identical, read_ref, round_trip, write_ref
 
 HERE = "tests.serialization.test_unions"
 Id = NewType("Id", str)

@@ -15,6 +15,7 @@ from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_names import message, wire_name
+from tests.serialization.class_versions import version
 
 
 class Size(Enum):
@@ -24,12 +25,6 @@ class Size(Enum):
 class MoreSizes(Enum):
     SMALL = 1
     LARGE = 2
-
-
-def version(name: str = "shop.Add", **fields: Any) -> type[Any]:
-    """One version of a message class; a tuple is a type and a default."""
-    definitions: list[Any] = [(field, *kind) if isinstance(kind, tuple) else (field, kind) for field, kind in fields.items()]
-    return message(name)(make_dataclass("Add", definitions, frozen=True))
 
 
 def renamed(*fields: Any) -> type[Any]:

@@ -24,8 +24,8 @@ from casty_trio import (
     ShardHost,
 )
 from tests.cluster.simulated_clusters import Cluster
-from tests.sharding.test_several_nodes import IDS, Carts, run_cluster
-from tests.sim.shop import GetAll, Msg, Put, entity_request, make_client
+from tests.sharding.several_nodes import IDS, run_cluster
+from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request, make_client
 
 NAMES = ("n1", "n2", "n3")
 SHARDS = 12

@@ -15,8 +15,8 @@ from casty_trio.settings import LinkSettings
 from casty_trio.sharding.region import Region
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import Cluster, cluster
-from tests.sharding.test_several_nodes import Carts, Log, recorded_carts, recording
-from tests.sim.shop import GetAll, Put, entity_request
+from tests.sharding.several_nodes import Log, recorded_carts, recording
+from tests.sim.shop import Carts, GetAll, Put, entity_request
 
 IDS = [f"user-{number}" for number in range(12)]
 NO_HOST = "no member hosts 'cart': its messages wait until one spawns it without proxy=True"

@@ -30,7 +30,7 @@ from casty_trio.events import ActorFailed, Lagged
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import kept_cancellation
 from tests.sharding.nodes import Runner
-from tests.sharding.test_moves import collect_events
+from tests.sharding.several_nodes import collect_events
 from tests.sim.shop import (
     SHARDS,
     Carts,

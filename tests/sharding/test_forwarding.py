@@ -33,8 +33,7 @@ from casty_trio.sharding.region import RETRY_REJECTED
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster
 from tests.sharding.ask_load import AskLoad
-from tests.sharding.test_several_nodes import Log, recorded_carts
-from tests.sharding.test_watches import watcher
+from tests.sharding.several_nodes import Log, recorded_carts, watcher
 from tests.sim.shop import (
     NAME,
     SHARDS,

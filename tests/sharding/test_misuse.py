@@ -27,8 +27,7 @@ from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import PORT, Cluster
 from tests.internals import node_of
 from tests.sharding.nodes import Runner
-from tests.sharding.test_moves import collect_events
-from tests.sharding.test_several_nodes import run_cluster
+from tests.sharding.several_nodes import collect_events, run_cluster
 from tests.sim.shop import Carts, GetAll, Msg, Put, cart, entity_request, make_node
 
 if TYPE_CHECKING:

@@ -36,21 +36,10 @@ from casty_trio.sharding.region_assignments import RegionAssignments
 from tests.cluster.simulated_clusters import PORT, Cluster
 from tests.internals import services_of
 from tests.sharding.nodes import make_coordinator, make_member
-from tests.sharding.test_several_nodes import IDS, Carts, Log, recorded_carts, run_cluster, wait_shards_balanced
-from tests.sim.shop import GetAll, Msg, Put, entity_request, make_client
+from tests.sharding.several_nodes import IDS, Log, collect_events, recorded_carts, run_cluster, wait_shards_balanced
+from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request, make_client
 
 SLOW = Settings(sharding=ShardingSettings(drain_timeout=1.0, rebalance_interval=4.0))
-
-
-def collect_events(system: ClusteredActorSystem, kind: type[Any]) -> list[Any]:
-    """Subscribe to a class of events, and return the list that collects them."""
-    events: list[Any] = []
-
-    def note(ctx: Any, event: Any) -> None:
-        events.append(event)
-
-    system.event_stream.subscribe(system.spawn(Behaviors.receive(note)), kind)
-    return events
 
 
 def test_messages_left_in_a_mailbox_arrive_first() -> None:

@@ -29,8 +29,7 @@ from casty_trio.model.entity import shard_of
 from casty_trio.settings import Overflow
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import PORT, Cluster
-from tests.sharding.test_moves import collect_events
-from tests.sharding.test_several_nodes import run_cluster
+from tests.sharding.several_nodes import collect_events, run_cluster
 from tests.sim.shop import make_client
 
 SHARDS = 4

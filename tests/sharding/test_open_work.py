@@ -28,7 +28,7 @@ from casty_trio import (
 )
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import Cluster
-from tests.sharding.test_several_nodes import run_cluster
+from tests.sharding.several_nodes import run_cluster
 from tests.sim.shop import make_node
 
 Way = Literal[

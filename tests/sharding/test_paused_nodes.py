@@ -11,8 +11,8 @@ from casty_trio import ActorContext, Behavior, Behaviors, MemberStatus, NodeDown
 from casty_trio.cluster.service import ClusterService
 from casty_trio.settings import ClusterSettings
 from tests.cluster.simulated_clusters import Cluster
-from tests.sharding.test_several_nodes import IDS, Carts, run_cluster, wait_shards_balanced
-from tests.sim.shop import GetAll, Msg, Put, entity_request
+from tests.sharding.several_nodes import IDS, run_cluster, wait_shards_balanced
+from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request
 
 
 class Handled:

@@ -31,11 +31,10 @@ from casty_trio.settings import ActorSettings
 from casty_trio.sharding.coordinator import ShardCoordinator
 from casty_trio.sharding.messages import AssignmentsAck, RegionReport
 from tests.cluster.simulated_clusters import Cluster
+from tests.sharding.asking_entities import IDS, SHARDS, SMALL, Note, Received, Work, ids_on, opener, work
 from tests.sharding.nodes import make_coordinator, make_member
+from tests.sharding.several_nodes import collect_events, run_cluster
 from tests.sharding.stores import FaultyStore
-from tests.sharding.test_entities_that_ask import IDS, SHARDS, SMALL, Note, Received, Work, ids_on, opener, work
-from tests.sharding.test_moves import collect_events
-from tests.sharding.test_several_nodes import run_cluster
 from tests.sim.shop import request
 
 

@@ -3,54 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any
 
 import pytest
 import trio
 
-from casty_trio import ActorRef, Behaviors, MailboxFullError, NodeDownedError, Settings, UsageError
+from casty_trio import Behaviors, MailboxFullError, NodeDownedError, Settings, UsageError
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import UnsupportedTypeError
 from casty_trio.settings import SingletonSettings
 from casty_trio.testing import Conditions, Simulation
-from tests.cluster.simulated_clusters import PORT, Cluster, cluster, run
+from tests.cluster.simulated_clusters import PORT, cluster, run
 from tests.internals import member_of
-from tests.sharding.recorded_singleton import Close, GetNode, Log, Msg, Note
+from tests.sharding.recorded_singleton import Close, Log, Note
+from tests.sharding.singletons import THREE, Refs, formed, leave, where
 from tests.sim.shop import assert_no_message_lost, make_node
-
-THREE = ("n1", "n2", "n3")
-Refs = dict[str, ActorRef[Msg]]
-
-
-@asynccontextmanager
-async def formed(
-    sim: Simulation, log: Log, *names: str, singleton: dict[str, Any] | None = None, **keywords: Any
-) -> AsyncIterator[tuple[Cluster, Refs]]:
-    """Form a cluster, oldest node first, with the singleton on each node. Check that it never runs twice at a time."""
-    refs: Refs = {}
-    begin = log.begin(refs, **(singleton or {}))
-    async with cluster(sim, begin=begin, **keywords) as nodes:
-        for number, name in enumerate(names, 1):
-            nodes.start(name)
-            await nodes.wait_formed(*names[:number])
-        await trio.sleep(3)
-        yield nodes, refs
-        for system in nodes.systems.values():
-            assert_no_message_lost(system.statistics())
-    assert log.most <= 1
-
-
-def where(reply_to: ActorRef[str]) -> Msg:
-    return GetNode(reply_to)
-
-
-async def leave(nodes: Cluster, name: str) -> None:
-    """Let a node leave the cluster, and wait until it has ended."""
-    nodes.sim.host(name).terminate()
-    await nodes.wait_ended(name)
 
 
 def test_oldest_node_runs_the_singleton_for_all() -> None:

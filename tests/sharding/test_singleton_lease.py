@@ -17,8 +17,8 @@ from tests.cancelled_nursery import fail_when_cancelled
 from tests.cluster.simulated_clusters import cluster, run
 from tests.sharding.faulty_lease import HANG_SECONDS, MemoryLease
 from tests.sharding.recorded_singleton import Close, Log, Msg, Note
-from tests.sharding.test_moves import collect_events
-from tests.sharding.test_singleton import THREE, Refs, formed, leave, where
+from tests.sharding.several_nodes import collect_events
+from tests.sharding.singletons import THREE, Refs, formed, leave, where
 from tests.sim.shop import assert_no_message_lost, make_node
 
 QUICK = Settings(singletons=SingletonSettings(lease_interval=1.0, lease_timeout=0.5, lease_lost_after=4.0))

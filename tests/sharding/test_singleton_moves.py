@@ -27,8 +27,8 @@ from casty_trio.sharding.singleton import SingletonService
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import cluster, run
 from tests.sharding.recorded_singleton import Close, GetNode, Log, Msg, Note
-from tests.sharding.test_moves import collect_events
-from tests.sharding.test_singleton import THREE, Refs, formed, leave, where
+from tests.sharding.several_nodes import collect_events
+from tests.sharding.singletons import THREE, Refs, formed, leave, where
 from tests.sim.shop import assert_no_message_lost
 
 SHORT = Settings(singletons=SingletonSettings(stop_timeout=2.0))

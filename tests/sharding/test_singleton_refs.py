@@ -20,7 +20,7 @@ from casty_trio import (
 )
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, cluster, run
-from tests.sharding.test_singleton import THREE, leave
+from tests.sharding.singletons import THREE, leave
 
 
 @dataclass(frozen=True)

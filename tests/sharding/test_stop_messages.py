@@ -21,9 +21,8 @@ from casty_trio import (
 )
 from casty_trio.events import HandOffStarted
 from tests.cluster.simulated_clusters import Cluster
+from tests.sharding.several_nodes import collect_events, run_cluster
 from tests.sharding.stores import FaultyStore
-from tests.sharding.test_moves import collect_events
-from tests.sharding.test_several_nodes import run_cluster
 
 SHARDS = 6
 IDS = [f"a{number}" for number in range(12)]

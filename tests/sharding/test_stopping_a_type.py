@@ -24,8 +24,7 @@ from casty_trio import (
 from casty_trio.events import ActorFailed, DeadLetter, HandOffFinished, HandOffStarted
 from tests.cluster.simulated_clusters import Cluster
 from tests.internals import runtime_of
-from tests.sharding.test_moves import collect_events
-from tests.sharding.test_several_nodes import run_cluster
+from tests.sharding.several_nodes import collect_events, run_cluster
 
 IDS = [f"a{number}" for number in range(20)]
 

@@ -29,6 +29,7 @@ from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster
 from tests.internals import broadcast_ref_of, node_of
 from tests.sharding.nodes import Runner
+from tests.sharding.several_nodes import watcher
 from tests.sim.shop import (
     SHARDS,
     Carts,
@@ -45,23 +46,6 @@ from tests.sim.shop import (
     make_node,
     run_node_and_client,
 )
-
-
-def watcher(signals: list[Terminated], *refs: ActorRef[Any]) -> Behavior[ActorRef[Any]]:
-    """Actor that watches these refs, and those that it receives, and records the signals."""
-
-    def begin(ctx: Ctx) -> Behavior[ActorRef[Any]]:
-        for ref in refs:
-            ctx.watch(ref)
-        return Behaviors.receive(receive, on_signal)
-
-    def receive(ctx: Ctx, ref: ActorRef[Any]) -> None:
-        ctx.watch(ref)
-
-    def on_signal(ctx: Ctx, signal: Any) -> None:
-        signals.append(signal)
-
-    return Behaviors.setup(begin)
 
 
 async def check_watch_ends(node: ClusteredActorSystem, ref: ActorRef[Any], end: Callable[[], object]) -> Terminated:

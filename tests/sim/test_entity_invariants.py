@@ -14,7 +14,7 @@ from casty_trio.testing.observer import Life
 from tests.sim import entities
 from tests.sim.clustered import clustered
 from tests.sim.entities import OneInstance
-from tests.testing.test_bench import A, B, Story, assert_violation, run_story
+from tests.testing.stories import A, B, Story, assert_violation, run_story
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from casty_trio.testing.faults import Isolate, Pause
 from casty_trio.testing.network import stall
 from tests.sim.clustered import GossipRate, clustered, sides
 from tests.sim.memberships import MembershipInvariant, ObservedView, Suspicions, system_of
-from tests.testing.test_bench import A, B, C, Story, assert_violation, equal_views, run_story
+from tests.testing.stories import A, B, C, Story, assert_violation, equal_views, run_story
 
 
 def test_c1_status_that_falls_is_a_violation() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import replace
 from math import inf
 from pathlib import Path
@@ -36,45 +36,16 @@ from casty_trio.testing.faults import Crash, Kill, Leave, Pause
 from tests.run_results import silence
 from tests.sim import invariants
 from tests.sim.invariants import AsksEnd, Conservation, Liveness, MessageOrder, QueueLimits, WatchesEnd
-from tests.sim.memberships import Convergence, MembershipInvariant, ObservedView, Suspicions
+from tests.sim.memberships import Convergence, ObservedView, Suspicions
 from tests.testing.links import links
+from tests.testing.stories import A, B, C, Story, assert_violation, equal_views, run_story
 
 ROOT = Path(__file__).parents[2]
-A, B, C = "node-1", "node-2", "node-3"
 SMALL = Plan(1, nodes=3, length=30, calm=10)
-
-Story = Callable[[Bench], Awaitable[object]]
 
 
 class Downed(Exception):  # noqa: N818 - named like the event that it simulates
     """An error that a scenario expects."""
-
-
-def run_story(*steps: Any, story: Story, length: float = 30.0, **settings: Any) -> Bench:
-    """Run a plan on nodes that are actor systems, and call a story one second after the start. Returns the bench."""
-    benches: list[Bench] = []
-
-    async def scenario(sim: Simulation) -> None:
-        bench = Bench(sim, Plan(1, nodes=3, steps=steps, length=length, calm=10))
-        benches.append(bench)
-        for name, value in settings.items():
-            setattr(bench, name, value)
-
-        async def node(env: SimulatedEnv, name: str) -> None:
-            async with ActorSystem("bench", env=env) as system:
-                bench.observer.attach(name, system)
-                await bench.told_to_leave(name)
-
-        async def run_after_start() -> None:
-            await trio.sleep(1)
-            await story(bench)
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(run_after_start)
-            await bench.run(lambda bench: node)
-
-    simulate(scenario, 1)
-    return benches[0]
 
 
 def test_node_is_restarted_after_an_expected_error() -> None:
@@ -321,15 +292,6 @@ def test_knobs_set_network_delays_and_stagger_the_starts() -> None:
 # --- Invariants ------------------------------------------------------------------------------------------------------------
 
 
-def assert_violation(match: str, *steps: Any, story: Story, **settings: Any) -> None:
-    """Run a story that must end with this violation of an invariant."""
-    with pytest.raises((InvariantError, ExceptionGroup)) as caught:
-        run_story(*steps, story=story, **settings)
-    error = caught.value.exceptions[0] if isinstance(caught.value, ExceptionGroup) else caught.value
-    assert isinstance(error, InvariantError)
-    assert match in str(error)
-
-
 def test_i3_repeated_or_reordered_message_is_a_violation() -> None:
     """Messages handled by a crashed node do not count."""
 
@@ -502,25 +464,6 @@ def test_i9_suspicion_between_connected_nodes_is_a_violation() -> None:
         one.runtime.publish(NodeGone, B, B, 1, two.uid, "silence")
 
     assert_violation("silence", story=gone)
-
-
-def equal_views(**changes: Any) -> Story:
-    """A story in which all nodes have the same view: all are up, and the first one is the leader.
-
-    Parameters:
-        changes: ``change`` is a function that changes the view of a node. It gets the name, the view and the uid.
-    """
-
-    async def see(bench: Bench) -> None:
-        def views() -> dict[str, ObservedView]:
-            living = bench.observer.living()
-            up = tuple(sorted((life.uid, "up") for life in living))
-            return {life.node: change(life.node, ObservedView(up, living[0].uid, 7), life.uid) for life in living}
-
-        change = changes.get("change", lambda node, view, uid: view)
-        bench.observer.add(MembershipInvariant(views, settle=5.0))
-
-    return see
 
 
 def test_c2_c4_inconsistent_views_of_the_members_are_a_violation() -> None:

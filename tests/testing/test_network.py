@@ -6,12 +6,12 @@ from itertools import pairwise
 import anyio
 import pytest
 import trio
-from anyio.abc import ByteStream
 from hypothesis import given, strategies as st
 from trio.testing import assert_checkpoints
 
 from casty_trio.errors import SettingsError
 from casty_trio.testing import Conditions, NetworkStatistics, Simulation, simulate
+from tests.testing.connections import connect
 from tests.testing.real_and_simulated import accept_one, receive_all
 
 seeds = st.integers(0, 2**32 - 1)
@@ -21,13 +21,6 @@ conditions = st.builds(
     cut=st.sampled_from([0.0, 0.3, 1.0]),
     window=st.sampled_from([1, 7, 100, 65_536]),
 )
-
-
-async def connect(sim: Simulation) -> tuple[ByteStream, ByteStream]:
-    """Both ends of a connection from host a to host b."""
-    async with await sim.env("b").listen("b", 1) as listener:
-        client = await sim.env("a").connect("b", 1)
-        return client, await accept_one(listener)
 
 
 @given(seeds, conditions, st.lists(st.binary(max_size=200), max_size=8))

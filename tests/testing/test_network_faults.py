@@ -10,8 +10,8 @@ from hypothesis import given, strategies as st
 
 from casty_trio.errors import SettingsError
 from casty_trio.testing import Conditions, Simulation, simulate
+from tests.testing.connections import connect
 from tests.testing.real_and_simulated import receive_all
-from tests.testing.test_network import connect
 
 STALLED = Conditions(stalled=True)
 

@@ -3,10 +3,12 @@
 import enum
 from collections.abc import Iterable, Sequence
 
+import msgspec
+
 from casty_trio.errors import HandshakeError
 from casty_trio.settings import LinkSettings
-from casty_trio.transport.frames import RUNNING_KINDS, FrameKind, kind_name
-from casty_trio.transport.session import Identity, Session, SessionState, uid_of
+from casty_trio.transport.frames import RUNNING_KINDS, FrameKind, encode_frame, kind_name
+from casty_trio.transport.session import Confirm, HandshakeRefusal, Identity, Session, SessionState, uid_of
 
 LIMITS = LinkSettings()
 ALICE = Identity("shop", "node", "alice", 1, "127.0.0.1", 25520)
@@ -105,3 +107,47 @@ def state_table() -> str:
     triggers |= {(state, state): ["messages"] for state in (SessionState.READY, SessionState.CLOSING)}
     rows = [f"| `{source.name}` | {', '.join(names)} | `{target.name}` |" for (source, target), names in triggers.items()]
     return "\n".join(["| State | Frame or event | Next state |", "| --- | --- | --- |", *rows]) + "\n"
+
+
+def frame(kind: int, body: bytes = b"") -> bytes:
+    return b"".join(encode_frame(kind, body, LIMITS.max_frame))
+
+
+def in_state(state: SessionState) -> Session:
+    """A session in this state."""
+    one, other = dialer(), acceptor()
+    if state is SessionState.AWAIT_HELLO:
+        return other
+    hello = one.data_to_send()
+    if state is SessionState.AWAIT_WELCOME:
+        return one
+    other.receive_data(hello)
+    if state is SessionState.AWAIT_CONFIRM:
+        return other
+    one.receive_data(other.data_to_send())
+    if state is SessionState.AWAIT_READY:
+        return one
+    other.receive_data(one.data_to_send())
+    if state is SessionState.CLOSING:
+        other.goodbye("enough")
+    elif state is SessionState.CLOSED:
+        other.receive_data(frame(FrameKind.GOODBYE))
+    elif state is SessionState.ERROR:
+        other.receive_data(b"\0\0\0\0\0")
+    other.data_to_send()
+    return other
+
+
+def good_body(kind: int, state: SessionState) -> bytes:
+    """A valid body for a frame of this kind."""
+    one, other = dialer(), acceptor()
+    hello = one.data_to_send()
+    other.receive_data(hello)
+    welcome = other.data_to_send()
+    bodies = {
+        FrameKind.HELLO: hello[5:],
+        FrameKind.WELCOME: welcome[5:],
+        FrameKind.CONFIRM: msgspec.msgpack.encode(Confirm(b"")),
+        FrameKind.REFUSE: msgspec.msgpack.encode(HandshakeRefusal("busy", "later")),
+    }
+    return bodies.get(kind, b"")

@@ -11,11 +11,10 @@ from hypothesis import given, strategies as st
 from casty_trio.env import RealEnv
 from casty_trio.errors import HandshakeError, MessageTooLargeError, ProtocolError
 from casty_trio.settings import LinkSettings
-from casty_trio.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, FrameKind, encode_frame, pack_header
+from casty_trio.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, FrameKind, pack_header
 from casty_trio.transport.session import (
     HANDSHAKING,
     Authenticator,
-    Confirm,
     HandshakeRefusal,
     Identity,
     Session,
@@ -32,6 +31,9 @@ from tests.transport.sessions import (
     acceptor,
     client_identity,
     dialer,
+    frame,
+    good_body,
+    in_state,
     peer_identity,
     ready_sessions,
     refusal,
@@ -52,50 +54,6 @@ class ReadableSecret(Authenticator):
 
     def verify(self, transcript: bytes, proof: bytes, side: Side) -> bool:
         return proof == self.prove(transcript, side)
-
-
-def frame(kind: int, body: bytes = b"") -> bytes:
-    return b"".join(encode_frame(kind, body, LIMITS.max_frame))
-
-
-def in_state(state: SessionState) -> Session:
-    """A session in this state."""
-    one, other = dialer(), acceptor()
-    if state is SessionState.AWAIT_HELLO:
-        return other
-    hello = one.data_to_send()
-    if state is SessionState.AWAIT_WELCOME:
-        return one
-    other.receive_data(hello)
-    if state is SessionState.AWAIT_CONFIRM:
-        return other
-    one.receive_data(other.data_to_send())
-    if state is SessionState.AWAIT_READY:
-        return one
-    other.receive_data(one.data_to_send())
-    if state is SessionState.CLOSING:
-        other.goodbye("enough")
-    elif state is SessionState.CLOSED:
-        other.receive_data(frame(FrameKind.GOODBYE))
-    elif state is SessionState.ERROR:
-        other.receive_data(b"\0\0\0\0\0")
-    other.data_to_send()
-    return other
-
-
-def good_body(kind: int, state: SessionState) -> bytes:
-    """A valid body for a frame of this kind."""
-    one, other = dialer(), acceptor()
-    hello = one.data_to_send()
-    other.receive_data(hello)
-    welcome = other.data_to_send()
-    bodies = {
-        FrameKind.HELLO: hello[5:],
-        FrameKind.WELCOME: welcome[5:],
-        FrameKind.CONFIRM: msgspec.msgpack.encode(Confirm(b"")),
-        FrameKind.REFUSE: msgspec.msgpack.encode(HandshakeRefusal("busy", "later")),
-    }
-    return bodies.get(kind, b"")
 
 
 @pytest.mark.parametrize(("state", "kind"), [*product(SessionState, [*sorted(HANDSHAKE_KINDS | RUNNING_KINDS), 99, 200])])

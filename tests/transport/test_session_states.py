@@ -9,14 +9,7 @@ from hypothesis import given, strategies as st
 
 from casty_trio.errors import HandshakeError, LinkError, ProtocolError
 from casty_trio.transport.frames import HANDSHAKE_KINDS, MESSAGE_KINDS, MORE, RUNNING_KINDS, FrameKind, pack_header
-from casty_trio.transport.session import (
-    HANDSHAKING,
-    REFUSALS,
-    Identity,
-    Session,
-    SessionState,
-    SharedSecret,
-)
+from casty_trio.transport.session import HANDSHAKING, REFUSALS, Identity, Session, SessionState, SharedSecret
 from tests.transport.sessions import (
     ALICE,
     BOB,
@@ -25,13 +18,14 @@ from tests.transport.sessions import (
     Local,
     acceptor,
     dialer,
+    good_body,
+    in_state,
     peer_identity,
     ready_sessions,
     refusal,
     shake_hands,
     split,
 )
-from tests.transport.test_session import good_body, in_state
 
 SECRET, OTHER = SharedSecret(bytes(range(32))), SharedSecret(bytes(range(32, 64)))
 KINDS = sorted(HANDSHAKE_KINDS | RUNNING_KINDS)
