@@ -82,7 +82,7 @@ class SystemClosedError(UsageError, RuntimeError):
 
 
 class NotSupportedOnClientError(UsageError, RuntimeError):
-    """An actor of a client used a feature that only actors of nodes have. The text lists what it can use."""
+    """A client, or one of its actors, used a feature that needs a node. The text says what to do instead."""
 
 
 class SettingsError(UsageError, ValueError):

@@ -381,7 +381,7 @@ class ClientSettings(SettingsSection):
             the oldest, and `send` waits.
         reconnect_timeout: time without a contact after which the client's block ends with `ReconnectTimeoutError`;
             ``math.inf`` for never.
-        mailbox: maximum number of messages that wait for a local actor that was spawned without a `Mailbox`; ``math.inf``
+        mailbox: maximum number of messages that wait for an actor of `ClusterClient.spawn` without a `Mailbox`; ``math.inf``
             for no limit.
         overflow: what happens to further messages, as in `Mailbox`.
         discovery_interval: time until a function given as ``contact_points`` is called again after it has found no nodes.

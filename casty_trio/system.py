@@ -111,7 +111,8 @@ class ActorSystem(System):
         env: Env | None = None,
         store: StateStore | str | PathLike[str] | None = None,
     ) -> None:
-        self._runtime = ActorRuntime(self, name, settings, env)
+        self._runtime = ActorRuntime(name, settings, env)
+        self._runtime.system = self
         if store is not None:
             codec = StateCodec(Codec(), lambda _: None, _refuse_ref, warn=self._runtime.log.warning)
             messages = _message_codec(self._runtime, codec.codec)
@@ -539,7 +540,8 @@ class ClusteredActorSystem(ActorSystem):
         check_flag("insecure", insecure)
         if check_serialization is not None:
             check_flag("check_serialization", check_serialization)
-        runtime = ActorRuntime(self, name, merge_settings(settings, link=link, access=access), env, name)
+        runtime = ActorRuntime(name, merge_settings(settings, link=link, access=access), env, name)
+        runtime.system = self
         env, limits = runtime.env, runtime.all_settings.link
         runtime.rename(addresses.id_at(port, env))
         stored = None if store is None else StoredSecret(is_required=not (insecure or addresses.is_on_loopback))

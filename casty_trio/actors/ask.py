@@ -6,7 +6,7 @@ fails or does not reply at once, or when `AskTurn` lets other tasks run. Asks ha
 the system sleeps until the earliest of all their deadlines.
 
 Only asks that go to durable entities are retried, which means sent again after a failure: on a node by
-`SentEntityAsk.repeat` (`sharding.routing`), and on a client by `ClientAsks.repeat` (`client.runtime`).
+`SentEntityAsk.repeat` (`sharding.routing`), and on a client by `ClientAsks.repeat` (`client.asks`).
 """
 
 from __future__ import annotations
@@ -43,6 +43,12 @@ TURN: Final = 0.001
 
 ASKS_PER_TURN: Final = 1000
 """The largest number of asks without a task switch, in case the clock is coarse or does not advance."""
+
+
+def budget_of(slot: ReplySlot, now: float) -> float | None:
+    """The remaining seconds of an ask, as frames contain them; None means no limit."""
+    left = slot.deadline - now
+    return None if left == math.inf else left if left > 0 else 0.0
 
 
 def fail_unsent(runtime: RuntimeView, fail: Callable[[AskError], None], error: Exception) -> None:

@@ -17,7 +17,7 @@ from casty_trio.actors.local_refs import AdapterRef, LocalRef
 from casty_trio.actors.mailbox import PipedResult
 from casty_trio.actors.mailbox_channel import mailbox_for
 from casty_trio.actors.policy import ORDINARY, ActorPolicy
-from casty_trio.actors.refs import LastingRef, WatchableRef, format_ask_id, instance_of
+from casty_trio.actors.refs import AskableRef, LastingRef, WatchableRef, format_ask_id, instance_of
 from casty_trio.errors import NotWatchableError, UsageError
 from casty_trio.failure_guards import as_failure
 from casty_trio.held_calls import (
@@ -191,6 +191,8 @@ class Context(ActorContext[M]):
         is_own = isinstance(instance, AdapterRef | LocalRef) and instance.cell is self._cell
         if isinstance(instance, WatchableRef) and instance.belongs_to(self._cell.runtime) and not is_own:
             return instance
+        if isinstance(instance, AskableRef) and instance.unsupported:
+            raise NotWatchableError(f"{self._cell.path} cannot watch {ref!r}, which {instance.unsupported}")
         raise NotWatchableError(
             f"{self._cell.path} cannot watch {ref!r}: it is not another actor of this system, or of a connected node"
         )

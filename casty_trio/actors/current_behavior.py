@@ -125,7 +125,10 @@ class CurrentBehavior:
 
     def _load(self, behavior: Durable[Any]) -> Awaitable[Behavior[Any]]:
         if self._runtime.persistence is None:
-            raise UsageError(f"{self._ref.path} is durable: give its system a store, such as store=SqliteStore('state.db')")
+            raise UsageError(
+                f"{self._ref.path} is durable: give its system a store, such as store=SqliteStore('state.db'); "
+                "the actors of a client have none"
+            )
         return self._runtime.persistence.begin(self._ref, behavior)
 
     def _adopt_wrappers(self, behavior: Behavior[Any]) -> Behavior[Any] | Awaitable[Behavior[Any]]:

@@ -1,7 +1,7 @@
 """Messages that no actor will handle. Each one is counted, logged, and published as a `DeadLetter`.
 
 The part that cannot deliver a message gives the reason. For the messages that an actor leaves when it stops, this is
-`ActorCell.discard`. Clients have no dead letters: they publish `MessageDropped`.
+`ActorCell.discard`.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Container, Iterable
 from contextlib import asynccontextmanager, suppress
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import anyio
 from anyio.lowlevel import checkpoint
@@ -124,20 +124,20 @@ class EventSubscriptions(EventStream):
         runtime: the runtime of the system or client.
 
     Attributes:
-        event_class: the base class of all events that are published here.
+        published: the base classes of all events that are published here.
+        is_publishing: whether a subscriber gets an event now.
         initial_events: returns the events that a new subscriber to these classes gets first. They describe the current
             state, for example the members of the cluster.
     """
-
-    event_class: ClassVar[type[Event]] = Event
 
     def __init__(self, runtime: ThreadView) -> None:
         self._owner = runtime
         self._listeners: dict[type[Event], dict[object, Listener]] = {}
         self._by_event_type: dict[object, tuple[Listener, ...]] = {}
         self._iterators: dict[BufferedEvents, None] = {}
-        self._published: deque[tuple[Event, tuple[Listener, ...]]] = deque()
-        self._publishing = False
+        self._queue: deque[tuple[Event, tuple[Listener, ...]]] = deque()
+        self.published: EventTypes = (Event,)
+        self.is_publishing: bool = False
         self._closed = False
         self.initial_events: Callable[[EventTypes], Iterable[Event]] = lambda event_types: ()
 
@@ -151,7 +151,7 @@ class EventSubscriptions(EventStream):
             event_type: the class of events, or a tuple or union of classes.
             capacity: the number of events that are buffered. Further ones are dropped, and a `Lagged` contains their number.
         """
-        event_types = check_event_types(event_type, self.event_class)
+        event_types = check_event_types(event_type, self.published)
         iterator = BufferedEvents(capacity)
         self._add(event_types, iterator, iterator.put)
         self._iterators[iterator] = None
@@ -162,14 +162,18 @@ class EventSubscriptions(EventStream):
             self._drop(iterator)
             iterator.close()
 
+    def add_listener(self, event_type: type[E], listener: Callable[[E], None]) -> None:
+        """Call a function with each event of a class, until the end of the stream."""
+        self._add((event_type,), listener, listener)
+
     def publish(self, event_type: Callable[..., Event], *fields: object) -> None:
         """Create an event and send it to the subscribers, if there are any."""
         listeners = self._by_event_type.get(event_type)
         if listeners is None:
             listeners = self._look_up(event_type)
         if listeners:
-            self._published.append((event_type(*fields), listeners))
-            if not self._publishing:
+            self._queue.append((event_type(*fields), listeners))
+            if not self.is_publishing:
                 self._deliver()
 
     def close(self) -> None:
@@ -182,15 +186,15 @@ class EventSubscriptions(EventStream):
 
     def _deliver(self) -> None:
         """Deliver the published events in order. Events that a subscriber publishes meanwhile are delivered afterwards."""
-        self._publishing = True
+        self.is_publishing = True
         try:
-            while self._published:
-                event, listeners = self._published.popleft()
+            while self._queue:
+                event, listeners = self._queue.popleft()
                 for listener in listeners:
                     with suppress(CastyError):  # such as `MailboxFullError`: the event is already counted as lost
                         listener(event)
         finally:
-            self._publishing = False
+            self.is_publishing = False
 
     def _check_open(self) -> None:
         """Refuse a subscriber after the end, or from another thread, which could not be woken."""

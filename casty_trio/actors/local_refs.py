@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 from anyio.lowlevel import checkpoint
 
@@ -34,9 +34,13 @@ from casty_trio.model.events import MailboxHighWater
 
 if TYPE_CHECKING:
     from casty_trio.actors.cell import ActorCell
+    from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.actors.mailbox_channel import MailboxChannel
 
 M = TypeVar("M", contravariant=True)
+
+MAX_ADAPTERS: Final = 1_000
+"""How many adapters of one actor other processes can reach. The oldest are forgotten first."""
 
 
 class LocalRef(MailboxRef[M]):
@@ -75,7 +79,7 @@ class LocalRef(MailboxRef[M]):
 
     @delay_ctrl_c
     async def send(self, message: M) -> None:
-        self.cell.runtime.check_thread()
+        self.cell.runtime.check_loop()
         await checkpoint()
         if self._mailbox.make_room():
             self.tell(message)
@@ -272,6 +276,22 @@ class AdapterRef(WatchableRef[M]):
         """The ref with which a watch ends: for an `own_adapter`, that of its actor."""
         own: LocalRef[Any] = self.cell.ref
         return own if self._incarnation == own.incarnation else self
+
+    def keep_reachable(self) -> None:
+        """Let `find_adapter` find this ref until its actor ends. An `own_adapter` is created again when needed."""
+        number, adapters = self._incarnation, self.cell.extras.watches.adapters
+        if number not in adapters and number != self._ref.incarnation:
+            adapters[number] = self
+            if len(adapters) > MAX_ADAPTERS:
+                del adapters[next(iter(adapters))]
+
+
+def find_adapter(runtime: RuntimeView, path: str, number: int) -> AdapterRef[Any] | None:
+    """An adapter that was sent to another process. Number 0 stands for the `own_adapter` of the present actor."""
+    actor = runtime.lookup(path.removesuffix(ADAPTER)) if path.endswith(ADAPTER) else None
+    if not isinstance(actor, LocalRef):
+        return None
+    return own_adapter(actor) if number in (0, actor.incarnation) else actor.cell.extras.watches.adapters.get(number)
 
 
 def own_adapter(instance: LocalRef[Any]) -> AdapterRef[Any]:

@@ -51,13 +51,13 @@ class ActorRuntime:
     """The actors of one system, and the parts that they share.
 
     Parameters:
-        system: the public object of the system; actors get it as ``ctx.system``.
         name: the system's name.
         settings: all settings, or the settings of the actors only.
         env: the clock, randomness and sockets.
         node_id: the name of the node, if the system is a node of a cluster.
 
     Attributes:
+        system: the object that actors get as ``ctx.system``. The owner of the runtime sets it.
         uid: the number of this start of the system. It changes when a node joins its cluster again as a new member.
         clustered: whether the system is a node of a cluster.
         node_id: the name of the node; without a cluster, the name of the system.
@@ -74,16 +74,15 @@ class ActorRuntime:
     """
 
     loop: EventLoop
+    system: System
 
     def __init__(
         self,
-        system: System,
         name: str,
         settings: Settings | SettingsSection | None = None,
         env: Env | None = None,
         node_id: str | None = None,
     ) -> None:
-        self.system: System = system
         self.host: str | None = None
         self.port: int | None = None
         self.name: str = check_name(name, "system")
@@ -99,7 +98,7 @@ class ActorRuntime:
         self.gate: HandlerGate | None = HandlerGate() if self.clustered and not self.env.has_virtual_time else None
         self._process = os.getpid()
         self.log: PrefixedLog = PrefixedLog(library_logger("actors"), "node", self.node_id)
-        self.repeat_log: RepeatLog = RepeatLog(self.log, current_time, self._call_later)
+        self.repeat_log: RepeatLog = RepeatLog(self.log, current_time, self.call_later)
         self.slow_actors: SlowActors = SlowActors(self)
         self._dead_letters = DeadLetters(self)
         self.event_stream: SystemEventStream = SystemEventStream(self)
@@ -170,11 +169,20 @@ class ActorRuntime:
         if not self.thread:
             self.check_running()
         raise UsageError(
-            "a system and its refs belong to the thread in which the system runs: in another one write "
-            "anyio.from_thread.run_sync(ref.tell, message), with token=anyio.lowlevel.current_token(), taken where the "
-            "system runs, if anyio did not start the thread; a forked process has only copies of them, which do nothing: "
+            "a system or client and its refs belong to the thread in which the block runs: in another one write "
+            "anyio.from_thread.run_sync(ref.tell, message), with token=anyio.lowlevel.current_token(), taken in the "
+            "block, if anyio did not start the thread; a forked process has only copies of them, which do nothing: "
             "return the result to the parent process, and send the message there"
         )
+
+    def check_loop(self) -> None:
+        """Refuse a wait in another thread, or in another event loop of this one: the actors do not run meanwhile."""
+        self.check_thread()
+        if not self.loop.is_running:
+            raise UsageError(
+                f"the block of {self.name} was entered in another event loop: enter a system or client in this one, or run "
+                "both in one loop (pytest-asyncio: the same loop_scope for the fixture and the tests)"
+            )
 
     def refuse_threads(self) -> None:
         """Let all later calls raise: this is a copy in a forked process."""
@@ -239,9 +247,9 @@ class ActorRuntime:
         """Run a task that belongs to no single service. It ends after the shutdown, also if the block is cancelled."""
         self._nursery.start_soon(run, name)
 
-    def stop_actors(self) -> None:
-        """Request all actors to stop, and do not wait for them."""
-        self._root.tell_stop(current_time() + self.settings.grace)
+    def stop_actors(self, grace: float | None = None) -> None:
+        """Request all actors to stop, and do not wait for them. ``grace`` is `ActorSettings.grace` by default."""
+        self._root.tell_stop(current_time() + (self.settings.grace if grace is None else grace))
 
     async def _stop_actors(self) -> None:
         self.start_service(partial(log_busy_actors, self, self._root), "log of busy actors")
@@ -323,9 +331,9 @@ class ActorRuntime:
             if isinstance(ref, BroadcastRef):
                 return await ref.ask_each(msg_factory, timeout=timeout, watch=watch)
             self._check_plain_ref(ref, watch)
-        if self._closed or running_thread() != self.thread:
+        if self._closed or running_thread() != self.thread or not self.loop.is_running:
             self.check_running()
-            self.check_thread()
+            self.check_loop()
         if type(timeout) is not float or not timeout >= 0.0:  # a fast check of the usual values
             check_seconds("timeout", timeout)
         now, caller_deadline = self.clock(), self.loop.effective_deadline()
@@ -389,8 +397,11 @@ class ActorRuntime:
         if entry.deadline < math.inf:
             self.deadlines.add(entry)
 
-    def _call_later(self, delay: float, call: Callable[[], None]) -> None:
-        self.watch_deadline(ScheduledCall(self.clock() + delay, call))
+    def call_later(self, delay: float, call: Callable[[], object]) -> ScheduledCall:
+        """Call a function after some seconds; never if that is infinity, or if the result is closed before."""
+        timer = ScheduledCall(self.clock() + delay, call)
+        self.watch_deadline(timer)
+        return timer
 
     # --- Addresses, events and counts ---------------------------------------------------------------------------------
 

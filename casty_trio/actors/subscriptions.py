@@ -123,7 +123,7 @@ class SystemEventStream(EventSubscriptions):
 
     def subscribe(self, ref: ActorRef[Any], event_type: type[Event] | EventTypes) -> None:
         check_given("ref", ref, ActorRef)
-        event_types = check_event_types(event_type)
+        event_types = check_event_types(event_type, self.published)
         self._check_open()  # an actor that has ended would otherwise be ignored
         subscriber = subscriber_of(ref)
         if all(self._subscribers.add(each, subscriber, None, subscriber) for each in event_types):

@@ -7,48 +7,47 @@ frames of the cluster. `ClientListings` has the services that the contact has re
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from os import PathLike
 from types import TracebackType, UnionType
-from typing import Any, Self, TypeVar, overload
+from typing import Any, NoReturn, Self, TypeVar, overload
 
 import anyio
 import cattrs
 import msgspec
 from msgspec.structs import replace
 
-from casty_trio.actors.event_subscriptions import ListingIterators
-from casty_trio.client.actors import ClientActors, report_end
+from casty_trio.actors.subscriptions import RemoteListings
 from casty_trio.client.contact_points import SERVING, Contact, ContactFinder, accepting_members
-from casty_trio.client.refs import ClientData, ClientEntityRef, ClientRef, ClientRefs, ClientRegionRef, PathRef
-from casty_trio.client.runtime import ClientRuntime, NodeAsk
+from casty_trio.client.incoming import IncomingMessages
+from casty_trio.client.refs import ClientData, ClientRef, ClientRefs, PathRef
+from casty_trio.client.runtime import ClientRuntime
 from casty_trio.client.streams import ContactStream, Stream, StreamRouter
+from casty_trio.client.system import ClientSystem
 from casty_trio.client.topics import FollowedTopics
 from casty_trio.discovery.lookups import Addresses, Lookup
 from casty_trio.env import Env, default_env
 from casty_trio.errors import (
     ConnectError,
     DecodeError,
+    NotSupportedOnClientError,
     ProtocolError,
     ReplyDecodeError,
-    RequestRefusedError,
-    ShardCountError,
-    SystemClosedError,
 )
-from casty_trio.event_loop import BlockTaskGroup, delay_ctrl_c
+from casty_trio.event_loop import delay_ctrl_c, hosted
 from casty_trio.logs import Log, library_logger
 from casty_trio.model.address import ActorAddress, AddressMap, check_name
 from casty_trio.model.context import Asker, Behavior, Mailbox, typed_as
-from casty_trio.model.entity import ShardEnvelope, check_entity_message
+from casty_trio.model.entity import ShardEnvelope
 from casty_trio.model.events import ContactPoints, Event, EventStream, EventTypes, Lagged, TopologySnapshot
-from casty_trio.model.failures import escaped, exit_nursery, has_cancellation, no_actor_error
+from casty_trio.model.failures import exit_nursery, has_cancellation
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.message_types import factory_message_types
 from casty_trio.model.pubsub import Topic, actor_path, topic_name
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.services import Listing, ServiceEntry, ServiceKey, check_key, listing_of
+from casty_trio.model.services import Listing, ServiceEntry, ServiceKey
 from casty_trio.model.shared_data import SharedData
 from casty_trio.persistence.directory import StoreDirectory
 from casty_trio.persistence.store import StateStore
@@ -61,9 +60,7 @@ from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import MOST_SERVICES, PUBLISH, RECEPTIONIST, SEND, SEND_LOCALLY, SEND_TO_ALL
 from casty_trio.transport.session import Secrets, StoredSecret
 from casty_trio.validation import (
-    MOST_SHARDS,
     check_addresses,
-    check_count,
     check_flag,
     check_host,
     check_instance,
@@ -87,12 +84,12 @@ class ClientStatistics(msgspec.Struct, frozen=True):
     Attributes:
         asks: asks that wait for their reply.
         connections: connections to a contact so far.
-        dropped: lost messages, including replies that came too late. Unsent messages of asks that had ended do not count.
+        dropped: lost messages, including dead letters of local actors, and replies that came too late.
+            Unsent messages of asks that had ended do not count.
         link: the traffic of the present connection to the contact; None while there is none.
         held: messages that wait for a contact.
         streams: direct connections to other nodes.
         actors: living local actors.
-        overflowed: messages that found no room in the mailbox of a local actor; ``dropped`` includes them.
         topics: topics that the client follows.
     """
 
@@ -103,7 +100,6 @@ class ClientStatistics(msgspec.Struct, frozen=True):
     held: int = 0
     streams: int = 0
     actors: int = 0
-    overflowed: int = 0
     topics: int = 0
 
 
@@ -132,9 +128,8 @@ class ClusterClient(Asker):
             ``secret``. It connects to the database only when it knows no node that accepts it, and changes nothing.
         connect_timeout: the seconds that entering the block may take.
         link: limits and timeouts of connections; replaces the section in ``settings``.
-        settings: all `Settings`, or one section of them, such as `ClientSettings`. A client uses ``client`` and ``link``,
-            and from ``actors`` it uses ``grace``, ``hook_timeout`` and ``batch`` for local actors, and
-            ``logged_dead_letters`` for dropped messages.
+        settings: all `Settings`, or one section of them, such as `ClientSettings`. A client uses ``client``, ``link``
+            and ``actors``.
         env: the clock, randomness and network; the real ones by default.
 
     Examples:
@@ -281,22 +276,10 @@ class ClusterClient(Asker):
             >>> client.entity_ref("cart", "ann").tell(AddItem("tea"))
             >>> client.entity_ref("cart").tell(ShardEnvelope("ann", AddItem("tea")))
         """
-        parts = self._parts
-        parts.runtime.check_open()
-        check_name(shard_type, "sharded type")
-        if num_shards is not None:
-            check_count("num_shards", num_shards, 1, MOST_SHARDS)
-        known = parts.runtime.num_shards
-        actual = known.get(shard_type, num_shards) or parts.router.num_shards_of(shard_type)
-        if num_shards not in (None, actual):
-            raise ShardCountError(f"{shard_type!r} has {actual} shards, not {num_shards}: they have to agree everywhere")
-        known[shard_type] = actual
+        ref = self._parts.refs.entity_ref(shard_type, entity_id, num_shards)
         if message_type is not None:
-            parts.runtime.codec.register(message_type)
-        if entity_id is None:
-            return ClientRegionRef[Any](parts.refs, shard_type)
-        check_entity_message(shard_type, entity_id)
-        return ClientEntityRef[Any](parts.refs, shard_type, entity_id)
+            self._parts.runtime.codec.register(message_type)
+        return ref
 
     def region_ref(
         self, key: str, factory: Callable[[str], Behavior[M]], *, num_shards: int | None = None
@@ -370,7 +353,7 @@ class ClusterClient(Asker):
         Examples:
             >>> total = await client.ask(client.entity_ref("cart", "user-1"), GetTotal)
         """
-        return self._parts.runtime.asks.ask(ref, msg_factory, timeout, watch)
+        return self._parts.runtime.ask(ref, msg_factory, timeout, watch)
 
     entity_ask = ask
     """Another name of `ask`."""
@@ -445,8 +428,7 @@ class ClusterClient(Asker):
         """
         parts = self._parts
         check_text("receptionist", receptionist)
-        parts.runtime.check_open()
-        parts.runtime.check_loop()
+        parts.runtime.check_usable()
         parts.runtime.codec.register(*message_types)
         async with parts.topics.follow(receptionist, topic_name(topic), capacity) as follower:
             yield follower
@@ -472,9 +454,9 @@ class ClusterClient(Asker):
     def spawn(self, behavior: Behavior[M], name: str | None = None, *, mailbox: Mailbox | None = None) -> ActorRef[M]:
         """Start a local actor. Its ref can be sent to the cluster, whose actors can then send it messages.
 
-        The actor runs until it stops, until `stop` is called, or until the end of the client's block. Its behaviour can use
-        `Behaviors.receive`, `setup`, `with_lifecycle` and `supervise`, and its context has ``self``, ``log``, ``ask``,
-        ``timers`` and ``pipe_to_self``. A failure that its strategies escalate ends the block.
+        The actor runs until it stops, until `stop` is called, or until the end of the client's block. It is an actor like
+        those of an `ActorSystem`, with children, watches, timers and all else. A failure that its strategies escalate ends
+        the block.
 
         Parameters:
             behavior: the first behaviour.
@@ -482,7 +464,7 @@ class ClusterClient(Asker):
             mailbox: the capacity and overflow policy of the mailbox; see `ClientSettings` for the default.
 
         Raises:
-            NotSupportedOnClientError: the behaviour needs a node.
+            NotSupportedOnClientError: the behaviour needs a node: it is sharded, durable, discoverable or the like.
             UsageError: it is no behaviour.
             NameInUseError: a living actor has the name.
             SettingsError: a path cannot carry the name.
@@ -492,9 +474,7 @@ class ClusterClient(Asker):
             >>> listener = client.spawn(news_reader(), "reader")
             >>> client.service_ref("/feed", local_affinity=True).tell(Follow(listener))
         """
-        self._parts.runtime.check_open()
-        self._parts.runtime.check_loop()
-        return self._parts.actors.spawn(behavior, name, mailbox)
+        return self._parts.system.spawn(behavior, name, mailbox=mailbox)
 
     async def stop(self, ref: ActorRef[Any], *, grace: float | None = None) -> None:
         """Stop a local actor after its present message, and wait for its end.
@@ -504,20 +484,18 @@ class ClusterClient(Asker):
             grace: the seconds until its handler is cancelled; ``ActorSettings.grace`` by default.
 
         Raises:
-            UsageError: the ref does not come from `spawn`, or the actor would wait for itself.
+            UsageError: the ref is no actor of this client, or it is the calling actor or one of its ancestors.
             SettingsError: the grace period is negative or no number.
         """
-        self._parts.runtime.check_thread()
-        await self._parts.actors.stop(ref, grace)
+        await self._parts.system.stop(ref, grace=grace)
 
     async def wait_stopped(self, ref: ActorRef[Any]) -> None:
         """Wait for the end of a local actor. Return at once if it has stopped already.
 
         Raises:
-            UsageError: the ref does not come from `spawn`, or the actor would wait for itself.
+            UsageError: the ref is no actor of this client, or it is the calling actor or one of its ancestors.
         """
-        self._parts.runtime.check_thread()
-        await self._parts.actors.wait_stopped(ref)
+        await self._parts.system.wait_stopped(ref)
 
     # --- Events and state -------------------------------------------------------------------------------------------------
 
@@ -530,6 +508,8 @@ class ClusterClient(Asker):
         self, event_type: type[E] | tuple[type[E], ...], *, capacity: int = 1024
     ) -> AbstractAsyncContextManager[AsyncIterator[E | Lagged]]:
         """Iterate over events of the client: `ClientEvent` and its subclasses. The present state comes first.
+
+        The events of local actors, such as `DeadLetter` and `ActorFailed`, are also published here.
 
         Parameters:
             event_type: the class of the events, or a tuple of several classes.
@@ -544,8 +524,7 @@ class ClusterClient(Asker):
             ...     async for change in changes:
             ...         record(change.points)
         """
-        self._parts.runtime.check_open()
-        self._parts.runtime.check_loop()
+        self._parts.runtime.check_usable()
         return self._parts.runtime.events.events(event_type, capacity=capacity)
 
     def lookup(self, key: ServiceKey[M]) -> Listing[M]:
@@ -559,7 +538,7 @@ class ClusterClient(Asker):
             >>> for instance in client.lookup(ECHO).instances: instance.ref.tell(Echo("hello from outside"))
         """
         self._parts.runtime.check_open()
-        return self._parts.listings.find(key)
+        return self._parts.runtime.actors.services.find(key)
 
     def subscribe(self, key: ServiceKey[M], *, capacity: int = 64) -> AbstractAsyncContextManager[AsyncIterator[Listing[M]]]:
         """Iterate over the listings of a service: first the present one, then one after each change.
@@ -572,9 +551,8 @@ class ClusterClient(Asker):
         Raises:
             SettingsError: the key is no `ServiceKey`, or the capacity is less than 1.
         """
-        self._parts.runtime.check_open()
-        self._parts.runtime.check_loop()
-        return self._parts.listings.iterate(key, capacity)
+        self._parts.runtime.check_usable()
+        return self._parts.runtime.actors.services.iterate(key, capacity)
 
     @property
     def contact_points(self) -> tuple[tuple[str, int], ...]:
@@ -597,15 +575,15 @@ class ClusterClient(Asker):
     def statistics(self) -> ClientStatistics:
         """Return the present counters and gauges."""
         parts, link = self._parts, self._parts.contact.link
+        local = parts.runtime.actors.statistics()
         return ClientStatistics(
-            asks=len(parts.runtime.asks.open),
+            asks=local.asks,
             connections=parts.contact.connections,
-            dropped=parts.runtime.dropped,
+            dropped=parts.runtime.dropped + local.dead_letters,
             link=link.statistics() if link is not None else None,
             held=parts.contact.buffered,
             streams=len(parts.router),
-            actors=len(parts.actors),
-            overflowed=parts.actors.overflowed,
+            actors=local.actors,
             topics=len(parts.topics),
         )
 
@@ -641,18 +619,23 @@ class ClientParts:
     def __init__(self, runtime: ClientRuntime, finder: ContactFinder, connect_timeout: float) -> None:
         self.runtime: ClientRuntime = runtime
         self.finder: ContactFinder = finder
-        self.actors: ClientActors = ClientActors(runtime)
         self.contact: ContactStream = ContactStream(runtime, self.finder, self.on_frame)
-        self.router: StreamRouter = StreamRouter(runtime, self.actors, self.contact)
-        self.refs: ClientRefs = ClientRefs(runtime, self.actors, self.router)
+        self.router: StreamRouter = StreamRouter(runtime, self.contact)
+        self.refs: ClientRefs = ClientRefs(runtime, self.router)
         self.data: ClientData = ClientData(self.refs)
+        self.system: ClientSystem = ClientSystem(self.refs, self.data)
+        self.incoming: IncomingMessages = IncomingMessages(runtime, self.refs.read_ref)
         self.topology: TopologySnapshot = TopologySnapshot()
         self.ready: anyio.Event = anyio.Event()
-        self.listings: ClientListings = ClientListings(runtime.system_name, partial(ClientRef, self.refs))
+        self.listings: ClientListings = ClientListings(
+            runtime.system_name, partial(ClientRef, self.refs), runtime.actors.services.changed
+        )
         self.topics: FollowedTopics = FollowedTopics(runtime, self.refs.read_ref)
         self._connect_timeout = connect_timeout
         self.contact.on_connect = self.topics.on_connect
         self.contact.on_disconnect = self._on_disconnect
+        runtime.actors.system = self.system
+        runtime.actors.services.remote = self.listings
         runtime.events.initial_events = self._initial_events
 
     def _on_disconnect(self) -> None:
@@ -665,49 +648,38 @@ class ClientParts:
 
     async def enter(self) -> None:
         """Connect to a node, and wait until it has sent the state of the cluster; see `ClusterClient.__aenter__`."""
-        deadline = self.runtime.clock() + self._connect_timeout
-        self._task_group = BlockTaskGroup()
-        self.runtime.open(await self._task_group.__aenter__())
+        deadline = anyio.current_time() + self._connect_timeout
+        self._life = hosted(self.runtime.open(), "casty_trio client (host)")
+        await self._life.__aenter__()
         try:
             contact, link = await self.finder.connect(self._connect_timeout, is_first=True)
-            self.runtime.start_soon(partial(self.contact.run, contact, link), "casty_trio client (stream)")
+            self.runtime.start_soon(partial(self.contact.run, contact, link), "stream to the contact")
             with anyio.CancelScope(deadline=deadline):
                 await self.ready.wait()
             if not self.ready.is_set():
                 silent = f"{link.peer_name} has not sent the state of the cluster within {self._connect_timeout:g} s"
                 raise ConnectError(f"{silent}: it may be in none yet, because other nodes are missing")
         except BaseException as error:
-            await self._end(error, None)
+            await self.leave(error)
             raise
+        self.runtime.actors.shutdown.add_step("connections", self._close_connections)
 
     async def leave(self, error: BaseException | None) -> bool:
         """See `ClusterClient.__aexit__`."""
-        raised: BaseException | None = None
+        cancelled = anyio.get_cancelled_exc_class()
+        if has_cancellation(error, cancelled):  # after ``Task.cancel``, nothing else would cancel the handlers
+            self.runtime.actors.stop_actors(grace=0.0)
         try:
-            await self._close(error)
-        except BaseException as closing_error:  # noqa: BLE001 - maybe the cancellation by the task group, which handles it
-            raised = closing_error
-        return await self._end(error, raised)
+            return await exit_nursery(self._life, error, None, cancelled)
+        finally:
+            self.topics.close()
 
-    async def _close(self, error: BaseException | None) -> None:
-        """Stop the actors, then write all queued messages and close the connections."""
-        # On asyncio, a task gets its cancellation only once, so it would not end the wait for the actors.
-        is_cancelled = error is not None and has_cancellation(error, anyio.get_cancelled_exc_class())
-        settings = self.runtime.settings
-        await self.actors.close(0.0 if is_cancelled else settings.actors.grace)
+    async def _close_connections(self) -> None:
+        """Write all queued messages, and close the connections. The actors have stopped before."""
         self.topics.close()  # before the connection ends, which would look like a gap
         for close in (self.router.close, self.contact.close):  # messages of other connections may go through the contact
-            with anyio.move_on_after(settings.link.close_timeout + 1.0):
+            with anyio.move_on_after(self.runtime.settings.link.close_timeout + 1.0):
                 await close()
-
-    async def _end(self, error: BaseException | None, raised: BaseException | None) -> bool:
-        """Cancel all tasks, fail the open asks, and end all iterators."""
-        self.runtime.close()
-        self.runtime.asks.fail_all(SystemClosedError("the client has left its block"))
-        self.runtime.events.close()
-        self.listings.close()
-        self.topics.close()
-        return await exit_nursery(self._task_group, error, raised, anyio.get_cancelled_exc_class())
 
     def on_frame(self, stream: Stream, link: Link, kind: int, body: memoryview) -> None:
         """Handle one frame.
@@ -719,11 +691,11 @@ class ClientParts:
             self._on_reply(link, body)
         elif kind == FrameKind.NACK:
             nack = messages.unpack(messages.NackFrame, body)
-            ask = self.runtime.asks.open.get(nack.ask)
+            ask = self.runtime.asks.find(nack.ask)
             if ask is not None:
                 ask.fail(messages.nack_error(nack))
         elif kind == FrameKind.ACTOR:
-            self._on_message(link, messages.unpack_actor(body))
+            self.incoming.on_frame(link, messages.unpack_actor(body))
         elif kind == FrameKind.PUBLISHED:
             self.topics.on_published(body)
         elif kind == FrameKind.FOLLOWING:
@@ -739,8 +711,8 @@ class ClientParts:
 
     def _on_reply(self, link: Link, body: memoryview) -> None:
         frame = messages.unpack_reply(body)
-        ask = self.runtime.asks.open.get(frame.ask)
-        if ask is None or ask.closed:
+        ask = self.runtime.asks.find(frame.ask)
+        if ask is None:
             self.runtime.drop(frame, f"a late or second reply of {link.peer_name}", late=True)
             return
         try:
@@ -750,34 +722,7 @@ class ClientParts:
             failed.__cause__ = error
             ask.fail(failed)
         else:
-            ask.tell(value)
-
-    def _on_message(self, link: Link, frame: messages.ActorFrame) -> None:
-        """Deliver a message to a local actor."""
-        ask = NodeAsk(frame.ask, link) if frame.ask else None
-        cell = self.actors.find(frame.path, frame.incarnation)
-        if cell is None:
-            if frame.path.startswith(messages.WATCH_PATH):
-                self._on_watch(link, frame.path.removeprefix(messages.WATCH_PATH), frame.incarnation)
-                return
-            self.runtime.asks.drop_message(ask, no_actor_error(self.runtime.identity.node_id, frame.path, frame.incarnation))
-            return
-        try:
-            message = self.runtime.codec.decode(frame.name, frame.body, self.refs.read_ref)
-        except DecodeError as error:
-            log.warning("a message for %s is refused: %s", escaped(frame.path), error)
-            self.runtime.asks.drop_message(ask, RequestRefusedError(str(error)))
-        else:
-            cell.ref.submit(message, ask)
-
-    def _on_watch(self, link: Link, path: str, incarnation: int) -> None:
-        """Add a node to the watchers of a local actor. If there is no such actor, report its end at once."""
-        cell = self.actors.find(path, incarnation)
-        if cell is None:
-            report_end(link, path, incarnation, None)
-        else:
-            cell.watches = {watch: None for watch in cell.watches if not watch[0].reason}  # without ended connections
-            cell.watches[link, incarnation] = None
+            ask.reply(value)
 
     # --- The state of the cluster -----------------------------------------------------------------------------------------
 
@@ -824,8 +769,11 @@ def topology_of(state: messages.StateFrame) -> TopologySnapshot:
     return TopologySnapshot(members, leader, unreachable, homes)
 
 
-class ClientListings(ListingIterators):
-    """The services of the cluster, as the contact has reported them.
+NO_SERVICES = "only the actors of nodes offer services: send the ref of this actor to an actor of the cluster instead"
+
+
+class ClientListings(RemoteListings):
+    """The services of the cluster, as the contact has reported them. The receptionist of the client's actors lists them.
 
     The contact sends the changes since a version. Large changes come in several frames, and are applied with the last one.
     If a change is missing, the client ends the connection, and the next one begins with all services.
@@ -833,13 +781,19 @@ class ClientListings(ListingIterators):
     Parameters:
         system_name: the name of the cluster.
         make_ref: creates the ref to an actor of the cluster.
+        on_change: called with the names of the services that have changed.
 
     Attributes:
         version: the version of the services; 0 until the contact has sent all of them.
     """
 
-    def __init__(self, system_name: str, make_ref: Callable[[ActorAddress], ActorRef[Any]]) -> None:
-        super().__init__()
+    def __init__(
+        self,
+        system_name: str,
+        make_ref: Callable[[ActorAddress], ActorRef[Any]],
+        on_change: Callable[[Collection[str]], None],
+    ) -> None:
+        self._on_change = on_change
         self._system_name = system_name
         self._make_ref = make_ref
         self.version: int = 0
@@ -851,10 +805,14 @@ class ClientListings(ListingIterators):
         """All services, sorted."""
         return tuple(sorted(entry for entries in self._by_key.values() for entry in entries))
 
-    def find(self, key: ServiceKey[M]) -> Listing[M]:
-        """The actors that offer a service."""
-        check_key(key)
-        return listing_of(key, [self._make_ref(entry.address) for entry in self._by_key.get(key.name, ())])
+    def refs(self, name: str) -> Iterable[ActorRef[Any]]:
+        return [self._make_ref(entry.address) for entry in self._by_key.get(name, ())]
+
+    def check(self, ref: object, behavior: object, keys: object) -> NoReturn:
+        raise NotSupportedOnClientError(NO_SERVICES)
+
+    def register(self, name: str, ref: object) -> NoReturn:
+        raise NotSupportedOnClientError(NO_SERVICES)
 
     def on_frame(self, body: memoryview) -> None:
         """Handle a report of services.
@@ -894,7 +852,7 @@ class ClientListings(ListingIterators):
         self._by_key = {key: entries for key, entries in by_key.items() if entries}
         self._check_size(sum(map(len, self._by_key.values())))
         self.version = frame.version
-        self._put(changed)
+        self._on_change(sorted(changed))
 
     def _check_size(self, count: int) -> None:
         if count > MOST_SERVICES:

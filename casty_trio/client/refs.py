@@ -10,13 +10,15 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Any, ClassVar, Final, NoReturn, TypeVar, cast
 
 import anyio
-from anyio.lowlevel import checkpoint_if_cancelled
 
-from casty_trio.client.actors import ClientActors, LocalActorRef
-from casty_trio.client.runtime import ClientAsk, ClientAsks, ClientRuntime, log
+from casty_trio.actors.ask import AskSlot, budget_of
+from casty_trio.actors.local_refs import AdapterRef
+from casty_trio.actors.refs import AskableRef, ReplySlot
+from casty_trio.client.asks import ClientAsk, ClientAsks
+from casty_trio.client.runtime import ClientRuntime, log
 from casty_trio.client.streams import Stream, StreamRouter
 from casty_trio.env import running_thread
 from casty_trio.errors import (
@@ -32,11 +34,12 @@ from casty_trio.errors import (
     OutcomeUnknownError,
     OverloadedError,
     ReplyNotSentError,
+    ShardCountError,
     SystemClosedError,
     UsageError,
 )
 from casty_trio.logs import ThrottledLogger
-from casty_trio.model.address import ActorAddress, quote_name
+from casty_trio.model.address import ActorAddress, check_name, quote_name
 from casty_trio.model.entity import ShardEnvelope, check_entity_message
 from casty_trio.model.events import Connected
 from casty_trio.model.ref import ActorRef
@@ -48,6 +51,7 @@ from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.sharding.send_windows import SendWindows
 from casty_trio.transport import messages
 from casty_trio.transport.frames import FrameKind
+from casty_trio.validation import MOST_SHARDS, check_count
 
 M = TypeVar("M", contravariant=True)
 
@@ -61,13 +65,28 @@ PAUSE: Final = 0.2
 class ClientRefs:
     """Encodes and decodes refs in messages, and has the parts of the client that refs use to send."""
 
-    def __init__(self, runtime: ClientRuntime, actors: ClientActors, router: StreamRouter) -> None:
+    def __init__(self, runtime: ClientRuntime, router: StreamRouter) -> None:
         self.runtime: ClientRuntime = runtime
         self.codec: Codec = runtime.codec
         self.router: StreamRouter = router
         self.asks: ClientAsks = runtime.asks
-        self.actors: ClientActors = actors
         self.send_windows: SendWindows = SendWindows()
+
+    def entity_ref(self, shard_type: str, entity_id: str | None, num_shards: int | None = None) -> ActorRef[Any]:
+        """See `ClusterClient.entity_ref`."""
+        self.runtime.check_open()
+        check_name(shard_type, "sharded type")
+        if num_shards is not None:
+            check_count("num_shards", num_shards, 1, MOST_SHARDS)
+        known = self.runtime.num_shards
+        actual = known.get(shard_type, num_shards) or self.router.num_shards_of(shard_type)
+        if num_shards not in (None, actual):
+            raise ShardCountError(f"{shard_type!r} has {actual} shards, not {num_shards}: they have to agree everywhere")
+        known[shard_type] = actual
+        if entity_id is None:
+            return ClientRegionRef[Any](self, shard_type)
+        check_entity_message(shard_type, entity_id)
+        return ClientEntityRef[Any](self, shard_type, entity_id)
 
     def encode(self, message: Any) -> tuple[str, bytes]:
         """The wire name and the bytes of a message.
@@ -83,12 +102,16 @@ class ClientRefs:
         Raises:
             EncodeError: the ref belongs to another client or system.
         """
-        if getattr(ref, "asks", None) is self.asks:  # faster than isinstance
-            ask: Any = ref
+        ask = getattr(ref, "carrier", None)
+        if type(ask) is ClientAsk and ask.asks is self.asks:
             return ref_codec.pack_reply(ask.number)
         if isinstance(ref, ClientEntityRef):
             return ref_codec.pack_entity(ref.shard_type, ref.entity_id)
-        if isinstance(ref, ClientRef) or (isinstance(ref, LocalActorRef) and ref.runtime is self.runtime):
+        if isinstance(ref, ClientRef) or self.runtime.is_local(ref):
+            if isinstance(ref, AskSlot):  # a local actor passes its ask on
+                return ref_codec.pack_reply(ref.number)
+            if isinstance(ref, AdapterRef):
+                ref.keep_reachable()
             return ref_codec.pack_address(ref.address)
         raise EncodeError(
             f"{ref!r} cannot be sent from this client: only its own refs, and those it was sent. Use client.ask, or pass "
@@ -104,21 +127,27 @@ class ClientRefs:
         if code == ref_codec.ADDRESS:
             address = ref_codec.unpack_address(payload)
             is_local = address.uid == self.runtime.identity.uid
-            cell = self.actors.find(address.path, address.incarnation) if is_local else None
-            return cell.ref if cell is not None else ClientRef(self, address)
+            local = self.runtime.find_actor(address.path, address.incarnation) if is_local else None
+            return local or ClientRef(self, address)
         if code == ref_codec.ENTITY:
             return ClientEntityRef[Any](self, *ref_codec.unpack_entity(payload))
         if code == ref_codec.REPLY:
             number = ref_codec.unpack_reply(payload)
-            ask = self.asks.open.get(number)
-            return ask if ask is not None else ClientRef(self, self.runtime.address_of(f"/$asks/{number}", number))
+            ask = self.asks.find(number)
+            return (
+                ask.slot if ask is not None else ClientRef(self, self.runtime.actors.address_of(f"/$asks/{number}", number))
+            )
         raise DecodeError(f"extension type {code} is no ref")
 
 
-class ClusterRef(ActorRef[M]):
+class ClusterRef(AskableRef[M]):
     """The base of all refs to actors of the cluster. Subclasses encode a message and choose its stream."""
 
     __slots__ = ("refs", "runtime")
+    unsupported: ClassVar[str] = (
+        "belongs to the cluster, whose actors a client can neither stop nor watch: send it a message, ask it with "
+        "watch=True, or subscribe to the listings of its service"
+    )
 
     def __init__(self, refs: ClientRefs) -> None:
         self.refs: ClientRefs = refs
@@ -149,19 +178,21 @@ class ClusterRef(ActorRef[M]):
             LinkClosedError: the client leaves its block.
             EncodeError: the message cannot be encoded.
         """
-        timeout = max(0.0, ask.deadline - self.runtime.clock()) if ask.repeated else ask.timeout
-        kind, body = self.frame(message, ask.number, timeout if timeout < inf else None)
-        if ask.watched:
+        kind, body = self.frame(message, ask.number, budget_of(ask.slot, self.runtime.actors.clock()))
+        if ask.slot.watched:
             body = messages.with_fields(kind, body, watch=True)
         if ask.repeated:
             body = messages.with_fields(kind, body, repeated=True)
         ask.stream = stream = self.route(message, ask)  # before `write`, which may drop the message
         stream.write(kind, body)
 
-    def _tell_now(self, message: M) -> None:
+    def deliver(self, message: M, slot: ReplySlot | None) -> None:
         runtime = self.runtime
-        if running_thread() != runtime.thread:  # as in `check_thread`, without the call and the check of the event loop
-            raise runtime.wrong_thread_error()
+        if running_thread() != runtime.actors.thread:
+            runtime.actors.check_thread()
+        if slot is not None:
+            runtime.asks.send(self, message, slot)
+            return
         try:
             kind, body = self.frame(message, 0, None)
             self.route(message, None).write(kind, body)
@@ -260,7 +291,7 @@ class ClientEntityRef(ClusterRef[M]):
             return 1  # the buffer limits the messages, and a query could push one of them out
         if stream.link is not None:
             await stream.link.wait_for_room(FrameKind.ENTITY, b"")  # an ask does not wait for its turn
-        credit: int = await self.refs.asks.ask(self, lambda _: query, inf, watch=False)
+        credit: int = await self.runtime.actors.ask(self, lambda _: query, inf, watch=False)
         return credit
 
 
@@ -350,7 +381,6 @@ class ClientData(DataAccess):
 
     def __init__(self, refs: ClientRefs) -> None:
         self._runtime: ClientRuntime = refs.runtime
-        self._asks = refs.asks
         self._ref = DataRef(refs)
 
         def write_ref(ref: ActorRef[Any]) -> tuple[int, bytes] | None:
@@ -378,15 +408,15 @@ class ClientData(DataAccess):
 
     async def read(self, name: ValueName, level: Level, timeout: float) -> Any:
         check_level(level, timeout)
-        deadline, copy = self._runtime.clock() + timeout, _ValueCopy(name, self._reader)
+        deadline, copy = self._runtime.actors.clock() + timeout, _ValueCopy(name, self._reader)
         while True:
-            remaining = max(0.0, deadline - self._runtime.clock())
+            remaining = max(0.0, deadline - self._runtime.actors.clock())
             request = messages.ReadValue(name.key, name.field, copy.position, level, _timeout_of_contact(remaining))
             try:
                 if copy.receive(await self._ask(request, remaining)):
                     return copy.view.value
             except (AskTimeoutError, OutcomeUnknownError) as error:  # the contact has gone, and another one can answer
-                if self._runtime.clock() + PAUSE >= deadline:
+                if self._runtime.actors.clock() + PAUSE >= deadline:
                     raise NotEnoughNodesError(f"no node has answered about {name.key!r} within {timeout:g} s") from error
                 await anyio.sleep(PAUSE)
 
@@ -416,8 +446,7 @@ class ClientData(DataAccess):
                     return
 
     async def _ask(self, request: messages.ValueRequest, timeout: float) -> Any:
-        await checkpoint_if_cancelled()  # `ask` does not check this on asyncio
-        return await self._asks.ask(self._ref, lambda _: request, timeout, watch=False)
+        return await self._runtime.ask(self._ref, lambda _: request, timeout, watch=False)
 
 
 class _ValueCopy:

@@ -28,9 +28,9 @@ import anyio
 import msgspec
 from anyio.lowlevel import checkpoint
 
-from casty_trio.client.actors import ClientActors
+from casty_trio.client.asks import ClientAsk
 from casty_trio.client.contact_points import SERVING, Contact, ContactFinder
-from casty_trio.client.runtime import NODE_ASK, ClientAsk, ClientRuntime
+from casty_trio.client.runtime import ClientRuntime
 from casty_trio.errors import (
     HandshakeError,
     LinkClosedError,
@@ -80,8 +80,8 @@ def buffered_message(kind: int, body: bytes) -> BufferedMessage:
 
 
 def ends_node_ask(kind: int, body: bytes) -> bool:
-    """Whether a frame is the failure of a `NodeAsk`, which has a meaning on its own connection only."""
-    return kind == FrameKind.ACTOR and messages.unpack_actor(body).path == NODE_ASK
+    """Whether a frame is the failure of an ask of a node, which has a meaning on its own connection only."""
+    return kind == FrameKind.ACTOR and messages.unpack_actor(body).path == messages.NODE_ASK
 
 
 class Stream(ABC):
@@ -172,7 +172,7 @@ class Stream(ABC):
         try:
             self.write(message.kind, self._update_num_shards(message.kind, message.body))
         except (LinkClosedError, LinkFullError, MessageTooLargeError) as error:
-            self._asks.drop_message(ask, error)
+            self._runtime.drop_unsent(ask, error)
 
     def _update_num_shards(self, kind: int, body: bytes) -> bytes:
         """A message that has waited, corrected if the cluster has started again with another number of shards."""
@@ -272,7 +272,7 @@ class ContactStream(Stream):
             self._drop(message, SystemClosedError(self._end_reason))
 
     def _drop(self, message: BufferedMessage, error: Exception) -> None:
-        self._asks.drop_message(self._asks.open.get(message.ask), error)
+        self._runtime.drop_unsent(self._asks.open.get(message.ask), error)
 
     async def send(self, kind: int, body: bytes) -> None:
         if self._active_link is None:
@@ -318,7 +318,7 @@ class ContactStream(Stream):
                     break
                 contact, link = await self._finder.connect(reconnect_timeout, is_first=False)
         except ReconnectTimeoutError as error:  # also log it: the block may run in a thread that nobody waits for
-            self._end_reason = self._runtime.closed_reason = f"{error}: make a new client"
+            self._end_reason = self._runtime.failure = f"{error}: make a new client"
             log.error("the client ends: %s", self._end_reason)
             raise
         finally:  # also when cancelled or failed
@@ -530,11 +530,10 @@ class StreamRouter:
             their messages went through the contact. The time is minus infinity if the client has sent no messages before.
     """
 
-    def __init__(self, runtime: ClientRuntime, actors: ClientActors, contact: ContactStream) -> None:
+    def __init__(self, runtime: ClientRuntime, contact: ContactStream) -> None:
         self.contact: ContactStream = contact
         self.spread: dict[str, float] = {}
         self._runtime = runtime
-        self._actors = actors
         self._shard_homes: dict[str, tuple[Member | None, ...]] = {}
         self._contact_uid = 0
         self._members: dict[int, Member] = {}  # the members that can be dialled, by uid
@@ -611,7 +610,7 @@ class StreamRouter:
 
     def _pinned(self, key: tuple[str, int], member: Member | None, ask: ClientAsk | None) -> Stream:
         """The stream to a member, or that of earlier messages if a new message could overtake them."""
-        now, pin = self._runtime.clock(), self._pins.get(key)
+        now, pin = self._runtime.actors.clock(), self._pins.get(key)
         if pin is None:
             since = self.spread.get(key[0], -math.inf)
             stream = self.contact if since > -math.inf else self._to_member(member)  # the contact may hold earlier messages
@@ -630,10 +629,10 @@ class StreamRouter:
         stream = self._streams.get(member.uid)
         failures, dial_at = self._lost.get(member.uid, (0, -math.inf))
         if stream is None:
-            if self._closing or not self._runtime.is_open or self._runtime.clock() < dial_at:
+            if self._closing or not self._runtime.is_open or self._runtime.actors.clock() < dial_at:
                 return self.contact
             stream = NodeStream(self._runtime, self, member)
-            self._runtime.start_soon(stream.run, f"casty_trio client (stream to {member.node_id})")
+            self._runtime.start_soon(stream.run, f"stream to {member.node_id}")
             self._streams[member.uid] = stream  # not before `start_soon`, which raises if no event loop runs
         if failures and stream.link is None:
             return self.contact  # the last dial has failed, so messages do not wait for this one
@@ -650,7 +649,7 @@ class StreamRouter:
 
     def _reopen(self) -> None:
         """Replace lost connections if the client has actors: a node reaches them only over its own connection."""
-        for uid in list(self._lost) if len(self._actors) else ():
+        for uid in list(self._lost) if self._runtime.actors.statistics().actors else ():
             if uid in self._members and self._members[uid].status in SERVING:
                 self._to_member(self._members[uid])
 

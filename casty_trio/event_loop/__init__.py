@@ -17,14 +17,12 @@ import anyio
 import trio
 from trio.lowlevel import in_trio_run, in_trio_task
 
-from casty_trio.event_loop.asyncio_loop import AsyncioLoop, AsyncioNursery, task_context
-from casty_trio.event_loop.block import BlockTaskGroup
+from casty_trio.event_loop.asyncio_loop import AsyncioLoop, AsyncioNursery
 from casty_trio.event_loop.host_task import HostTask
 from casty_trio.event_loop.interface import EventLoop, NativeTask, Nursery, Parking, WrappedCoroutine
 from casty_trio.event_loop.trio_loop import TrioLoop
 
 __all__ = [
-    "BlockTaskGroup",
     "EventLoop",
     "NativeTask",
     "Nursery",
@@ -38,7 +36,6 @@ __all__ = [
     "hosted",
     "open_nursery",
     "running_loop",
-    "task_context",
 ]
 
 F = TypeVar("F", bound=Callable[..., Any])

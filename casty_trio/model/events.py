@@ -536,7 +536,9 @@ class Disconnected(ClientEvent, frozen=True):
 
 
 class MessageDropped(ClientEvent, frozen=True):
-    """The client has dropped a message that it could not send, or a reply for which no caller waited.
+    """The client has dropped a message that it could not send or deliver, or a reply for which no caller waited.
+
+    If the message was for an actor of the client, a `DeadLetter` with the message comes first.
 
     Attributes:
         reason: why, as text.
@@ -593,20 +595,18 @@ class EventStream(ABC):
         """
 
 
-def check_event_types(value: type[Event] | EventTypes, base: type[Event] = Event) -> EventTypes:
+def check_event_types(value: type[Event] | EventTypes, bases: EventTypes = (Event,)) -> EventTypes:
     """Check the event classes that a program subscribes to, and return them.
 
     Parameters:
         value: a class, or a tuple or union of classes.
-        base: base class of all events of the stream.
+        bases: base classes of all events of the stream.
 
     Raises:
         SettingsError: the stream never publishes events of one of these classes.
     """
     classes = value if isinstance(value, tuple) else get_args(value) or (value,)
-    if not classes or not all(
-        isinstance(each, type) and issubclass(each, Event) and (issubclass(each, base) or issubclass(base, each))
-        for each in classes
-    ):
-        refuse("event_type", value, f"{base.__name__}, a subclass of it, or a tuple of such classes")
+    if not classes or not all(isinstance(each, type) and (each is Event or issubclass(each, bases)) for each in classes):
+        names = " or ".join(base.__name__ for base in bases)
+        refuse("event_type", value, f"{names}, a subclass of it, or a tuple of such classes")
     return classes

@@ -198,7 +198,7 @@ class TopicService(PubSub):
             return
         self.registry.state.check_room(entry)
         if isinstance(subscriber, AdapterRef):
-            self.cluster.node.peers.keep_adapter(subscriber)
+            subscriber.keep_reachable()
         else:
             self.cluster.node.codec.register_sendable(behavior_message_types(subscriber.cell.behavior.initial))
         if self._local.add(entry.lookup_key, entry, subscriber, subscriber):

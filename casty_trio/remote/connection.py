@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol, TypeAlias
 import anyio
 from anyio.lowlevel import checkpoint
 
-from casty_trio.actors.ask import fail_unsent
+from casty_trio.actors.ask import budget_of, fail_unsent
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk, WatchableRef, Watcher
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.errors import (
@@ -259,7 +259,8 @@ class ClientActorRef(WatchableRef[Any]):
         try:
             connection = self._connection()
             ask = connection.add_ask_to_client(slot) if slot is not None else 0
-            connection.link.write(FrameKind.ACTOR, self._body(connection, message, ask))
+            budget = budget_of(slot, connection.runtime.clock()) if slot is not None else None
+            connection.link.write(FrameKind.ACTOR, self._body(connection, message, ask, budget))
         except (LinkClosedError, LinkFullError, PeerLimitError) as error:
             self._clients.runtime.dead_letter(message, self, str(error))
             if slot is not None:
@@ -287,9 +288,9 @@ class ClientActorRef(WatchableRef[Any]):
         peer = connection.link.peer
         return ActorAddress(peer.system, self.client_path, peer.host, peer.port, peer.uid, self._incarnation)
 
-    def _body(self, connection: PeerConnection, message: Any, ask: int = 0) -> bytes:
+    def _body(self, connection: PeerConnection, message: Any, ask: int = 0, budget: float | None = None) -> bytes:
         name, body = connection.codec.encode(message, connection.write_ref)
-        return messages.pack_actor(ask, None, (self.client_path, self._incarnation), name, body)
+        return messages.pack_actor(ask, budget, (self.client_path, self._incarnation), name, body)
 
 
 class ConnectedClient(RemoteWatches):

@@ -20,7 +20,6 @@ repetitions.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -31,9 +30,9 @@ from weakref import WeakValueDictionary
 import anyio
 from anyio.lowlevel import cancel_shielded_checkpoint, checkpoint, checkpoint_if_cancelled
 
-from casty_trio.actors.ask import AskSlot, fail_unsent
-from casty_trio.actors.local_refs import AdapterRef, LocalRef, own_adapter
-from casty_trio.actors.refs import ADAPTER, ReplySlot, WatchableRef, Watcher, instance_of, repeat_or_fail
+from casty_trio.actors.ask import AskSlot, budget_of, fail_unsent
+from casty_trio.actors.local_refs import AdapterRef, LocalRef, find_adapter
+from casty_trio.actors.refs import ReplySlot, WatchableRef, Watcher, instance_of, repeat_or_fail
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.env import running_thread
@@ -86,18 +85,9 @@ MAX_QUARANTINED: Final = 10_000
 
 MAX_CACHED_ACTORS: Final = 10_000
 
-MAX_ADAPTERS: Final = 1_000
-"""How many adapters of one actor other nodes can reach. The oldest are forgotten first."""
-
 LAST_PORT: Final = 65_535
 
 UNREACHABLE: Final = "nobody at that address can be reached from here"
-
-
-def budget_of(slot: ReplySlot, now: float) -> float | None:
-    """The remaining seconds of an ask, as frames contain them; None means no limit."""
-    left = slot.deadline - now
-    return None if left == math.inf else left if left > 0 else 0.0
 
 
 class RemoteRef(WatchableRef[Any]):
@@ -769,7 +759,7 @@ class Peers:
         if written is not None:
             return written
         if isinstance(ref, AdapterRef):
-            self.keep_adapter(ref)
+            ref.keep_reachable()
         return refs.pack_address(ref.address)
 
     def dead_letter(self, peer: Peer, held: BufferedMessage, reason: str) -> None:
@@ -853,26 +843,11 @@ class Peers:
         if found is None or found.cell.ended:
             ref = self.runtime.lookup(path)
             if not isinstance(ref, LocalRef):
-                return self._find_adapter(path, incarnation) if path.endswith(ADAPTER) else None
+                return find_adapter(self.runtime, path, incarnation)
             if len(self._actors) >= MAX_CACHED_ACTORS:
                 self._actors.clear()
             self._actors[path] = found = ref
         return found if incarnation in (0, found.incarnation) else None
-
-    def _find_adapter(self, path: str, number: int) -> AdapterRef[Any] | None:
-        """A message adapter, by its address. Number 0 stands for the `own_adapter` of the present actor."""
-        actor = self.runtime.lookup(path.removesuffix(ADAPTER))
-        if not isinstance(actor, LocalRef):
-            return None
-        return own_adapter(actor) if number in (0, actor.incarnation) else actor.cell.extras.watches.adapters.get(number)
-
-    def keep_adapter(self, ref: AdapterRef[Any]) -> None:
-        """Let other nodes reach a message adapter until its actor ends. An `own_adapter` is created again when needed."""
-        number, adapters = ref.address.incarnation, ref.cell.extras.watches.adapters
-        if number not in adapters and number != ref.cell.ref.incarnation:
-            adapters[number] = ref
-            if len(adapters) > MAX_ADAPTERS:
-                del adapters[next(iter(adapters))]
 
 
 def on_reply(connection: PeerConnection, body: memoryview) -> None:

@@ -392,6 +392,10 @@ class StateFrame(msgspec.Struct, array_like=True, frozen=True):
 
 FAILED: Final = "$failed"
 """The type name in an ACTOR frame that ends an ask with an error. The body of its message is a NACK."""
+
+NODE_ASK: Final = "/"
+"""The path in an ACTOR frame that ends an ask of a node with an error. The body contains the number of the ask."""
+
 WATCH_PATH: Final = "/$watch"
 """A node watches an actor of a client by an ACTOR frame to this prefix and the path of the actor."""
 

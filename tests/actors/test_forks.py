@@ -181,7 +181,7 @@ def test_client_that_two_forked_processes_enter_has_another_uid_in_each(loop_nam
 
     async def enter() -> int:
         runtime.enter()
-        return runtime.address_of("/actor", 1).uid
+        return runtime.identity.uid
 
     one, other = results_of_two_forks(partial(anyio.run, enter, backend=loop_name))
     assert one != other

@@ -36,9 +36,7 @@ from casty_trio import (
 from casty_trio.client.refs import ClientRef
 from casty_trio.errors import (
     NameInUseError,
-    NotSupportedOnClientError,
     RequestRefusedError,
-    SelfAskError,
     SettingsError,
     SystemClosedError,
 )
@@ -51,7 +49,7 @@ from tests.actors.supervised_actors import collect_events
 from tests.cancelled_nursery import fail_when_cancelled
 from tests.internals import node_of, runtime_of
 from tests.remote.nodes import watcher
-from tests.sim.shop import NAME, PORT, Ctx, make_client, make_node, small_link
+from tests.sim.shop import NAME, PORT, Ctx, make_client, make_node, running_tasks, small_link
 
 
 @dataclass(frozen=True)
@@ -542,7 +540,7 @@ def test_watched_local_actor_forgets_closed_connections() -> None:
             sim.network.cut("client-1", "node-1")
         await trio.sleep(1)
         assert client.statistics().connections == 4
-        assert len(local.cell.watches) == 1
+        assert len(client._parts.incoming.watches[local]) == 1
 
     with_newspapers(program)
 
@@ -823,12 +821,13 @@ def test_stopped_actor_leaves_no_timer_or_background_task() -> None:
         return Behaviors.stopped()
 
     async def program(client: ClusterClient) -> None:
-        ref: Any = client.spawn(Behaviors.with_lifecycle(Behaviors.receive(receive), post_stop=start_more_work))
+        tasks = running_tasks()
+        ref = client.spawn(Behaviors.with_lifecycle(Behaviors.receive(receive), post_stop=start_more_work))
         ref.tell("go")
         await trio.sleep(5)
         assert client.statistics().actors == client.statistics().dropped == 0
-        assert not ref.cell.background
-        assert client._parts.runtime._deadlines.open == 0
+        assert running_tasks() == tasks
+        assert len(client._parts.runtime.actors.deadlines) == 0
 
     with_client(program)
 
@@ -900,63 +899,15 @@ def test_restarted_actor_gets_no_failure_of_a_cancelled_background_task() -> Non
     with_client(program)
 
 
-def test_local_actor_refuses_features_that_need_a_node() -> None:
-    """The error is raised by the call or by `spawn`, never later."""
-    refused = list[str]()
-
-    def set_up(ctx: Ctx) -> Behavior[str]:
-        attempts: list[Callable[[], object]] = [
-            lambda: ctx.system,
-            lambda: ctx.stash,
-            lambda: ctx.deadline,
-            lambda: ctx.spawn(Behaviors.ignore()),
-            lambda: ctx.watch(ctx.self),
-            lambda: ctx.unwatch(ctx.self),
-            lambda: ctx.adapter(str),
-            lambda: ctx.start_soon(trio.sleep, 1),
-        ]
-        for attempt in attempts:
-            with pytest.raises(NotSupportedOnClientError, match=r"needs a node: an actor of a client has ctx\.self"):
-                attempt()
-            refused.append("!")
-        for other in (ctx.self, papers):
-            with pytest.raises(UsageError, match=r"is no child of /x\. To stop itself,"):
-                ctx.stop(other)
-        return Behaviors.receive(ask_itself)
-
-    async def ask_itself(ctx: Ctx, message: str) -> Behavior[str]:
-        with pytest.raises(SelfAskError):
-            await ctx.ask(ctx.self, lambda r: "")
-        refused.append(str(await ctx.ask(papers, to(Followers), watch=True)))
-        return Behaviors.stopped()
-
-    papers: Any = None
-
+def test_spawn_checks_the_name() -> None:
     async def program(client: ClusterClient) -> None:
-        nonlocal papers
-        papers = papers_of(client)
-        ref = client.spawn(Behaviors.setup(set_up), "x")
-        ref.tell("go")
+        client.spawn(Behaviors.ignore(), "x")
         with pytest.raises(NameInUseError):
             client.spawn(Behaviors.ignore(), "x")
         with pytest.raises(SettingsError):
             client.spawn(Behaviors.ignore(), "a/b")
-        with pytest.raises(UsageError, match="made up"):
+        with pytest.raises(UsageError, match="given by the system"):
             client.spawn(Behaviors.ignore(), "$1")
-        observer = client.spawn(Behaviors.ignore())
-        unsupported: list[Any] = [
-            Behaviors.sharded(newspaper),
-            Behaviors.broadcasted(Behaviors.ignore()),
-            Behaviors.spy(Behaviors.ignore(), observer),
-        ]
-        for behavior in unsupported:
-            with pytest.raises(NotSupportedOnClientError):
-                client.spawn(behavior)
-        with pytest.raises(UsageError, match="no actor of this client"):
-            await client.stop(papers)
-        await trio.sleep(1)
-        assert refused == ["!"] * 8 + ["()"]
-        assert client.statistics().actors == 1
 
     with_client(program)
 

@@ -465,7 +465,7 @@ def test_client_refuses_subscriptions_to_events_of_nodes(event_type: Any) -> Non
     """They would never arrive. The base class `Event` is allowed."""
 
     async def program(sim: Simulation, hosts: list[Host], client: ClusterClient) -> None:
-        with pytest.raises(SettingsError, match="event_type must be ClientEvent, a subclass of it, or a tuple"):
+        with pytest.raises(SettingsError, match=r"event_type must be ClientEvent or .*, a subclass of it, or a tuple"):
             async with client.events(event_type):
                 pytest.fail("the subscription was accepted")
         async with client.events(Event) as events:

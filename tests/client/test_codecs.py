@@ -16,7 +16,6 @@ from casty_trio import (
     ClusteredActorSystem,
     ShardEnvelope,
 )
-from casty_trio.client.runtime import ClientAsk
 from casty_trio.errors import EncodeError, MessageTooLargeError, ReplyDecodeError, UnsupportedTypeError
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import Ctx, Fill, GetAll, Host, carts_of, entity_request, make_client, make_node, open_shop, small_link
@@ -167,12 +166,7 @@ def test_reply_ref_of_another_client_cannot_be_sent() -> None:
                 with pytest.raises(EncodeError, match="cannot be sent from this client"):
                     await other.ask(carts_of(other), lambda reply_to: ShardEnvelope("a", GetAll(node.dead_letters)))
                 with pytest.raises(EncodeError, match="cannot be sent from this client"):
-                    await one.ask(carts_of(one), lambda reply_to: ShardEnvelope("a", GetAll(reply_ref_of(other))))
+                    await other.ask(carts_of(other), lambda r: carts_of(one).tell(ShardEnvelope("a", GetAll(r))))  # type: ignore[arg-type, return-value]
                 assert (one.statistics().asks, other.statistics().asks) == (0, 0)
 
     simulate(scenario, 1)
-
-
-def reply_ref_of(client: ClusterClient) -> ActorRef[Any]:
-    """Create a reply ref of this client, as an ask does."""
-    return ClientAsk(client._parts.runtime.asks, 1, carts_of(client), 1.0, False)

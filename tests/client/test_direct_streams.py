@@ -351,9 +351,9 @@ def test_watch_of_a_local_actor_outlives_one_of_two_connections() -> None:
         await trio.sleep(10)
         connections_of_clients(node)[0].link.abandon("broken")
         await trio.sleep(1)
-        local = client._parts.actors.find("/reader", 0)
+        local = client._parts.runtime.find_actor("/reader", 0)
         assert local is not None
-        await client.stop(local.ref)
+        await client.stop(local)
         await trio.sleep(1)
         assert events == [Terminated(reader, None)]
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from casty_trio import ClusterClient, ClusteredActorSystem, ConnectError, OutcomeUnknownError, Settings, ShardEnvelope
 from casty_trio.errors import ReconnectTimeoutError, SystemClosedError
@@ -125,7 +126,8 @@ def test_ask_during_the_exit_raises_system_closed_error() -> None:
 
             async def ask_late(client: ClusterClient, carts: Carts) -> None:
                 await leaving.wait()
-                with pytest.raises(SystemClosedError):
+                await trio.testing.wait_all_tasks_blocked()  # the actors have stopped, and the connection closes
+                with pytest.raises(SystemClosedError, match="cannot be asked now"):
                     await client.ask(carts, entity_request("a", GetAll))
 
             async with make_client(sim) as client:

@@ -53,7 +53,7 @@ EXPECTED = [
     "AskTimeoutError no reply from /cart/-mute within 0.05 s",
     "SettingsError timeout must be seconds, 0 or more, not -1.0",
     "UnknownActorError node-1 has no sharded type 'basket', and has found no member that hosts it",
-    "MessageTooLargeError a message of 5000061 bytes exceeds the limit of 4194304 bytes: "
+    "MessageTooLargeError a message of 5000065 bytes exceeds the limit of 4194304 bytes: "
     "raise LinkSettings.max_message of both ends",
     "UsageError /cart takes ShardEnvelope(entity_id, message), not Put",
     "crowd [9, 8, 7, 6, 5, 4, 3, 2, 1, 0]",
@@ -474,4 +474,5 @@ async def test_actor_cannot_wait_for_its_own_stop(node: NodeInThread, anyio_back
             while not errors:
                 await anyio.lowlevel.checkpoint()
         await client.stop(ref)
-    assert errors == ["/lonely would wait for itself: an actor stops itself by returning Behaviors.stopped()"]
+    [text] = errors
+    assert text.startswith("/lonely would wait for /lonely, which cannot end before: return Behaviors.stopped()")

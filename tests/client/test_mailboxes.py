@@ -76,10 +76,8 @@ def test_full_mailbox_applies_its_overflow_strategy(overflow: Overflow, expected
                     assert str(error) == "the mailbox of /reader is full (3 messages wait)"  # noqa: PT017
             reports = [await anext(drops) for _ in range(7)]
         assert rejected == (7 if overflow == "reject" else 0)
-        assert all(
-            "the mailbox of /reader is full" in event.reason for event in reports if isinstance(event, MessageDropped)
-        )
-        assert (client.statistics().overflowed, client.statistics().dropped) == (7, 7)
+        assert all("/reader: the mailbox is full" in event.reason for event in reports if isinstance(event, MessageDropped))
+        assert client.statistics().dropped == 7
         go_on.set()
         await trio.sleep(1)
         assert received == ["first", *expected]
@@ -131,7 +129,7 @@ def test_senders_wait_for_room_in_order() -> None:
             with trio.move_on_after(0.1) as scope:
                 await ref.send("given up")
             assert scope.cancelled_caught
-            assert client.statistics().overflowed == 1
+            assert client.statistics().dropped == 1
             go_on.set()
         await trio.sleep(1)
         assert received == ["first", 0, 1, 2, 3, 4, 5]
@@ -142,14 +140,14 @@ def test_senders_wait_for_room_in_order() -> None:
                 await trio.sleep(0.01)
             before = client.statistics().dropped
             nursery.start_soon(client.stop, blocked)
-        assert client.statistics().dropped - before == 3
+        assert client.statistics().dropped - before == 4  # with the one whose handler was cancelled
 
     with_reader(program, mailbox=2)
 
 
 def test_client_logs_only_the_first_dropped_messages(caplog: pytest.LogCaptureFixture) -> None:
     """As nodes do with dead letters. Events report the later ones, too."""
-    caplog.set_level("INFO", "casty_trio.client")
+    caplog.set_level("INFO", "casty_trio")
 
     async def scenario(sim: Simulation) -> None:
         settings = Settings(actors=ActorSettings(logged_dead_letters=2))
@@ -161,13 +159,13 @@ def test_client_logs_only_the_first_dropped_messages(caplog: pytest.LogCaptureFi
                 await anext(drops)
 
     simulate(scenario, 1)
-    dropped = "a message was dropped: the mailbox of /reader is full: the oldest is dropped"
-    logged = [record.getMessage() for record in caplog.records if "was dropped" in record.getMessage()]
+    dropped = "dead letter for /reader (the mailbox is full: dropped as the oldest): int"
+    logged = [text.partition(": ")[2] for text in caplog.messages if "dead letter" in text]
     assert logged == [dropped, f"{dropped}; further ones are only counted and published for a minute"]
 
 
 def test_late_replies_do_not_use_up_the_log_lines_for_lost_messages(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level("INFO", "casty_trio.client")
+    caplog.set_level("INFO", "casty_trio")
 
     async def reply_twice(ctx: Ctx, reply_to: ActorRef[str]) -> None:
         reply_to.tell("one")
@@ -182,8 +180,8 @@ def test_late_replies_do_not_use_up_the_log_lines_for_lost_messages(caplog: pyte
             ref.tell("lost")
 
     simulate(scenario, 1)
-    [logged] = [record.getMessage() for record in caplog.records if "was dropped" in record.getMessage()]
-    assert logged.endswith(" has stopped; further ones are only counted and published for a minute")
+    [logged] = [text.partition(": ")[2] for text in caplog.messages if "dead letter" in text]
+    assert logged.endswith(" has stopped): str; further ones are only counted and published for a minute")
 
 
 def test_timers_and_piped_results_need_no_room_in_the_mailbox() -> None:
@@ -207,7 +205,7 @@ def test_timers_and_piped_results_need_no_room_in_the_mailbox() -> None:
             ref.tell("begin")
             await trio.sleep(5)
             assert received == ["begin", "tick", "piped", "one"]
-            assert client.statistics().overflowed == 0
+            assert client.statistics().dropped == 0
 
     simulate(scenario, 1)
 
@@ -223,7 +221,7 @@ def test_overflow_by_messages_of_the_cluster_is_counted() -> None:
             go_on.set()
             await trio.sleep(1)
             assert len(received) == 6
-            assert client.statistics().overflowed == 14
+            assert client.statistics().dropped == 14
             assert client.statistics().connections == 1
 
     async def flood(node: ClusteredActorSystem, client: ClusterClient, ref: ActorRef[Any]) -> None:
@@ -266,7 +264,7 @@ def test_other_tasks_run_after_each_batch(batch: int) -> None:
 
     simulate(scenario, 1)
     assert batch <= max(handled.values()) <= 2 * batch, "at most two batches, if one ends and the next begins within a turn"
-    assert 200 / batch / 2 <= len(handled) <= 200 / batch + 1
+    assert 200 / batch / 2 <= len(handled) <= 200 / batch + 4, "the first batches are smaller"
 
 
 def test_invalid_mailbox_settings_are_refused() -> None:

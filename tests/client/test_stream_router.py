@@ -22,15 +22,16 @@ class Router:
         runtime: Any = SimpleNamespace(
             asks=None,
             call_later=lambda delay, call: None,
-            clock=trio.current_time,
+            actors=SimpleNamespace(clock=trio.current_time),
             env=SimpleNamespace(rng=random.Random(0)),
             is_open=True,
             num_shards={},
             settings=Settings(),
             start_soon=lambda run, name: None,
         )
-        self.contact: Any = SimpleNamespace(link=None, flushed_at=-1e9, buffered=0)
-        self.router = StreamRouter(runtime, SimpleNamespace(), self.contact)  # type: ignore[arg-type]
+        contact: Any = SimpleNamespace(link=None, flushed_at=-1e9, buffered=0)
+        self.contact: Any = contact
+        self.router = StreamRouter(runtime, contact)
 
     def update(self, **homes: tuple[Member, ...]) -> None:
         """Report the homes of the shards of each type."""

@@ -128,7 +128,12 @@ def test_client_of_an_ended_trio_run_refuses_to_wait_in_another_event_loop(backe
     async def call(function: Callable[[], object]) -> None:
         function()
 
-    run_in_new_loop("trio", call, runtime.enter)
+    async def enter_and_leave() -> None:
+        runtime.enter()
+        async with runtime.open():
+            pass
+
+    run_in_new_loop("trio", enter_and_leave)
     with pytest.raises(UsageError, match="another event loop"):
         run_in_new_loop(backend, call, runtime.check_thread)
 

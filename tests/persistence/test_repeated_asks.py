@@ -28,7 +28,6 @@ from casty_trio import (
 )
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.refs import ReplySlot
-from casty_trio.client import runtime
 from casty_trio.errors import ReplyNotSentError
 from casty_trio.persistence import service
 from casty_trio.serialization.state_codec import encode
@@ -432,7 +431,7 @@ def test_ask_of_an_id_that_the_factory_refuses_fails_at_once() -> None:
 def shorten_times(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep answers for 40 seconds instead of 10 minutes, and repeat asks for 20 seconds instead of 8 minutes."""
     monkeypatch.setattr(service, "ANSWER_AGE", 40.0)
-    monkeypatch.setattr(runtime, "REPEAT_FOR", 20.0)
+    monkeypatch.setattr("casty_trio.client.asks.REPEAT_FOR", 20.0)
     monkeypatch.setattr(routing, "REPEAT_FOR", 20.0)
 
 

@@ -27,7 +27,6 @@ from casty_trio import (
 from casty_trio.errors import EncodeError, ProtocolError, SettingsError, SystemClosedError
 from casty_trio.events import DeadLetter
 from casty_trio.registry.registry import path_key
-from casty_trio.remote import peers
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from casty_trio.transport import messages
@@ -123,7 +122,7 @@ def test_subscribed_singleton_gets_messages_of_other_nodes_after_it_has_sent_man
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """P1: other nodes reach only the latest adapters, but the singleton itself subscribes with a kind of adapter, too."""
-    monkeypatch.setattr(peers, "MAX_ADAPTERS", 3)
+    monkeypatch.setattr("casty_trio.actors.local_refs.MAX_ADAPTERS", 3)
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, messages=[News, Question]) as nodes:

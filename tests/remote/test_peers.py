@@ -62,7 +62,7 @@ def test_ask_whose_message_could_not_be_queued_is_not_open(size: int, error: typ
 def test_stored_state_of_peers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """W6: the oldest quarantined processes and adapters are removed."""
     monkeypatch.setattr(peers, "MAX_QUARANTINED", 3)
-    monkeypatch.setattr(peers, "MAX_ADAPTERS", 3)
+    monkeypatch.setattr("casty_trio.actors.local_refs.MAX_ADAPTERS", 3)
 
     async def scenario(sim: Simulation) -> None:
         async with running_nodes(sim) as [one, other]:
