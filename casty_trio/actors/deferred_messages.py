@@ -33,8 +33,8 @@ from casty_trio.actors.mailbox import MessagesWaiting, PipedResult, StopAfterQue
 from casty_trio.actors.mailbox_channel import MailboxChannel
 from casty_trio.actors.open_work import OpenWork
 from casty_trio.actors.refs import AdaptedMessage, AskedMessage, ReplySlot
+from casty_trio.actors.timers import Timer
 from casty_trio.event_loop import current_time
-from casty_trio.model.deadlines import Timer
 
 ASK_RESERVE: Final = 2.5
 """Seconds before its timeout at which a closed actor handles an ask after all: half of the default timeout."""

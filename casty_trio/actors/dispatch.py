@@ -35,10 +35,10 @@ from casty_trio.actors.mailbox import (
 )
 from casty_trio.actors.mailbox_channel import ENDED_ASK, MailboxChannel
 from casty_trio.actors.refs import AdaptedMessage, AskedMessage, MailboxRef, ReplySlot
+from casty_trio.actors.timers import Timer
 from casty_trio.errors import ActorFailedError, ActorStoppedError, AskError, OutcomeUnknownError
 from casty_trio.model import events
 from casty_trio.model.behavior import STOPPED, Instruction
-from casty_trio.model.deadlines import Timer
 from casty_trio.model.failures import describe_error, unhandled_error
 from casty_trio.serialization.refs import EncodedMessage
 

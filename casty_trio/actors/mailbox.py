@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from casty_trio.model.deadlines import Timer
+from casty_trio.actors.timers import Timer
 from casty_trio.serialization.type_names import message
 
 if TYPE_CHECKING:

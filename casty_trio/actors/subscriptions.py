@@ -8,20 +8,21 @@ because they combine several changes. A cluster node adds the services of other 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import msgspec
 
-from casty_trio.actors.event_subscriptions import EventSubscriptions, ListingIterators
+from casty_trio.actors.buffered_iterators import BufferedEvents, BufferedListings
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.refs import AskableRef, ReplySlot, WatchableRef, owner_of, registered_actor, subscriber_of
-from casty_trio.errors import ActorStoppedError, CastyError, UsageError
+from casty_trio.errors import ActorStoppedError, CastyError, SystemClosedError, UsageError
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.context import Behavior
 from casty_trio.model.deadlines import ScheduledCall
-from casty_trio.model.events import Event, EventTypes, check_event_types
+from casty_trio.model.events import Event, EventStream, EventTypes, Lagged, check_event_types
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import (
     Deregister,
@@ -40,10 +41,13 @@ from casty_trio.validation import check_given
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import RuntimeView
 
+E = TypeVar("E", bound=Event)
 K = TypeVar("K")
 M = TypeVar("M")
 T = TypeVar("T")
 V = TypeVar("V")
+
+Listener = Callable[[Any], None]
 
 
 class ActorEntries(Generic[K, T, V]):
@@ -114,12 +118,29 @@ class ActorEntries(Generic[K, T, V]):
             del self._by_key[key]
 
 
-class SystemEventStream(EventSubscriptions):
-    """The subscriptions of actors and iterators to the events of a system."""
+class SystemEventStream(EventStream):
+    """The subscriptions of actors and iterators to classes of events.
+
+    Publishing never waits. An event is created only if its class has subscribers.
+
+    Attributes:
+        published: the base classes of all events that are published here.
+        is_publishing: whether a subscriber gets an event now.
+        initial_events: returns the events that a new subscriber to these classes gets first. They describe the current
+            state, for example the members of the cluster.
+    """
 
     def __init__(self, runtime: RuntimeView) -> None:
-        super().__init__(runtime)
+        self._runtime = runtime
         self._subscribers = ActorEntries[type[Event], ActorRef[Any], None](runtime, self._on_removed)
+        self._listeners: dict[type[Event], dict[object, Listener]] = {}
+        self._by_event_type: dict[object, tuple[Listener, ...]] = {}
+        self._iterators: dict[BufferedEvents, None] = {}
+        self._queue: deque[tuple[Event, tuple[Listener, ...]]] = deque()
+        self.published: EventTypes = (Event,)
+        self.is_publishing: bool = False
+        self._closed = False
+        self.initial_events: Callable[[EventTypes], Iterable[Event]] = lambda event_types: ()
 
     def subscribe(self, ref: ActorRef[Any], event_type: type[Event] | EventTypes) -> None:
         check_given("ref", ref, ActorRef)
@@ -136,6 +157,92 @@ class SystemEventStream(EventSubscriptions):
 
     def _on_removed(self, event_type: type[Event], subscriber: ActorRef[Any]) -> None:
         self._drop(subscriber, (event_type,))
+
+    @asynccontextmanager
+    async def events(
+        self, event_type: type[E] | tuple[type[E], ...], *, capacity: int = 1024
+    ) -> AsyncGenerator[AsyncIterator[E | Lagged]]:
+        """Iterate over the events of a class and its subclasses, from now on.
+
+        Parameters:
+            event_type: the class of events, or a tuple or union of classes.
+            capacity: the number of events that are buffered. Further ones are dropped, and a `Lagged` contains their number.
+        """
+        event_types = check_event_types(event_type, self.published)
+        iterator = BufferedEvents(capacity)
+        self._add(event_types, iterator, iterator.put)
+        self._iterators[iterator] = None
+        try:
+            yield iterator
+        finally:
+            self._iterators.pop(iterator, None)
+            self._drop(iterator)
+            iterator.close()
+
+    def add_listener(self, event_type: type[E], listener: Callable[[E], None]) -> None:
+        """Call a function with each event of a class, until the end of the stream."""
+        self._add((event_type,), listener, listener)
+
+    def publish(self, event_type: Callable[..., Event], *fields: object) -> None:
+        """Create an event and send it to the subscribers, if there are any."""
+        listeners = self._by_event_type.get(event_type)
+        if listeners is None:
+            listeners = self._look_up(event_type)
+        if listeners:
+            self._queue.append((event_type(*fields), listeners))
+            if not self.is_publishing:
+                self._deliver()
+
+    def close(self) -> None:
+        """End all subscriptions. Iterators first return their buffered events."""
+        self._closed = True
+        for iterator in list(self._iterators):
+            iterator.close()
+        self._listeners.clear()
+        self._by_event_type.clear()
+
+    def _deliver(self) -> None:
+        """Deliver the published events in order. Events that a subscriber publishes meanwhile are delivered afterwards."""
+        self.is_publishing = True
+        try:
+            while self._queue:
+                event, listeners = self._queue.popleft()
+                for listener in listeners:
+                    with suppress(CastyError):  # such as `MailboxFullError`: the event is already counted as lost
+                        listener(event)
+        finally:
+            self.is_publishing = False
+
+    def _check_open(self) -> None:
+        """Refuse a subscriber after the end, or from another thread, which could not be woken."""
+        if self._closed:
+            raise SystemClosedError("the system or client has stopped: there will be no more events")
+        if self._runtime.thread:  # an iteration may begin before the block
+            self._runtime.check_thread()
+
+    def _add(self, event_types: EventTypes, key: object, listener: Listener) -> None:
+        """Send a subscriber the initial events and all further ones."""
+        self._check_open()
+        for each in event_types:
+            self._listeners.setdefault(each, {})[key] = listener
+        self._by_event_type.clear()
+        for event in self.initial_events(event_types):
+            with suppress(CastyError):  # as in `_deliver`
+                listener(event)
+
+    def _drop(self, key: object, event_types: EventTypes = ()) -> None:
+        """End the subscriptions of a subscriber to these classes of events, or all its subscriptions."""
+        for cls in event_types or self._listeners:
+            if self._listeners.get(cls, {}).pop(key, None) is not None:
+                self._by_event_type.clear()
+
+    def _look_up(self, event_type: Any) -> tuple[Listener, ...]:
+        found: dict[object, Listener] = {}
+        for cls, listeners in self._listeners.items():
+            if issubclass(event_type, cls):
+                found.update(listeners)
+        self._by_event_type[event_type] = matching = tuple(found.values())
+        return matching
 
 
 # --- Services ----------------------------------------------------------------------------------------------------------
@@ -177,7 +284,7 @@ class RemoteListings:
         """Report changed services to the clients of this node."""
 
 
-class LocalReceptionist(ListingIterators):
+class LocalReceptionist:
     """The services of one system.
 
     Attributes:
@@ -187,8 +294,9 @@ class LocalReceptionist(ListingIterators):
     """
 
     def __init__(self, runtime: RuntimeView) -> None:
-        super().__init__()
         self._runtime = runtime
+        self._iterators: dict[BufferedListings[Any], ServiceKey[Any]] = {}
+        self._closed = False
         self.ref: ReceptionistRef = ReceptionistRef(self, runtime)
         self.remote: RemoteListings = RemoteListings()
         self._offered = ActorEntries[str, LocalRef[Any], None](runtime, self._on_removed)
@@ -293,6 +401,27 @@ class LocalReceptionist(ListingIterators):
 
     # --- Subscriptions ------------------------------------------------------------------------------------------------
 
+    @asynccontextmanager
+    async def iterate(self, key: ServiceKey[M], capacity: int) -> AsyncGenerator[AsyncIterator[Listing[M]]]:
+        """Iterate over the current listing and its changes while the block runs; ``capacity`` listings are buffered."""
+        check_key(key)
+        listings = BufferedListings[M](capacity)
+        if self._closed:
+            raise SystemClosedError("the system or client has stopped: there will be no more listings")
+        self._iterators[listings] = key
+        listings.put(self.find(key))
+        try:
+            yield listings
+        finally:
+            self._iterators.pop(listings, None)
+            listings.close()
+
+    def close(self) -> None:
+        """End all subscriptions. Iterators first return their buffered listings."""
+        self._closed = True
+        for listings in self._iterators:
+            listings.close()
+
     def changed(self, names: Collection[str]) -> None:
         """Compute the listings of these services again when they are needed, and report the change soon."""
         for name in names:
@@ -307,7 +436,9 @@ class LocalReceptionist(ListingIterators):
         for name in names:
             for subscription in list(self._subscriptions.under(name).values()):
                 subscription.tell(self.find(subscription.key))
-        self._put(names)
+        for listings, key in self._iterators.items():
+            if key.name in names:
+                listings.put(self.find(key))
         self.remote.report(names)
         self._next_report = next_report(started, self._runtime.clock())
 

@@ -1,47 +1,112 @@
-"""The timers of an actor, with the rules for durable actors."""
+"""The timers of an actor, with the rules for durable actors.
+
+A timer sends a message to its actor. It has a name that is unique in the actor, and ends when the actor ends or restarts.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TypeVar, cast
+from typing import Any, Protocol, TypeVar
 
-from casty_trio.actors.mailbox import MESSAGES_WAITING
+import msgspec
+
 from casty_trio.held_calls import HeldTimer, held_calls, held_timer, hold
-from casty_trio.model.deadlines import NamedTimers, TimedActor, Timer
+from casty_trio.model.context import Timers
 
 M = TypeVar("M")
 
 
-class ActorTimers(NamedTimers[M]):
-    """The timers of one actor; ``ctx.timers``.
+class TimedActor(Protocol):
+    """The members of an actor that its timers use."""
+
+    @property
+    def ended(self) -> bool: ...
+    @property
+    def ref(self) -> Any:
+        """Has a method ``put``, which adds an item to the mailbox."""
+
+    @property
+    def runtime(self) -> Any:
+        """Has the methods ``check_thread``, ``clock`` and ``watch_deadline``."""
+
+
+class Timer(msgspec.Struct, eq=False):
+    """A running timer. When it fires, it is itself the item in the mailbox."""
+
+    _cell: TimedActor
+    name: str
+    deadline: float
+    message: Any
+    interval: float | None
+    closed: bool = False
+    queued: bool = False
+
+    def close(self) -> None:
+        """Cancel the timer. The heap of deadlines may keep it for a while, so it drops its actor and message."""
+        if not self.closed:
+            self.closed = True
+            del self._cell, self.message
+
+    def expire(self) -> None:
+        """Put the message into the mailbox, and schedule the next one."""
+        if self.closed or self._cell.ended:
+            return  # the actor can have ended before the start of the timer, if a background task has kept the context
+        if not self.queued:
+            self.queued = True
+            self._cell.ref.put(self)
+        if self.interval is not None:
+            # Computed from the last deadline, so that the timer does not drift. Missed messages are not sent later.
+            late = self._cell.runtime.clock() - self.deadline
+            self.deadline += self.interval * (1 + late // self.interval)
+            self._cell.runtime.watch_deadline(self)
+
+
+class ActorTimers(Timers[M]):
+    """The timers of one actor, by name; ``ctx.timers``.
 
     Calls of a durable handler are held until it has returned. Its new timers begin to run after the commit; see `reserve`.
     """
 
-    __slots__ = ("_is_stored",)
+    __slots__ = ("_cell", "_is_stored", "_running")
 
     def __init__(self, cell: TimedActor, is_stored: Callable[[str], bool]) -> None:
-        super().__init__(cell)
+        self._cell = cell
         self._is_stored = is_stored  # a durable actor also has the stored timers of an earlier instance
+        self._running: dict[str, Timer] = {}
 
     def cancel(self, name: str) -> bool:
-        if held_calls() is None:
-            return super().cancel(name)
-        was_active = self.is_active(name)
-        hold(self.cancel, name, kind=HeldTimer)
-        return was_active
+        if held_calls() is not None:
+            was_active = self.is_active(name)
+            hold(self.cancel, name, kind=HeldTimer)
+            return was_active
+        timer = self._running.pop(name, None)
+        if timer is not None:
+            timer.close()
+        return timer is not None
 
     def is_active(self, name: str) -> bool:
         call = held_timer(name)
         if call is not None:
             return call.is_start
-        return super().is_active(name) or self._is_stored(name)
+        return name in self._running or self._is_stored(name)
 
-    def restore(self, name: str, delay: float) -> None:
-        """Wait for a timer whose message is in the store."""
+    def cancel_all(self) -> None:
+        """Cancel all timers of the actor."""
+        for timer in self._running.values():
+            timer.close()
+        self._running.clear()
+
+    def fired(self, timer: Timer) -> None:
+        """Called when the actor begins to handle the message of a timer."""
+        timer.queued = False
+        if timer.interval is None and self._running.get(timer.name) is timer:
+            del self._running[timer.name]
+
+    def restore(self, name: str, delay: float, reminder: M) -> None:
+        """Wait for a timer whose message is in the store, and then send the reminder to read it."""
         if name not in self._running:
-            self._start(name, delay, cast("M", MESSAGES_WAITING), None)
+            self._start(name, delay, reminder, None)
 
     def reserve(self, name: str, message: M, interval: float | None) -> Timer:
         """Add a timer that does not run before `start_reserved`."""
@@ -55,6 +120,9 @@ class ActorTimers(NamedTimers[M]):
             self._start(timer.name, delay, timer.message, timer.interval)
 
     def _start(self, name: str, delay: float, message: M, interval: float | None) -> None:
-        self._cell.runtime.check_thread()
+        runtime = self._cell.runtime
+        runtime.check_thread()
         if not hold(self._start, name, delay, message, interval, kind=HeldTimer):
-            super()._start(name, delay, message, interval)
+            self.cancel(name)
+            timer = self._running[name] = Timer(self._cell, name, runtime.clock() + delay, message, interval)
+            runtime.watch_deadline(timer)

@@ -24,7 +24,7 @@ import anyio
 import msgspec
 from anyio.lowlevel import checkpoint_if_cancelled
 
-from casty_trio.actors.event_subscriptions import BufferedEvents
+from casty_trio.actors.buffered_iterators import BufferedEvents
 from casty_trio.client.runtime import ClientRuntime, log
 from casty_trio.errors import (
     AskTimeoutError,

@@ -1,6 +1,6 @@
 """`ActorContext`, the interfaces that an actor reaches through it, and the limit of an actor's mailbox.
 
-Nodes, clients and the test kit implement them.
+`casty_trio.actors` and the test kit implement them.
 """
 
 from __future__ import annotations

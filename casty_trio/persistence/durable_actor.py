@@ -1058,7 +1058,7 @@ class ActorInbox:
             if stored.name and stored.position not in self._unhandled:
                 self.timers[stored.name] = None
             if stored.name and stored.delay:
-                self._cell.extras.timers.restore(stored.name, stored.delay)
+                self._cell.extras.timers.restore(stored.name, stored.delay, MESSAGES_WAITING)
             if stored.is_future:
                 continue
             due += 1

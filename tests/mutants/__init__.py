@@ -148,7 +148,7 @@ MUTANTS = [
         "L13-names",
         "timers of two actors replace each other if they have the same name",
         "actors/test_timers.py::test_timers_of_different_actors_can_have_the_same_name",
-        ("NamedTimers.__init__", "{}", 'cell.runtime.__dict__.setdefault("timers", {})'),
+        ("ActorTimers.__init__", "{}", 'cell.runtime.__dict__.setdefault("timers", {})'),
     ),
     _mutant(
         "L13-subscriptions",
