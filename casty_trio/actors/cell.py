@@ -40,7 +40,6 @@ from casty_trio.event_loop import allow_ctrl_c, current_time, delay_ctrl_c
 from casty_trio.failure_guards import as_failure, split_failure
 from casty_trio.model import events
 from casty_trio.model.behavior import NO_WRAPPERS, SAME, STOPPED, UNHANDLED, Blueprint, Instruction
-from casty_trio.model.behavior_runner import run_start_hooks
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import RuntimeView
@@ -397,7 +396,7 @@ class ActorCell(Generic[R]):
         if restart is not None:
             self.life.enter(STARTING)
             self.extras.watches.first_adapter = self.runtime.next_incarnation()
-        await run_start_hooks(self.behavior)
+        await self.behavior.run_start_hooks()
         await self.policy.wait_resumed()
         return STOPPED if self.policy.is_hosted and self.life.is_stopping else self.behavior.initial
 

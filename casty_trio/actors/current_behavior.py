@@ -1,18 +1,22 @@
-"""The behaviour of one actor: its present handler, its wrappers, and the effect of each result of a handler."""
+"""The behaviour of one actor: its present handler, its wrappers, and the effect of each result of a handler.
+
+Nothing here needs an event loop, so `ActorCell` and `BehaviorTestKit` both use it.
+"""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, cast
 
 from casty_trio.actors.refs import WatchableRef
 from casty_trio.errors import CastyError, DeathPactError, UsageError
-from casty_trio.event_loop import current_time
 from casty_trio.model.behavior import (
+    DELETED,
+    ERASED,
     NO_WRAPPERS,
     SAME,
     STOPPED,
@@ -20,23 +24,36 @@ from casty_trio.model.behavior import (
     Blueprint,
     Durable,
     Instruction,
+    Persisted,
     Receive,
     Setup,
     check_initial_behavior,
     collect_later_wrappers,
     collect_wrappers,
     is_wrapped,
+    restarted_blueprint,
 )
-from casty_trio.model.behavior_runner import not_a_behavior, run_new_hooks
 from casty_trio.model.events import SpyEvent, Terminated
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.actors.policy import ActorPolicy
     from casty_trio.model.context import ActorContext, Behavior
     from casty_trio.model.ref import ActorRef
+    from casty_trio.model.services import ServiceKey
 
 Handler: TypeAlias = Callable[[Any, Any], Any]
+Hook: TypeAlias = Callable[..., Awaitable[None] | None]
+Guard: TypeAlias = Callable[[], AbstractContextManager[object]]
+"""Creates a context manager that handles a failure in its block, such as `catch_failures`."""
+
+
+class BehaviorHost(Protocol):
+    """The members of `ActorRuntime` that a behaviour needs; see there. `BehaviorTestKit` has its own."""
+
+    clock: Callable[[], float]
+
+    def begin_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]: ...
+    def offer_services(self, ref: Any, behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None: ...
 
 
 class CurrentBehavior:
@@ -55,13 +72,14 @@ class CurrentBehavior:
         blueprint: the wrappers: strategies, hooks, services and observers.
         hooks_started: the number of wrappers whose `pre_start` has returned.
         handler: the function for the next message. None until a start or restart has produced the first one.
+        receive: the behaviour to which the handler belongs.
     """
 
-    __slots__ = ("_on_signal", "_policy", "_ref", "_runtime", "blueprint", "context", "handler", "hooks_started", "initial")
+    __slots__ = ("_policy", "_ref", "_runtime", "blueprint", "context", "handler", "hooks_started", "initial", "receive")
 
     def __init__(
         self,
-        runtime: RuntimeView,
+        runtime: BehaviorHost,
         ref: ActorRef[Any],
         policy: ActorPolicy,
         context: ActorContext[Any],
@@ -75,7 +93,7 @@ class CurrentBehavior:
         self.context: ActorContext[Any] = context
         self.hooks_started: int = 0
         self.handler: Any = None
-        self._on_signal: Handler | None = None
+        self.receive: Receive[Any] | None = None
         self._runtime = runtime
         self._ref = ref
         self._policy = policy
@@ -105,7 +123,7 @@ class CurrentBehavior:
 
     def _become(self, receive: Receive[Any]) -> None:
         self.handler = partial(self._observe_and_handle, receive.handler) if self.blueprint.observers else receive.handler
-        self._on_signal = receive.on_signal
+        self.receive = receive
 
     async def _become_after(self, check: Awaitable[None], receive: Receive[Any]) -> None:
         await check
@@ -118,18 +136,10 @@ class CurrentBehavior:
         if is_wrapped(result):
             return self._adopt_wrappers(cast("Behavior[Any]", result))
         if isinstance(result, Durable):
-            return self._policy.load(partial(self._load, cast("Any", result)))
+            return self._policy.load(partial(self._runtime.begin_durable, self._ref, cast("Any", result)))
         if inspect.isawaitable(result):
             return _result_of(result)
-        raise not_a_behavior(self._ref.path, result)
-
-    def _load(self, behavior: Durable[Any]) -> Awaitable[Behavior[Any]]:
-        if self._runtime.persistence is None:
-            raise UsageError(
-                f"{self._ref.path} is durable: give its system a store, such as store=SqliteStore('state.db'); "
-                "the actors of a client have none"
-            )
-        return self._runtime.persistence.begin(self._ref, behavior)
+        raise _not_a_behavior(self._ref.path, result)
 
     def _adopt_wrappers(self, behavior: Behavior[Any]) -> Behavior[Any] | Awaitable[Behavior[Any]]:
         """Add the wrappers of a behaviour to the blueprint. If the actor starts, the `pre_start` hooks among them run."""
@@ -137,15 +147,14 @@ class CurrentBehavior:
         behavior, self.blueprint = collect_later_wrappers(behavior, known, is_starting)
         services = self.blueprint.services
         if services and services != known.services:
-            self._runtime.services.remote.check(self._ref, behavior, services)
-            self._runtime.services.offer(self._ref, services)
+            self._runtime.offer_services(self._ref, behavior, services)
         if is_starting and len(known.hooks) < len(self.blueprint.hooks):
             return self._after_new_hooks(behavior, len(known.hooks))
         self.hooks_started = max(self.hooks_started, len(self.blueprint.hooks))
         return behavior
 
     async def _after_new_hooks(self, behavior: Behavior[Any], known: int) -> Behavior[Any]:
-        await run_new_hooks(self, known)
+        await self._run_new_hooks(known)
         return behavior
 
     def handle_signal(self, signal: Terminated) -> Any:
@@ -154,11 +163,12 @@ class CurrentBehavior:
         Raises:
             DeathPactError: the behaviour has no ``on_signal``.
         """
-        if self._on_signal is None:
+        on_signal = None if self.receive is None else self.receive.on_signal
+        if on_signal is None:
             raise DeathPactError(
                 f"{self._ref.path} watched {signal.ref.path}, which has ended, and has no on_signal for that"
             )
-        return self._observe_and_handle(self._on_signal, self.context, signal)
+        return self._observe_and_handle(on_signal, self.context, signal)
 
     def _observe_and_handle(self, handler: Handler, context: ActorContext[Any], message: object) -> Any:
         self.notify_observers(message)
@@ -168,16 +178,42 @@ class CurrentBehavior:
         """Send a message or signal of the actor to the observers of ``Behaviors.spy``."""
         if not self.blueprint.observers:
             return
-        event = SpyEvent(self._ref.path, message, current_time())
+        event = SpyEvent(self._ref.path, message, self._runtime.clock())
         for observer in self.blueprint.observers:
             has_ended = isinstance(observer, WatchableRef) and observer.has_ended
             if not has_ended and observer != self._ref:  # an actor that observes itself would never stop
                 with suppress(CastyError):  # such as `MailboxFullError`: the message is already a dead letter
                     observer.tell(event)
 
+    async def run_start_hooks(self) -> None:
+        """Run the hooks of a start or restart: `post_restart` of the wrappers that have started, else `pre_start`."""
+        self.blueprint = restarted_blueprint(self.blueprint)
+        await self._run_new_hooks(0)
+
+    async def _run_new_hooks(self, known: int) -> None:
+        """Run the start hooks of all wrappers but the first ``known``."""
+        for number, each in enumerate(self.blueprint.hooks[known:], known):
+            if number < self.hooks_started:
+                await _run_hook(each.post_restart, self.context)
+            else:
+                await _run_hook(each.pre_start, self.context)
+                self.hooks_started += 1
+
+    async def run_pre_restart(self, guard: Guard, failure: Exception) -> None:
+        """Run `pre_restart` of the wrappers that have started, also after a failure, which goes to the guard."""
+        for each in reversed(self.blueprint.hooks[: self.hooks_started]):
+            with guard():
+                await _run_hook(each.pre_restart, self.context, failure)
+
+    async def run_post_stop(self, guard: Guard) -> None:
+        """Run all `post_stop` hooks, also after a failure, which goes to the guard."""
+        for each in reversed(self.blueprint.hooks):
+            with guard():
+                await _run_hook(each.post_stop, self.context)
+
     def forget_handler(self) -> None:
         """Drop the handlers of the present instance, before a restart."""
-        self.handler = self._on_signal = None
+        self.handler = self.receive = None
 
     def clear(self) -> None:
         """Drop everything of the program, because the actor has ended and its ref may live long."""
@@ -187,3 +223,19 @@ class CurrentBehavior:
 
 async def _result_of(awaitable: Awaitable[object]) -> object:
     return await awaitable
+
+
+async def _run_hook(hook: Hook | None, *arguments: object) -> None:
+    result = None if hook is None else hook(*arguments)
+    if inspect.isawaitable(result):
+        await result
+
+
+def _not_a_behavior(path: str, result: object) -> UsageError:
+    """The error for a setup or handler that returned no behaviour."""
+    if result is None or result is SAME:
+        return UsageError(f"{path} began with {result!r}: begin with Behaviors.receive(...) or setup(...)")
+    if result is DELETED or result is ERASED or type(result) is Persisted:
+        what = "Behaviors.deleted()" if result is DELETED or result is ERASED else "Behaviors.persisted(...)"
+        return UsageError(f"a handler of {path} returned {what}: only handlers of durable actors can")
+    return UsageError(f"a handler of {path} returned {result!r}: return a Behavior, or None to keep the present one")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -38,10 +38,12 @@ from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
 from casty_trio.event_loop import EventLoop, current_time, open_nursery, running_loop
 from casty_trio.logs import PrefixedLog, RepeatLog, ThrottledLogger, enable_loggers, library_logger
 from casty_trio.model.address import ActorAddress, check_name
+from casty_trio.model.behavior import Durable
 from casty_trio.model.context import Behavior, Mailbox, System
 from casty_trio.model.deadlines import Expiring, ScheduledCall
 from casty_trio.model.events import Event
 from casty_trio.model.ref import ActorRef, BroadcastRef
+from casty_trio.model.services import ServiceKey
 from casty_trio.model.statistics import SystemStatistics
 from casty_trio.settings import ASK_TIMEOUT, ActorSettings, Settings, SettingsSection, merge_settings
 from casty_trio.validation import check_instance, check_seconds, message_factory_error
@@ -272,6 +274,20 @@ class ActorRuntime:
         cell = new_cell(self, self._root, self._root.name_for(name), behavior, mailbox, policy=policy, new_ref=new_ref)
         self._root.add(cell)
         return cell
+
+    def begin_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]:
+        """Load the state of a durable actor. The result is the behaviour that handles its messages."""
+        if self.persistence is None:
+            raise UsageError(
+                f"{ref.path} is durable: give its system a store, such as store=SqliteStore('state.db'); the actors of a "
+                "client have none"
+            )
+        return self.persistence.begin(ref, behavior)
+
+    def offer_services(self, ref: LocalRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None:
+        """Register the services of a behaviour that a setup or handler has returned."""
+        self.services.remote.check(ref, behavior, keys)
+        self.services.offer(ref, keys)
 
     def lookup(self, path: str) -> ActorRef[Any] | None:
         """The living actor at a path such as ``/team/worker-0``."""

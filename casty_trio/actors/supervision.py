@@ -38,9 +38,8 @@ from casty_trio.failure_guards import as_failure, limit_hooks
 from casty_trio.logs import family_of
 from casty_trio.model import events
 from casty_trio.model.behavior import STOPPED, Instruction
-from casty_trio.model.behavior_runner import FailureDecision, decide, run_last_hooks, run_pre_restart
 from casty_trio.model.failures import UnstorableIdError, add_note, notify_failure_observers
-from casty_trio.model.restart_strategies import Directive, RestartWindow, SupervisionStrategy
+from casty_trio.model.restart_strategies import Directive, FailureDecision, RestartWindow, SupervisionStrategy, decide
 
 if TYPE_CHECKING:
     from casty_trio.actors.children import Child, Children
@@ -275,7 +274,7 @@ class Supervision:
         """Run the `pre_restart` hooks. Their failures are only reported: another restart would skip the back-off."""
         failed = partial(self.report, text="pre_restart of %s failed")
         guard = limit_hooks(f"pre_restart of {self._ref.path}", self._runtime.settings.grace, self._runtime.log, failed)
-        await run_pre_restart(self._behavior, guard, failure)
+        await self._behavior.run_pre_restart(guard, failure)
 
     async def back_off(self, delay: float) -> None:
         """Wait before a restart, unless the actor has to stop. Other tasks run also without a delay."""
@@ -292,9 +291,9 @@ class Supervision:
                 self.failure = error
             self.report(error, "post_stop of %s failed")
 
-        timeout, behavior = self._runtime.settings.hook_timeout, self._behavior
+        timeout = self._runtime.settings.hook_timeout
         guard = limit_hooks(f"post_stop of {self._ref.path}", timeout, self._runtime.log, failed, shield=True)
-        await run_last_hooks((each.post_stop for each in reversed(behavior.blueprint.hooks)), guard, behavior.context)
+        await self._behavior.run_post_stop(guard)
 
     def clear(self) -> None:
         """Drop all exceptions and scopes, because the actor has ended. A traceback keeps all its frames alive."""

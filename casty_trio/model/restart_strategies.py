@@ -10,10 +10,11 @@ import enum
 import math
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, MutableMapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
+from casty_trio.errors import UsageError
 from casty_trio.validation import LONGEST_TIME, check_count, check_instance, check_number, check_seconds, refuse
 
 
@@ -238,3 +239,52 @@ class RecentCounter(Generic[K]):
 
     def clear(self) -> None:
         self._found.clear()
+
+
+class FailureDecision(NamedTuple):
+    """The answer of the supervision strategies to a failure.
+
+    Attributes:
+        directive: the instruction of the strategies; `Directive.escalate` if there is none.
+        delay: the seconds before a restart.
+        reason: why a strategy that restarts has stopped the actor instead; empty in all other cases.
+    """
+
+    directive: Directive
+    delay: float = 0.0
+    reason: str = ""
+
+
+def decide(
+    strategies: Iterable[SupervisionStrategy],
+    failure: Exception,
+    windows: MutableMapping[SupervisionStrategy, RestartWindow],
+    now: float,
+    rng: random.Random,
+) -> FailureDecision:
+    """Ask strategies about a failure, the innermost first, until one does not escalate.
+
+    Parameters:
+        strategies: the strategies.
+        failure: the failure.
+        windows: the restart counters of the strategies.
+        now: the time, in the clock of the counters.
+        rng: the source of the jitter.
+
+    Raises:
+        UsageError: the decider of a strategy has returned no `Directive`.
+    """
+    for strategy in strategies:
+        directive: object = strategy.decide(failure)
+        if not isinstance(directive, Directive):
+            raise UsageError(f"the decider of {type(strategy).__name__} returned {directive!r}, not a Directive")
+        if directive is Directive.restart:
+            delay = windows.setdefault(strategy, RestartWindow()).restart(strategy, now, rng)
+            if delay is None:
+                who = "its group" if strategy.shares_window else "it"
+                reason = f"{who} failed more than {strategy.max_restarts} times in {strategy.within:g} s"
+                return FailureDecision(Directive.stop, 0.0, reason)
+            return FailureDecision(directive, delay)
+        if directive is not Directive.escalate:
+            return FailureDecision(directive)
+    return FailureDecision(Directive.escalate)

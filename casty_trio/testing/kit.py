@@ -1,7 +1,7 @@
 """`BehaviorTestKit` runs one behaviour synchronously, without a system, and records its effects.
 
 There is no event loop. A coroutine handler runs to its end within the call, and an error is raised if it has to wait.
-Wrappers around the behaviour (supervision, lifecycle hooks, spies) work as they do in a system.
+The kit uses the `CurrentBehavior` of a cell, so setups and wrappers (supervision, hooks, spies) work as they do in a system.
 
 `KitActor` has the state of the tested actor. The context, timers, stash and refs below record the calls of the behaviour.
 """
@@ -20,8 +20,9 @@ from itertools import count
 from random import Random
 from typing import Any, Generic, TypeVar, TypeVarTuple, cast, overload
 
+from casty_trio.actors.current_behavior import CurrentBehavior
+from casty_trio.actors.policy import ORDINARY
 from casty_trio.errors import (
-    DeathPactError,
     DecodeError,
     EncodeError,
     NameInUseError,
@@ -38,15 +39,22 @@ from casty_trio.held_calls import (
 from casty_trio.logs import PrefixedLog, library_logger
 from casty_trio.model import context
 from casty_trio.model.address import ActorAddress, check_name, quote_name
-from casty_trio.model.behavior import STOPPED, UNHANDLED, Behaviors, Durable, check_initial_behavior, collect_wrappers
-from casty_trio.model.behavior_runner import BehaviorRunner
+from casty_trio.model.behavior import (
+    NO_WRAPPERS,
+    STOPPED,
+    UNHANDLED,
+    Behaviors,
+    Durable,
+    check_initial_behavior,
+    collect_wrappers,
+)
 from casty_trio.model.context import Behavior, Mailbox
 from casty_trio.model.entity import EntityInfo
 from casty_trio.model.events import Event, EventStream, EventTypes, SpyEvent, Terminated, check_event_types
 from casty_trio.model.failures import no_child_error
 from casty_trio.model.pubsub import Delivery, PubSub, Topic, actor_path, topic_name
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.restart_strategies import Directive
+from casty_trio.model.restart_strategies import Directive, RestartWindow, SupervisionStrategy, decide
 from casty_trio.model.services import Listing, ReceptionistMessage, ServiceKey
 from casty_trio.persistence.durable_actor import Change, DurableState
 from casty_trio.serialization.codec import Codec
@@ -65,7 +73,7 @@ F = TypeVar("F", bound=effects.Effect)
 M_contra = TypeVar("M_contra", contravariant=True)
 
 Step = Callable[[], Coroutine[Any, Any, object]]
-"""Starts something that the behaviour does. The coroutine returns the same as `BehaviorRunner.apply`."""
+"""Starts something that the behaviour does. The coroutine returns the same as `BehaviorTestKit._apply`."""
 
 MOST_STEPS = 10_000
 """Steps of one call after which the behaviour probably never comes to rest. A stash has room for 1 000 messages."""
@@ -112,14 +120,14 @@ class BehaviorTestKit(Generic[M]):
         check_instance("entity", entity, EntityInfo)
         self._actor = KitActor(name, entity)
         self._context = KitContext[M](self._actor)
-        check_initial_behavior(collect_wrappers(behavior)[0])
-        self._durable = KitDurable(self._actor)
-        self._runner = BehaviorRunner(self._actor.path, behavior, self._context, load=self._durable.load)
+        self._host = KitHost(self._actor)
+        self._behavior = CurrentBehavior(self._host, self._actor.own, ORDINARY, self._context, behavior, NO_WRAPPERS)
+        self._restart_windows: dict[SupervisionStrategy, RestartWindow] = {}
         self._current: object = None
         self._stopped = False
         self._failure: Exception | None = None
         self._hook_errors: list[Exception] = []
-        self._turn(self._runner.start)
+        self._turn(self._start)
 
     def __repr__(self) -> str:
         state = "stopped" if self._stopped else "running"
@@ -181,7 +189,7 @@ class BehaviorTestKit(Generic[M]):
     def stop(self) -> None:
         """Stop the actor, as its parent would. Stopping twice is not an error."""
         if not self._stopped:
-            self._turn(partial(self._runner.apply, STOPPED))
+            self._turn(partial(self._apply, STOPPED))
 
     # --- Effects and state --------------------------------------------------------------------------------------------
 
@@ -224,7 +232,7 @@ class BehaviorTestKit(Generic[M]):
     @property
     def behavior(self) -> Behavior[M] | None:
         """The behaviour for the next message; None after the actor has stopped."""
-        return None if self._stopped else self._runner.receive
+        return None if self._stopped else self._behavior.receive
 
     @property
     def stopped(self) -> bool:
@@ -239,7 +247,7 @@ class BehaviorTestKit(Generic[M]):
     @property
     def state(self) -> Any:
         """The state of a durable behaviour; None for other behaviours."""
-        return None if self._durable.state is None else self._durable.state.value
+        return None if self._host.state is None else self._host.state.value
 
     # --- Refs ---------------------------------------------------------------------------------------------------------
 
@@ -330,33 +338,32 @@ class BehaviorTestKit(Generic[M]):
             return self._failed(error)
         return None
 
+    async def _start(self) -> object:
+        await self._behavior.run_start_hooks()
+        return await self._apply(self._behavior.initial)
+
+    async def _restart(self, failure: Exception) -> object:
+        await self._behavior.run_pre_restart(partial(catch_failures, partial(_collect, self._hook_errors)), failure)
+        self._behavior.forget_handler()
+        self._actor.clear()
+        return await self._start()
+
     def _handle(self, message: Any, adapt: Callable[[Any], Any] | None = None) -> Coroutine[Any, Any, object]:
-        receive = self._runner.receive
-        assert receive is not None  # it has begun
-        message = message if adapt is None else adapt(message)
-        self._observe(message)
-        # The handler is called here: the coroutine `BehaviorRunner.handle` would turn `StopIteration` into `RuntimeError`.
-        return self._runner.apply(receive.handler(self._context, message))
+        self._current = message if adapt is None else adapt(message)
+        # This is no coroutine function, because that would turn a `StopIteration` of the handler into a `RuntimeError`.
+        return self._apply(self._behavior.handler(self._context, self._current))
 
     def _handle_signal(self, signal: Terminated) -> Coroutine[Any, Any, object]:
-        actor, receive = self._actor, self._runner.receive
-        assert receive is not None  # it has begun
-        self._observe(signal)
-        actor.watching.pop(signal.ref, None)
-        actor.children.pop(signal.ref.path, None)
-        if receive.on_signal is not None:
-            return self._runner.apply(receive.on_signal(self._context, signal))
-        raise DeathPactError(f"{actor.path} has no on_signal to receive {signal!r}")
+        self._current = signal
+        self._actor.watching.pop(signal.ref, None)
+        self._actor.children.pop(signal.ref.path, None)
+        return self._apply(self._behavior.handle_signal(signal))
 
-    def _observe(self, event: object) -> None:
-        """Tell spies which message or signal is handled now."""
-        self._current = event
-        for observer in self._runner.blueprint.observers:
-            spied = SpyEvent(self._actor.path, event, 0.0)
-            if isinstance(observer, RecordingRef):
-                observer.accept(spied)  # `tell` would record an effect of the behaviour
-            else:
-                observer.tell(spied)
+    async def _apply(self, result: object) -> object:
+        """Apply the result of a handler or setup. Returns `STOPPED`, `UNHANDLED` or None."""
+        while inspect.iscoroutine(pending := self._behavior.apply(result)):
+            result = await pending
+        return pending
 
     def _complete(self, coroutine: Coroutine[Any, Any, object]) -> object:
         """Run a coroutine to its end, and return its result."""
@@ -378,15 +385,16 @@ class BehaviorTestKit(Generic[M]):
             self._failure = failure if self._failure is None else self._failure
             raise failure
         try:
-            directive, delay, _ = self._runner.decide(failure, 0.0, _NoJitter())
+            directive, delay, _ = decide(
+                self._behavior.blueprint.strategies, failure, self._restart_windows, 0.0, _NoJitter()
+            )
         except UsageError:
             self._end(failure)
             raise
         if directive is Directive.restart:
             self._actor.record(effects.Restarted(failure, delay))
-            guard = partial(catch_failures, partial(_collect, self._hook_errors))
-            return partial(self._runner.restart, failure, self._actor.clear, guard)
-        if directive is Directive.resume and self._runner.receive is not None:
+            return partial(self._restart, failure)
+        if directive is Directive.resume and self._behavior.receive is not None:
             self._actor.record(effects.Resumed(failure))
         else:
             self._end(failure)
@@ -400,7 +408,7 @@ class BehaviorTestKit(Generic[M]):
         self._actor.clear()
         self._actor.unstashed.clear()
         errors: list[Exception] = []
-        self._complete(self._runner.stop(partial(catch_failures, errors.append)))
+        self._complete(self._behavior.run_post_stop(partial(catch_failures, errors.append)))
         if errors:
             raise errors[0]
 
@@ -474,7 +482,7 @@ class RecordingRef(ActorRef[M_contra]):
 
     def _tell_now(self, message: M_contra) -> None:
         actor = _recorded_actor.get()
-        if actor is not None:
+        if actor is not None and not (isinstance(message, SpyEvent) and message.actor_path == actor.path):  # not its spy
             actor.record(effects.Told(self, message))
         self.accept(message)
 
@@ -884,8 +892,8 @@ _ASKS = {cast("Any", method).__code__ for method in (KitContext[Any].ask, KitSys
 """The code of all methods that ask: `KitContext.pipe_to_self` recognizes their coroutines by it."""
 
 
-class KitDurable:
-    """Runs the handler of a durable behaviour, and records what is stored: each change, as soon as the handler has returned.
+class KitHost:
+    """The `BehaviorHost` of a kit. It runs durable handlers, and records each change as soon as the handler has returned.
 
     Parameters:
         actor: the tested actor.
@@ -896,11 +904,15 @@ class KitDurable:
 
     def __init__(self, actor: KitActor) -> None:
         self.state: DurableState | None = None
+        self.clock: Callable[[], float] = lambda: 0.0
         self._actor = actor
         self._codec = StateCodec(Codec(), self._write_ref, self._read_ref)
         self._revision = 0
 
-    def load(self, behavior: Durable[Any]) -> Behavior[Any]:
+    def offer_services(self, ref: object, behavior: object, keys: object) -> None:
+        """Do nothing, because no other actor could look for a service."""
+
+    async def begin_durable(self, ref: object, behavior: Durable[Any]) -> Behavior[Any]:
         """Return the behaviour that handles the messages. After a restart, it continues with the last stored state."""
         if self.state is None:
             self.state = DurableState(self._actor.path, behavior, self._codec, self._on_snapshot_failed)
@@ -911,7 +923,7 @@ class KitDurable:
 
     def _handle(self, ctx: Any, message: Any) -> Behavior[Any]:
         state, actor = self.state, self._actor
-        assert state is not None  # `load` has set it
+        assert state is not None  # `begin_durable` has set it
         former = state.value
         before = self._encoded(former)
         change, result, calls = state.handle(ctx, message, self._revision, lambda change, calls: change)
