@@ -305,13 +305,51 @@ def _own_address(servers: Sequence[str]) -> str:
 
 @contextmanager
 def _receive_signals(numbers: Sequence[signal.Signals]) -> Generator[AsyncIterator[int]]:
-    """Receive signals, and then restore their former handlers. asyncio would replace these with the default ones."""
-    formers = {number: signal.getsignal(number) for number in numbers}
-    with ExitStack() as restore, anyio.open_signal_receiver(*numbers) as signals:
-        for number, former in formers.items():
-            if former is not None:  # it is not written in Python
-                restore.callback(signal.signal, number, former)
-        yield signals
+    """Receive signals during the block. On asyncio, anyio would not restore the former handlers, and would fail on Windows.
+
+    The former handlers get the signals that nobody has read. A task that still waits gets `anyio.ClosedResourceError`.
+
+    Raises:
+        RuntimeError: this is not the main thread.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        raise RuntimeError("only the main thread can receive signals")
+    with ExitStack() as stack:
+        receiver, sender = map(stack.enter_context, socket.socketpair())
+        received = _ReceivedSignals(receiver, sender)
+        stack.callback(received.close)
+        for number in numbers:
+            former = signal.signal(number, received.add)
+            stack.callback(signal.signal, number, signal.SIG_DFL if former is None else former)
+        yield received
+
+
+class _ReceivedSignals(AsyncIterator[int]):
+    """The signals that nobody has read yet, each at most once. A pair of sockets wakes the reader."""
+
+    def __init__(self, receiver: socket.socket, sender: socket.socket) -> None:
+        self._receiver, self._sender = receiver, sender
+        self._numbers: list[int] = []
+        self._is_closed = False
+
+    def add(self, number: int, frame: FrameType | None) -> None:
+        if number not in self._numbers:
+            self._numbers.append(number)
+            self._sender.send(b"\0")
+
+    async def __anext__(self) -> int:
+        if not self._is_closed:
+            await anyio.wait_readable(self._receiver)
+        if self._is_closed:
+            raise anyio.ClosedResourceError
+        self._receiver.recv(1)
+        return self._numbers.pop(0)
+
+    def close(self) -> None:
+        self._is_closed = True
+        anyio.notify_closing(self._receiver)
+        for number in self._numbers:
+            signal.raise_signal(number)
 
 
 async def _no_signals() -> AsyncIterator[int]:

@@ -635,7 +635,7 @@ async def _cancel_at_signal(
     node_id: str, signals: AsyncIterator[int], receiver: ExitStack, scope: anyio.CancelScope
 ) -> None:
     """Do during the start what `shutdown_on_signals` does later."""
-    with suppress(RuntimeError):  # the signals were closed before this task began
+    with suppress(anyio.ClosedResourceError):  # the start has ended
         received = signal.Signals(await anext(signals))
         receiver.close()
         PrefixedLog(library_logger("actors"), "node", node_id).info(SIGNAL_RECEIVED, received.name)

@@ -3,8 +3,8 @@
 An exception of the user's own body leaves the block unchanged, and other failures become notes on it. A group that contains
 one error is unwrapped, unless the error is a cancellation.
 
-The class of cancellations is an argument everywhere, because nodes run on Trio and clients on Trio or asyncio. Python
-takes nested groups apart by recursion, and actors can be nested deeply. So these functions use no recursion.
+The class of cancellations is an argument everywhere, because Trio and asyncio have different ones. Python takes nested
+groups apart by recursion, and actors can be nested deeply. So these functions use no recursion.
 """
 
 from __future__ import annotations

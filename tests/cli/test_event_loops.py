@@ -120,6 +120,18 @@ async def test_former_handler_of_a_signal_is_active_after_the_block() -> None:
         signal.signal(signal.SIGTERM, former)
 
 
+@pytest.mark.anyio
+async def test_outer_block_receives_the_signal_after_the_inner_one() -> None:
+    async with ActorSystem("outer") as first, shutdown_on_signals(first, signal.SIGUSR1) as outer:
+        async with ActorSystem("inner") as second, shutdown_on_signals(second, signal.SIGUSR1) as inner:
+            signal.raise_signal(signal.SIGUSR1)
+            await anyio.sleep_forever()
+        assert (inner.received, outer.received) == (signal.SIGUSR1, None)
+        signal.raise_signal(signal.SIGUSR1)
+        await anyio.sleep(30)
+    assert outer.received == signal.SIGUSR1
+
+
 def test_error_names_the_extra_for_uvloop(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "uvloop", None)
     assert main([*NODE, "--loop=uvloop"]) == 1
