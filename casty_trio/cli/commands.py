@@ -23,7 +23,7 @@ from typing import Any, Literal, NoReturn
 import anyio
 import msgspec
 from anyio.abc import TaskGroup
-from outcome import acapture
+from outcome import Outcome, Value, acapture
 
 from casty_trio import leases
 from casty_trio.actors.system_shutdown import SIGNAL_RECEIVED, termination_signals
@@ -580,6 +580,7 @@ async def _run_node(
                 async with shutdown_on_signals(system):
                     await _run_program(system, program, options)
 
+    result: Outcome[None] = Value(None)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(_call_regularly, beat)
         result = await acapture(run, tasks)  # the task group would put an error into a group

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
+import anyio
 import pytest
 import trio
 
@@ -285,7 +286,7 @@ def test_changes_that_wait_for_one_commit_are_erased_in_their_order() -> None:
         async with ActorSystem(env=sim.env("n1"), store=store) as system:
             ref = system.spawn(with_events("main"))
             await ask(system, ref)
-            store.open_gate = trio.Event()
+            store.open_gate = anyio.Event()
             for command in ("note a", "note b", "timer 5", "erase", "note c", "erase", "note d"):
                 ref.tell(Do((command,)))
             await trio.sleep(1)

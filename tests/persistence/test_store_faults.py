@@ -650,6 +650,10 @@ async def test_store_that_returns_too_few_results_does_not_fail_the_system(metho
         assert f"WrongStore.{method} has returned 0 results for 1" in failure.reason
 
 
+async def read_event(system: ActorSystem) -> None:
+    await anext(system.persisted_events(int))
+
+
 @pytest.mark.parametrize("result", [None, 5, ["x"]])
 @pytest.mark.parametrize("method", ["claim", "events", "running", "waiting"])
 async def test_store_that_returns_a_wrong_value_counts_as_unavailable(
@@ -667,7 +671,7 @@ async def test_store_that_returns_a_wrong_value_counts_as_unavailable(
         anyio.create_task_group() as nursery,
     ):
         setattr(store, method, answer)
-        nursery.start_soon(anext, system.persisted_events(int))
+        nursery.start_soon(read_event, system)
         system.spawn(Behaviors.sharded(account_entity, num_shards=1, remember_entities=True), "account")
         system.entity_ref("account", "ann").tell(Balance(system.dead_letters))
         failure = await anext(failures)
