@@ -189,7 +189,7 @@ def test_repeated_asks_are_not_kept_after_their_timeout(asker: str) -> None:
             home = bank.home
             other = next(name for name in NAMES if name != home)
             async with make_client(sim, contacts=[(home, PORT)], system_name="bank") as client:
-                ask: Callable[..., Coroutine[Any, Any, int]] = client.ask if asker == "client" else bank.systems[other].ask
+                ask: Callable[..., Coroutine[object, object, int]] = client.ask if asker == "client" else bank.systems[other].ask
                 ref = client.entity_ref("account") if asker == "client" else bank.refs[other]
                 store.after_commit = partial(sim.network.cut, home, "client-1" if asker == "client" else other)
                 async with anyio.create_task_group() as asking:

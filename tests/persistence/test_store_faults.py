@@ -394,14 +394,15 @@ async def test_few_asks_that_change_nothing_are_handled_while_the_store_is_unava
 
 
 @pytest.mark.slow
-async def test_wrong_password_is_a_reported_error() -> None:
+async def test_wrong_password_is_a_reported_error(loop_name: str) -> None:
+    role = f"ann_{loop_name}"  # all databases of the server share their roles
     database, rules = new_database(), shared_server().pgdata / "pg_hba.conf"
-    rules.write_text(f"local all ann scram-sha-256\n{rules.read_text()}")
+    rules.write_text(f"local all {role} scram-sha-256\n{rules.read_text()}")
     with psycopg.connect(database, autocommit=True) as connection:
-        connection.execute("CREATE ROLE ann LOGIN PASSWORD 'right'")
-        connection.execute("GRANT CREATE ON SCHEMA public TO ann")
+        connection.execute(f"CREATE ROLE {role} LOGIN PASSWORD 'right'")
+        connection.execute(f"GRANT CREATE ON SCHEMA public TO {role}")
         connection.execute("SELECT pg_reload_conf()")
-    place = database.replace("postgres:", "ann:", 1)
+    place = database.replace("postgres:", f"{role}:", 1)
     settings = Settings(ActorSettings(grace=0.1))  # the change cannot be stored when the system closes
     async with (
         ActorSystem(store=PostgresStore(f"{place}&password=wrong"), settings=settings) as system,
