@@ -99,7 +99,7 @@ async def test_ask_that_a_handler_does_not_accept_fails_when_earlier_changes_are
         assert len(errors) == 2
 
 
-async def test_changes_during_a_commit_are_stored_together() -> None:
+async def test_changes_during_a_commit_are_stored_together(autojump_clock: MockClock) -> None:
     store = FaultyStore()
     async with ActorSystem(store=store) as system:
         ann = system.spawn(account("ann"))
