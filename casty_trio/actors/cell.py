@@ -34,12 +34,13 @@ from casty_trio.actors.optional_parts import OptionalParts
 from casty_trio.actors.present_message import PresentMessage
 from casty_trio.actors.refs import AskedMessage, MailboxRef, ReplySlot
 from casty_trio.actors.supervision import Supervision
+from casty_trio.actors.task_behavior import TaskRun
 from casty_trio.env import real_time
 from casty_trio.errors import ActorFailedError, SystemClosedError
 from casty_trio.event_loop import allow_ctrl_c, current_time, delay_ctrl_c
 from casty_trio.failure_guards import as_failure, split_failure
 from casty_trio.model import events
-from casty_trio.model.behavior import NO_WRAPPERS, SAME, STOPPED, UNHANDLED, Blueprint, Instruction
+from casty_trio.model.behavior import NO_WRAPPERS, SAME, STOPPED, UNHANDLED, Blueprint, Instruction, TaskBehavior
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import RuntimeView
@@ -301,8 +302,8 @@ class ActorCell(Generic[R]):
             self.present.slot = self.present.message = None  # the handler may have passed the reply ref on
         return pending
 
-    async def _finish(self, pending: Coroutine[Any, Any, Any] | Pause) -> Pending:
-        """Await a pause, a step of the start, or a handler, and apply its result."""
+    async def _finish(self, pending: Coroutine[Any, Any, Any] | Pause | TaskBehavior[Any]) -> Pending:
+        """Await a pause, a step of the start, a handler, or the function of a task behaviour, and apply its result."""
         task, slow_actors = self.task, self.runtime.slow_actors
         assert task is not None  # it runs
         if self.busy_since is None:
@@ -311,6 +312,8 @@ class ActorCell(Generic[R]):
             await pending.waiting
             self._batch.left += 1  # so an actor that is suspended again and again still makes progress
             return None
+        if isinstance(pending, TaskBehavior):
+            return await TaskRun(self, pending).run(task)
         is_starting = self.behavior.handler is None
         if not is_starting:
             slow_actors.begin_handler(self, self.policy.handler_timeout)
@@ -337,7 +340,8 @@ class ActorCell(Generic[R]):
         task, mailbox, gate = self.task, self.mailbox, self.runtime.gate
         assert task is not None  # it waits
         message, slot.called_with = slot.called_with, None  # leave no cycle
-        if (gate is not None and gate.time_left <= 0) or (self.policy.is_hosted and self.policy.is_suspended()):
+        has_to_wait = (gate is not None and gate.time_left <= 0) or (self.policy.is_hosted and self.policy.is_suspended())
+        if has_to_wait or self.behavior.task is not None:
             slot.held_by = self.ref
             mailbox.put_front([AskedMessage(message, slot)])
             return
@@ -371,7 +375,7 @@ class ActorCell(Generic[R]):
         if self.life.is_stopping:
             return STOPPED
         if state is RUNNING:  # the actor resumes
-            return None
+            return behavior.task
         if restart is not None:
             if behavior.handler is None:  # the last start has failed
                 self.extras.watches.end_adapters(restart.failure, since=self.extras.watches.first_adapter)
@@ -414,8 +418,12 @@ class ActorCell(Generic[R]):
     def _finish_start(self, result: object) -> Pending:
         """Apply the initial behaviour, or the result of an awaited setup. With the first handler, the start is complete."""
         pending = self.behavior.apply(result)
-        if pending is not None:
-            return pending
+        if pending is None:
+            self.complete_start()
+        return pending
+
+    def complete_start(self) -> None:
+        """The actor is ready for its first message after a start or restart."""
         if self.life.state is STARTING:  # else a stop was requested meanwhile
             self.life.enter(RUNNING)
         restart, self.supervision.restart = self.supervision.restart, None
@@ -424,7 +432,6 @@ class ActorCell(Generic[R]):
         else:
             self.extras.watches.end_adapters(restart.failure, before=self.extras.watches.first_adapter)
             self.runtime.publish(events.ActorRestarted, self.ref, restart.failure)
-        return None
 
     # --- The end ------------------------------------------------------------------------------------------------------
 

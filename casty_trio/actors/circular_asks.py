@@ -52,7 +52,7 @@ def refuse_circular_ask(asked: ActorCell[Any]) -> None:
     todo = [(asked, [asked.path])]  # actors, each with the paths from the asked one to it
     while todo:
         cell, paths = todo.pop()
-        if cell.task is None:
+        if cell.task is None or waits_in_receive(cell):
             continue
         if cell.task is caller:
             raise circular_ask_error([cell.path, *paths])
@@ -76,4 +76,9 @@ def blocking_actor(slot: ReplySlot) -> ActorCell[Any] | None:
     holder: Any = getattr(slot, "held_by", None)
     if isinstance(holder, PresentMessage):
         holder = holder.ref if holder.slot is slot else None
-    return None if slot.closed or holder is None else cast("ActorCell[Any]", holder.cell)
+    return None if slot.closed or holder is None or waits_in_receive(holder.cell) else cast("ActorCell[Any]", holder.cell)
+
+
+def waits_in_receive(cell: ActorCell[Any]) -> bool:
+    """Whether the actor is a task behaviour that takes its next message, whatever its other tasks wait for."""
+    return cell.behavior.task is not None and cell.busy_since is None

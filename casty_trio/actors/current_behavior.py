@@ -27,6 +27,7 @@ from casty_trio.model.behavior import (
     Persisted,
     Receive,
     Setup,
+    TaskBehavior,
     check_initial_behavior,
     collect_later_wrappers,
     collect_wrappers,
@@ -73,9 +74,22 @@ class CurrentBehavior:
         hooks_started: the number of wrappers whose `pre_start` has returned.
         handler: the function for the next message. None until a start or restart has produced the first one.
         receive: the behaviour to which the handler belongs.
+        task: the present behaviour, if it comes from ``Behaviors.task``. Its function then stands for the handler, from its
+            first ``receive`` on.
     """
 
-    __slots__ = ("_policy", "_ref", "_runtime", "blueprint", "context", "handler", "hooks_started", "initial", "receive")
+    __slots__ = (
+        "_policy",
+        "_ref",
+        "_runtime",
+        "blueprint",
+        "context",
+        "handler",
+        "hooks_started",
+        "initial",
+        "receive",
+        "task",
+    )
 
     def __init__(
         self,
@@ -94,16 +108,17 @@ class CurrentBehavior:
         self.hooks_started: int = 0
         self.handler: Any = None
         self.receive: Receive[Any] | None = None
+        self.task: TaskBehavior[Any] | None = None
         self._runtime = runtime
         self._ref = ref
         self._policy = policy
 
-    def apply(self, result: Any) -> Coroutine[Any, Any, Any] | Instruction | None:
+    def apply(self, result: Any) -> Coroutine[Any, Any, Any] | TaskBehavior[Any] | Instruction | None:
         """Apply the result of a handler or a setup.
 
         Returns:
-            None if the actor is ready for its next message; `STOPPED` or `UNHANDLED`, on which the caller acts; or a
-            coroutine. The caller awaits the coroutine, and applies its result in turn.
+            None if the actor is ready for its next message; `STOPPED`, `UNHANDLED` or a `TaskBehavior`, on which the caller
+            acts; or a coroutine. The caller awaits the coroutine, and applies its result in turn.
 
         Raises:
             UsageError: the result is no behaviour.
@@ -115,7 +130,7 @@ class CurrentBehavior:
                     return self._become_after(check, result)
                 self._become(result)
                 return None
-            if kind is CoroutineType or result is STOPPED:
+            if kind is CoroutineType or result is STOPPED or kind is TaskBehavior:
                 return result  # type: ignore[no-any-return] # the condition has checked it
             if self.handler is not None and (result is None or result is SAME or result is UNHANDLED):
                 return UNHANDLED if result is UNHANDLED else None
@@ -213,7 +228,7 @@ class CurrentBehavior:
 
     def forget_handler(self) -> None:
         """Drop the handlers of the present instance, before a restart."""
-        self.handler = self.receive = None
+        self.handler = self.receive = self.task = None
 
     def clear(self) -> None:
         """Drop everything of the program, because the actor has ended and its ref may live long."""

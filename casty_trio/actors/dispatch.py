@@ -38,7 +38,7 @@ from casty_trio.actors.refs import AdaptedMessage, AskedMessage, MailboxRef, Rep
 from casty_trio.actors.timers import Timer
 from casty_trio.errors import ActorFailedError, ActorStoppedError, AskError, OutcomeUnknownError
 from casty_trio.model import events
-from casty_trio.model.behavior import STOPPED, Instruction
+from casty_trio.model.behavior import STOPPED, Instruction, TaskBehavior
 from casty_trio.model.failures import describe_error, unhandled_error
 from casty_trio.serialization.refs import EncodedMessage
 
@@ -56,8 +56,8 @@ class Pause(msgspec.Struct):
     waiting: Awaitable[None]
 
 
-Pending: TypeAlias = Coroutine[Any, Any, Any] | Pause | Instruction | None
-"""The next step of an actor: await a result or a pause, end (`STOPPED`), or take the next message (None)."""
+Pending: TypeAlias = Coroutine[Any, Any, Any] | Pause | TaskBehavior[Any] | Instruction | None
+"""The next step of an actor: await a result or a pause, run a task, end (`STOPPED`), or take the next message (None)."""
 
 
 class NoMessage(msgspec.Struct):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import running_task
-from casty_trio.actors.circular_asks import refuse_circular_ask
+from casty_trio.actors.circular_asks import refuse_circular_ask, waits_in_receive
 from casty_trio.actors.dispatch import ENDS_CHILDREN
 from casty_trio.actors.life_cycle import STOPPING
 from casty_trio.actors.mailbox import UNCOUNTED
@@ -83,7 +83,7 @@ class LocalRef(MailboxRef[M]):
         await checkpoint()
         if self._mailbox.make_room():
             self.tell(message)
-        elif self.cell.task is not None and running_task() is self.cell.task:
+        elif self.cell.task is not None and running_task() is self.cell.task and not waits_in_receive(self.cell):
             raise SelfAskError(f"{self.path} waits for room in its own mailbox: tell() itself, or bound it less tightly")
         else:
             await self._mailbox.wait_for_room(message, self)

@@ -55,7 +55,7 @@ class MailboxStatistics:
     tasks_waiting_receive: int
 
 
-class MessageSource(Protocol[M_co]):
+class ChannelSource(Protocol[M_co]):
     """The state behind a `MailboxReceiveChannel` and its clones.
 
     Attributes:
@@ -165,13 +165,16 @@ class MailboxReceiveChannel(ReceiveChannel[M_co]):
 
     Its exceptions are those of Trio and of anyio at once: ``except trio.EndOfChannel`` and ``except anyio.EndOfStream`` both
     work.
+
+    Attributes:
+        is_closed: whether this side is closed.
     """
 
-    __slots__ = ("_is_closed", "_source")
+    __slots__ = ("_source", "is_closed")
 
-    def __init__(self, source: MessageSource[M_co]) -> None:
+    def __init__(self, source: ChannelSource[M_co]) -> None:
         self._source = source
-        self._is_closed = False
+        self.is_closed: bool = False
         source.open_receivers += 1
 
     @delay_ctrl_c
@@ -208,8 +211,8 @@ class MailboxReceiveChannel(ReceiveChannel[M_co]):
     @delay_ctrl_c
     def close(self) -> None:
         """Close this side; no effect if it is closed. An actor keeps its mailbox until it ends."""
-        if not self._is_closed:
-            self._is_closed = True
+        if not self.is_closed:
+            self.is_closed = True
             self._source.close_receiver(self)
 
     async def aclose(self) -> None:
@@ -228,12 +231,12 @@ class MailboxReceiveChannel(ReceiveChannel[M_co]):
         self.close()
 
     def _check_open(self) -> None:
-        if self._is_closed:
+        if self.is_closed:
             raise ClosedResourceError
 
 
 class SharedMailbox(Generic[M]):
-    """A `MailboxChannel` without an actor, and its open sides. Implements `MessageSource`."""
+    """A `MailboxChannel` without an actor, and its open sides. Implements `ChannelSource`."""
 
     def __init__(self, capacity: float) -> None:
         self._load = MessageLoad(capacity, math.inf)

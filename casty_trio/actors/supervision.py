@@ -101,6 +101,20 @@ class Supervision:
             raise signal
         return signal
 
+    def resume_or_end(self) -> Signal | None:
+        """Look at the next signal while the function of a task behaviour runs.
+
+        Returns:
+            The signal, if it ends the instance; it stays in the queue. None if the actor resumes; it is reported then.
+        """
+        assert self.signals  # the caller has checked it
+        signal = self.signals[0]
+        if not isinstance(signal, UndecidedFailure) or self._life.has_to_stop or self._ends_instance(signal):
+            return signal
+        self.signals.popleft()
+        self.report(signal.failure, "%s failed, and goes on")
+        return None
+
     def drop_signals(self) -> list[Exception]:
         """Drop the waiting signals, because the instance ends. Reports the failures among them, and returns them."""
         signals, self.signals = self.signals, None

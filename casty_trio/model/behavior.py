@@ -16,7 +16,7 @@ import inspect
 import math
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Never, Protocol, TypedDict, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Never, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 
 import msgspec
 from msgspec.structs import replace
@@ -27,7 +27,12 @@ from casty_trio.model.context import ActorContext, Behavior, Mailbox
 from casty_trio.model.entity import DAEMONS_MOST, Passivation, ShardEnvelope, daemon_index
 from casty_trio.model.events import SpyEvent, Terminated
 from casty_trio.model.lease import Lease
-from casty_trio.model.message_types import factory_message_types, handler_message_types, parameter_types
+from casty_trio.model.message_types import (
+    channel_message_types,
+    factory_message_types,
+    handler_message_types,
+    parameter_types,
+)
 from casty_trio.model.projection import PersistedEvent, Projection
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.restart_strategies import Backoff, SupervisionStrategy
@@ -47,6 +52,9 @@ from casty_trio.validation import (
     check_text,
     refuse,
 )
+
+if TYPE_CHECKING:
+    from casty_trio.actors.mailbox_sides import MailboxReceiveChannel
 
 M = TypeVar("M")
 S = TypeVar("S")
@@ -73,6 +81,13 @@ class Setup(Behavior[M], frozen=True, eq=False):
     """Creates the first behaviour inside the actor, with its context."""
 
     factory: Factory[M]
+
+
+class TaskBehavior(Behavior[M], frozen=True, eq=False):
+    """Runs one function that receives the messages from the mailbox."""
+
+    run: Callable[[ActorContext[M], MailboxReceiveChannel[M]], Awaitable[object]]
+    on_terminated: Callable[[Terminated], M] | None = None
 
 
 class Instruction(Behavior[Any], frozen=True, eq=False):
@@ -256,6 +271,8 @@ def behavior_message_types(behavior: Behavior[Any]) -> tuple[Any, ...]:
             return handler_message_types(handler)
         case Setup(factory=factory):
             return factory_message_types(factory)
+        case TaskBehavior(run=run):
+            return channel_message_types(run)
         case Durable(on_command=on_command):
             return parameter_types(on_command, 2)
         case _:
@@ -352,6 +369,43 @@ class Behaviors:
             ...     return Behaviors.setup(begin)
         """
         return Setup(factory)
+
+    @staticmethod
+    def task(
+        run: Callable[[ActorContext[M], MailboxReceiveChannel[M]], Awaitable[object]],
+        *,
+        on_terminated: Callable[[Terminated], M] | None = None,
+    ) -> Behavior[M]:
+        """Run the actor as a plain task: ``await run(ctx, mailbox)`` receives the messages from a channel.
+
+        The channel ends when the actor has to stop or to restart. The function then has `ActorSettings.grace` seconds
+        before it is cancelled. If it returns of its own accord, the actor stops. If it raises, supervision decides: a
+        restart or a resume calls it again, with the messages that it has not received.
+
+        The code up to the first ``receive`` counts as the setup. The code between two calls of ``receive`` counts as the
+        handler of a message: for ``ctx.deadline``, the stash and time limits. If the function raises, the ask of the last
+        message fails, unless it is answered.
+
+        Parameters:
+            run: a coroutine function. Tasks in its nurseries may receive, too.
+            on_terminated: turns the `Terminated` of a watched actor into a message. Without it, ``receive`` raises
+                `DeathPactError` when a watched actor has ended.
+
+        Raises:
+            SettingsError: an argument is not callable.
+
+        Examples:
+            >>> from casty_trio import MailboxReceiveChannel
+            >>> async def write_lines(ctx: ActorContext[str], mailbox: MailboxReceiveChannel[str]) -> None:
+            ...     with open("lines.txt", "a") as file:
+            ...         async for line in mailbox:
+            ...             print(line, file=file)
+            >>> writer = Behaviors.task(write_lines)
+        """
+        check_callable("the function of a task", run)
+        if on_terminated is not None:
+            check_callable("on_terminated", on_terminated)
+        return TaskBehavior(run, on_terminated)
 
     @staticmethod
     def same() -> Behavior[Any]:

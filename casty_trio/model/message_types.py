@@ -138,6 +138,12 @@ def handler_message_types(handler: Any) -> tuple[Any, ...]:
     return parameter_types(handler, 1)
 
 
+def channel_message_types(run: Any) -> tuple[Any, ...]:
+    """Read the message types from a function's second parameter, ``(ctx, mailbox: MailboxReceiveChannel[Message])``."""
+    channels = parameter_types(run, 1)
+    return tuple(each for channel in channels for argument in get_args(channel) for each in _registrable(argument))
+
+
 def parameter_types(target: Any, position: int) -> tuple[Any, ...]:
     """Read the types in the annotation of one parameter of a function, as `handler_message_types` does."""
     try:

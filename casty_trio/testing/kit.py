@@ -45,6 +45,7 @@ from casty_trio.model.behavior import (
     UNHANDLED,
     Behaviors,
     Durable,
+    TaskBehavior,
     check_initial_behavior,
     collect_wrappers,
 )
@@ -363,6 +364,8 @@ class BehaviorTestKit(Generic[M]):
         """Apply the result of a handler or setup. Returns `STOPPED`, `UNHANDLED` or None."""
         while inspect.iscoroutine(pending := self._behavior.apply(result)):
             result = await pending
+        if isinstance(pending, TaskBehavior):
+            raise self._actor.would_wait("the messages of a Behaviors.task(...)")
         return pending
 
     def _complete(self, coroutine: Coroutine[Any, Any, object]) -> object:

@@ -258,7 +258,9 @@ class TreeFactory:
                 try:
                     await self.execute_async(ctx, job.operation)
                 except anyio.get_cancelled_exc_class():
-                    if cast("Any", ctx.self).cell.present.slot is None:  # an ask fails; any other message becomes a dead letter
+                    if (
+                        cast("Any", ctx.self).cell.present.slot is None
+                    ):  # an ask fails; any other message becomes a dead letter
                         self.tracker.found[job.number] -= 1
                     raise
             return result

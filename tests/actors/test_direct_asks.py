@@ -20,6 +20,7 @@ from casty_trio import (
     Behaviors,
     Directive,
     Mailbox,
+    MailboxReceiveChannel,
     OneForOneStrategy,
     Terminated,
 )
@@ -253,6 +254,30 @@ async def test_suspended_entity_replies_when_membership_is_confirmed(mailbox: Ma
             check.confirm()
         assert replies == [3]
         assert cell.ref.takes_messages()
+
+
+@pytest.mark.usefixtures("autojump_clock")
+async def test_suspended_task_receives_when_membership_is_confirmed() -> None:
+    """C6, L17."""
+    received: list[object] = []
+
+    async def run(ctx: Ctx, mailbox: MailboxReceiveChannel[object]) -> None:
+        while True:
+            with anyio.move_on_after(1):
+                received.append(await mailbox.receive())
+
+    async with ActorSystem() as system:
+        check = Check()
+        cell = Hosted(system, Behaviors.task(run), check).cell
+        await wait_all_tasks_blocked()
+        check.unconfirmed = True
+        for number in range(3):
+            cell.ref.tell(number)
+        await anyio.sleep(5.5)
+        assert received == []
+        check.confirm()
+        await wait_all_tasks_blocked()
+        assert received == [0, 1, 2]
 
 
 async def test_ask_without_a_reply_counts_as_open_work() -> None:

@@ -169,6 +169,30 @@ MUTANTS = [
         ("Supervision.run_post_stop", "....settings.hook_timeout", "1.0"),
     ),
     _mutant(
+        "L16",
+        "the sender that has waited least gets the free place",
+        "actors/test_mailbox_sides.py::test_senders_get_room_in_the_order_of_their_arrival",
+        ("WaitingLine.serve", "self.popitem(last=False)", "self.popitem(last=True)"),
+    ),
+    _mutant(
+        "L16-cancelled",
+        "a receiver that asyncio cancels takes a message with it",
+        "actors/test_mailbox_sides.py::test_receiver_that_is_cancelled_after_it_was_woken_loses_no_message",
+        ("SharedMailbox.receive", "waiter.is_served", "False"),
+    ),
+    _mutant(
+        "L17",
+        "the channel of a task does not end when its actor has to stop",
+        "actors/test_task_behavior.py::test_function_receives_in_order_until_the_actor_is_asked_to_stop",
+        ("TaskRun._take", "cell.supervision.signals", "False"),
+    ),
+    _mutant(
+        "L17-ask",
+        "the last ask of a task that raises runs into its timeout",
+        "actors/test_task_behavior.py::test_ask_of_the_last_message_fails_if_the_function_raises",
+        ("TaskRun.run", "self._restore_last_ask()", "None"),
+    ),
+    _mutant(
         "C5-busy",
         "all actors that are ready run before the next heartbeat",
         "actors/test_busy_node.py::test_other_tasks_run_between_the_jobs_of_actors",

@@ -4,7 +4,16 @@ from typing import assert_type
 
 import trio
 
-from casty_trio import MailboxReceiveChannel, MailboxSendChannel, open_mailbox
+from casty_trio import (
+    ActorContext,
+    ActorRef,
+    ActorSystem,
+    Behaviors,
+    MailboxReceiveChannel,
+    MailboxSendChannel,
+    Terminated,
+    open_mailbox,
+)
 from tests.typing.messages import Add, Message
 
 
@@ -36,3 +45,18 @@ def variance() -> None:
 
     produce(send_add, send_add)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
     consume(receive_message, receive_message)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+
+
+async def count(ctx: ActorContext[Message], mailbox: MailboxReceiveChannel[Message]) -> None: ...
+async def watch(ctx: ActorContext[Add | Terminated], mailbox: MailboxReceiveChannel[Add | Terminated]) -> None: ...
+async def only_adds(ctx: ActorContext[Message], mailbox: MailboxReceiveChannel[Add]) -> None: ...
+
+
+def tasks(system: ActorSystem) -> None:
+    ref = system.spawn(Behaviors.task(count))
+    assert_type(ref, ActorRef[Message])
+    system.spawn(Behaviors.task(watch, on_terminated=lambda signal: signal)).tell(Add(1))
+
+    ref.tell("text")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+    Behaviors.task(only_adds)  # type: ignore[misc] # pyright: ignore[reportArgumentType]
+    Behaviors.task(count, on_terminated=str)  # type: ignore[misc] # pyright: ignore[reportArgumentType]

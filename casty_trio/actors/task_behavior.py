@@ -1,0 +1,238 @@
+"""Runs the function of `Behaviors.task` in the task of its actor.
+
+For other behaviours, the cell takes a message and calls the handler. Here the function calls ``receive``, and `TaskRun`
+takes the same steps for it: signals first, then `Dispatcher.open` for the next item. So the function gets what a handler
+would get, and a message leaves the mailbox only in the step that returns it.
+
+The cell awaits the function as it awaits a handler, in the same cancel scope and with the same supervision. But the actor is
+busy only while none of the function's tasks is in ``receive``.
+
+A signal that ends the instance stays in its queue and ends the channel. The cell takes it when the function has returned.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Generator
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import anyio
+
+from casty_trio.actors.dispatch import NoMessage, Pause, WatchNotice
+from casty_trio.actors.mailbox_sides import MailboxReceiveChannel, MailboxStatistics
+from casty_trio.errors import DeathPactError
+from casty_trio.event_loop import ParkingLot, delay_ctrl_c
+from casty_trio.event_loop.channels import ClosedResourceError, EndOfChannel, WouldBlock
+from casty_trio.model.behavior import STOPPED, Instruction, TaskBehavior
+
+if TYPE_CHECKING:
+    from casty_trio.actors.actor_task import ActorTask
+    from casty_trio.actors.cell import ActorCell
+    from casty_trio.actors.refs import ReplySlot
+    from casty_trio.model.events import Terminated
+
+NOTHING: Final = object()
+"""The result of `TaskRun._take` if there is no message now."""
+
+
+class TaskRun:
+    """One call of the function of a task behaviour. Implements `ChannelSource` for its channel.
+
+    Attributes:
+        open_receivers: the number of the channel's clones that are not closed.
+        _receiving: the number of tasks that are in ``receive``. One of them waits for the mailbox, the others in `_others`.
+        _has_ended: whether the channel has ended.
+        _has_returned: whether the function has ended. A channel that outlives it has no effect on the actor.
+        _last_ask: the ask of the message that was received last, if it was open when the function received again.
+        _pause: is set when the present `Pause` is over; None if there is none.
+    """
+
+    def __init__(self, cell: ActorCell[Any], behavior: TaskBehavior[Any]) -> None:
+        self.open_receivers: int = 0
+        self._cell = cell
+        self._behavior = behavior
+        self._is_start = cell.behavior.handler is None
+        self._receiving = 0
+        self._is_mailbox_awaited = False
+        self._others = ParkingLot()
+        self._has_ended = False
+        self._has_returned = False
+        self._last_ask: ReplySlot | None = None
+        self._pause: anyio.Event | None = None
+
+    async def run(self, task: ActorTask) -> Instruction | None:
+        """Call the function. Returns `STOPPED`, or None if the channel has ended and the cell has to take a signal."""
+        cell = self._cell
+        if not self._is_start:
+            await cell.runtime.loop.checkpoint()  # a function that fails at once must not block the loop
+        elif (check := cell.policy.check_start()) is not None:
+            await check
+        cell.behavior.forget_handler()  # as in a setup, the actor cannot resume after a failure before the first `receive`
+        cell.behavior.task = self._behavior
+        task.begin_step()
+        try:
+            await self._call()
+        except BaseException:
+            self._restore_last_ask()
+            raise
+        finally:
+            task.end_step()
+            has_ended, self._has_ended, self._has_returned = self._has_ended, True, True
+            self._wake_all()  # tasks that the function has left behind
+            cell.runtime.slow_actors.end_handler(cell)
+        self._end_message()
+        return None if has_ended else STOPPED
+
+    async def _call(self) -> None:
+        try:
+            await self._behavior.run(self._cell.context, MailboxReceiveChannel(self))
+        except EndOfChannel:
+            if not self._has_ended:  # the end of another channel
+                raise
+        except ExceptionGroup as group:
+            if not self._has_ended or group.split(EndOfChannel)[1] is not None:
+                raise
+        finally:
+            if self._pause is not None:  # a restart would cancel it, perhaps after it has taken messages out of the store
+                await self._pause.wait()
+
+    def _restore_last_ask(self) -> None:
+        """Let a failure reach the last ask, also if the function has looked for another message in vain."""
+        present, slot = self._cell.present, self._last_ask
+        if present.slot is None and slot is not None and slot.held_by is present:
+            present.slot = slot
+
+    # --- The channel --------------------------------------------------------------------------------------------------
+
+    def receive_nowait(self) -> Any:
+        self._cell.runtime.check_thread()
+        with self._idle():
+            message = self._take()
+        if message is NOTHING:
+            raise WouldBlock
+        return message
+
+    @delay_ctrl_c
+    async def receive(self, side: MailboxReceiveChannel[Any]) -> Any:
+        with self._idle():
+            await anyio.lowlevel.checkpoint()
+            while not side.is_closed:
+                if (message := self._take()) is not NOTHING:
+                    return message
+                await self._wait()
+            raise ClosedResourceError
+
+    def close_receiver(self, side: object) -> None:
+        self.open_receivers -= 1
+        self._wake_all()
+
+    def statistics(self) -> MailboxStatistics:
+        cell, load = self._cell, self._cell.mailbox.load
+        return MailboxStatistics(
+            current_buffer_used=len(cell.mailbox.items) if load is None else load.count,
+            max_buffer_size=math.inf if load is None else load.capacity,
+            open_send_channels=int(not self._has_ended),
+            open_receive_channels=self.open_receivers,
+            tasks_waiting_send=len(cell.mailbox.senders or ()),
+            tasks_waiting_receive=self._receiving,
+        )
+
+    # --- Waiting ------------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def _idle(self) -> Generator[None]:
+        """The block of one ``receive``. The start or the last message ends before it, and the next message follows."""
+        cell = self._cell
+        if not self._has_returned:
+            if cell.behavior.handler is None:
+                cell.behavior.handler = self._behavior.run
+                if self._is_start:
+                    cell.complete_start()
+            self._end_message()
+            cell.runtime.slow_actors.end_handler(cell)
+            cell.busy_since = None
+        self._receiving += 1
+        try:
+            yield
+        finally:
+            self._receiving -= 1
+            self._others.unpark()  # the next task takes a message, or waits for the mailbox
+            if not self._receiving and not self._has_returned:
+                cell.busy_since = cell.runtime.clock()
+                if not self._has_ended:  # from then on, only the grace period applies
+                    cell.runtime.slow_actors.begin_handler(cell, cell.policy.handler_timeout)
+
+    async def _wait(self) -> None:
+        if self._is_mailbox_awaited or self._pause is not None:
+            await self._others.park()
+            return
+        self._is_mailbox_awaited = True
+        try:
+            await self._cell.mailbox.wait()
+        finally:
+            self._is_mailbox_awaited = False
+
+    def _wake_all(self) -> None:
+        self._others.unpark_all()
+        if self._is_mailbox_awaited:
+            self._cell.mailbox.wake()
+
+    # --- The steps of the cell ----------------------------------------------------------------------------------------
+
+    def _end_message(self) -> None:
+        dispatcher, slot = self._cell.dispatcher, self._cell.present.slot
+        if slot is not None:
+            self._last_ask = None if slot.closed else slot
+            dispatcher.detach_answered()
+        dispatcher.end_message()
+
+    def _take(self) -> object:
+        """The next message, or `NOTHING`.
+
+        Raises:
+            EndOfChannel: the instance has to end.
+        """
+        cell = self._cell
+        while not self._has_ended:
+            if self._pause is not None:
+                return NOTHING
+            self._end_message()
+            if cell.supervision.signals:
+                self._follow(cell.dispatcher.pause_if_suspended() or cell.supervision.resume_or_end())
+            elif not cell.mailbox.items:
+                return NOTHING
+            elif isinstance(opened := cell.dispatcher.open(cell.mailbox.take()), NoMessage):
+                self._follow(opened.pending)
+            else:
+                self._last_ask = None
+                cell.behavior.notify_observers(opened.signal if isinstance(opened, WatchNotice) else opened)
+                return self._message_for(opened.signal) if isinstance(opened, WatchNotice) else opened
+        raise EndOfChannel
+
+    def _follow(self, step: object) -> None:
+        """Act on a step that is no message: a pause, a stop, or another signal that ends the instance."""
+        cell = self._cell
+        if isinstance(step, Pause):  # in a task of its own, because the caller may not wait, or may be cancelled
+            cell.ensure_children().start_task(partial(self._run_pause, step.waiting), "pause", 0.0)
+            self._pause = anyio.Event()
+        elif step is not None:
+            self._has_ended = True
+            if step is STOPPED and not cell.life.is_stopping:
+                cell.stop(cell.runtime.settings.grace)
+
+    async def _run_pause(self, waiting: Awaitable[None]) -> None:
+        try:
+            await waiting
+        finally:
+            pause, self._pause = self._pause, None
+            if pause is not None:
+                pause.set()
+            self._wake_all()
+
+    def _message_for(self, signal: Terminated) -> object:
+        if self._behavior.on_terminated is None:
+            path = self._cell.path
+            raise DeathPactError(f"{path} watched {signal.ref.path}, which has ended, and has no on_terminated for that")
+        return self._behavior.on_terminated(signal)
