@@ -13,6 +13,7 @@ from casty_trio.errors import ReconnectTimeoutError, SystemClosedError
 from casty_trio.settings import ClientSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.internals import node_of
+from tests.long_cases import long_after
 from tests.sim.shop import (
     PORT,
     Carts,
@@ -177,7 +178,9 @@ async def run_client(sim: Simulation) -> None:
             await client.ask(carts, entity_request("a", GetAll))
 
 
-@pytest.mark.parametrize(("peer", "by"), [("node", "steps"), ("node", "time"), ("silent", "time"), ("none", "time")])
+@pytest.mark.parametrize(
+    ("peer", "by"), long_after(1, [("node", "steps"), ("node", "time"), ("silent", "time"), ("none", "time")])
+)
 def test_client_can_be_cancelled_at_every_step(peer: str, by: str) -> None:
     """L3 and L12: no task and no connection remains, and the block raises only the cancellation."""
 

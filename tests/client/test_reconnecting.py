@@ -26,6 +26,7 @@ from casty_trio.transport.connection import open_link
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.session import Identity, Session
 from tests.internals import node_of
+from tests.long_cases import long_after
 from tests.sim.shop import (
     NAME,
     PORT,
@@ -543,7 +544,7 @@ def test_malformed_frame_ends_only_the_connection(kind: int, body: bytes) -> Non
 
 
 @pytest.mark.parametrize("remaining", [0.5, 2.0])
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", long_after(1, range(5)))
 def test_client_finds_a_node_restarted_shortly_before_the_timeout(seed: int, remaining: float) -> None:
     """K3: if the next pause would be longer than the remaining time, the client dials once more before the timeout."""
 

@@ -10,12 +10,13 @@ from casty_trio.model.member import MemberStatus
 from tests.cluster import convergence, detector_figures
 from tests.cluster.convergence import BEGIN, END, FAULTS, PAGE, measure
 from tests.cluster.member_model import MemberCluster
+from tests.long_cases import long_after
 
 BOUND = 20.0
 """The limit for five nodes in seconds; docs/reliability.md explains it."""
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", long_after(1, range(3)))
 @pytest.mark.parametrize("kind", FAULTS)
 def test_c3_five_nodes_agree_within_the_bound_after_a_fault(kind: str, seed: int) -> None:
     assert measure(kind, 5, seed) < BOUND

@@ -29,6 +29,7 @@ from casty_trio.errors import StaleOwnerError
 from casty_trio.stores import MemberChange
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster, run
+from tests.long_cases import long_after
 from tests.sim.splits import ExpiringLease, KeepBoth
 
 NODES = ("n1", "n2", "n3", "n4", "n5")
@@ -73,7 +74,7 @@ async def split_until_both_continue(nodes: Cluster, one: Sequence[str], other: S
 
 
 @pytest.mark.parametrize("seeds", [NODES, ("n1",), ("n5",)], ids=["both sides", "smaller side", "larger side"])
-@pytest.mark.parametrize("is_discovery", [False, True], ids=["fixed", "discovered"])
+@pytest.mark.parametrize("is_discovery", long_after(1, [False, True]), ids=["fixed", "discovered"])
 def test_c9_smaller_of_two_sides_that_continued_joins_the_larger_one(seeds: tuple[str, ...], is_discovery: bool) -> None:
     """Whichever side the seeds name, and although `on_downed` is "raise"."""
 
@@ -278,7 +279,7 @@ def test_entity_gets_a_higher_fencing_token_after_a_store_of_the_program_has_ref
 
 @pytest.mark.parametrize(
     "strategy",
-    [KeepMajority(), KeepOldest(), StaticQuorum(3), DownAll(), KeepLease(ExpiringLease()), KeepBoth()],
+    long_after(1, [KeepMajority(), KeepOldest(), StaticQuorum(3), DownAll(), KeepLease(ExpiringLease()), KeepBoth()]),
     ids=lambda strategy: type(strategy).__name__,
 )
 def test_c9_cluster_heals_after_two_nodes_were_paused_for_longer_than_a_lease(strategy: DowningStrategy) -> None:

@@ -12,6 +12,7 @@ import trio
 from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, NodeDownedError
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, cluster, run
+from tests.long_cases import long_after
 from tests.remote.nodes import sink
 
 BLUE, GREEN = ("b1", "b2", "shared"), ("shared", "g1", "g2")
@@ -44,7 +45,7 @@ async def count_dials(sim: Simulation, host: str, seconds: float) -> int:
     return dials
 
 
-@pytest.mark.parametrize("delay", [0.0, 2.0, 20.0], ids=["up", "unreachable", "removed"])
+@pytest.mark.parametrize("delay", long_after(2, [0.0, 2.0, 20.0]), ids=["up", "unreachable", "removed"])
 @pytest.mark.parametrize("is_discovery", [False, True], ids=["fixed", "discovered"])
 def test_c10_stranger_at_the_address_of_a_crashed_member_stays_in_its_own_cluster(delay: float, is_discovery: bool) -> None:
     """C10: also before the member is removed, and before the next look-up."""

@@ -517,6 +517,7 @@ def test_nodes_that_join_together_get_the_values_of_all_at_once() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_joining_node_answers_asks_while_it_loads_many_values() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2", "n3", messages=[Msg, str]) as nodes:

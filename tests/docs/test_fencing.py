@@ -14,6 +14,7 @@ import trio
 from casty_trio import ActorRef, AskError, Behaviors, ClusteredActorSystem, Env, ShardEnvelope
 from casty_trio.testing import Simulation, simulate
 from tests.docs.blocks import blocks
+from tests.long_cases import long_after
 
 PAGE = Path(__file__).parents[2] / "docs" / "sharding.md"
 NODES = ("n1", "n2", "n3")
@@ -35,7 +36,7 @@ def bank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     return module
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", long_after(1, range(2)))
 def test_paused_owner_overwrites_no_confirmed_deposit(seed: int, bank: Any) -> None:
     confirmed: list[int] = []
     systems: dict[str, ClusteredActorSystem] = {}

@@ -1,30 +1,41 @@
-"""The guarantees for local and durable actors are tested on asyncio, too, in the usual run."""
+"""Each guarantee has a test in the usual run. Those for local and durable actors have one that runs on asyncio."""
 
 import ast
 import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
+GUARANTEES = set(re.findall(r"^\*\*([A-Z]\d+)\. ", (ROOT / "docs/semantics.md").read_text(), re.MULTILINE))
 
 
-def guarantees_tested_on_asyncio(text: str) -> Iterator[str]:
-    """The guarantees in the docstrings of a module's tests that run on asyncio, and need no extra session."""
+def named_guarantees(text: str) -> Iterator[tuple[str, bool]]:
+    """The guarantees that the usual tests of a module name, and whether each test runs on asyncio."""
     body = ast.parse(text).body
-    module_marks = [ast.unparse(each) for each in body if isinstance(each, ast.Assign)]
-    module_marks = [mark for mark in module_marks if mark.startswith("pytestmark")]
+    module_marks = re.findall(r"^pytestmark = .*", text, re.MULTILINE)
     for test in body:
         if isinstance(test, ast.FunctionDef | ast.AsyncFunctionDef) and test.name.startswith("test_"):
-            marks = " ".join([*module_marks, *map(ast.unparse, test.decorator_list)])
+            decorators = [ast.unparse(each) for each in test.decorator_list]
+            marks = " ".join([*module_marks, *(each for each in decorators if "parametrize" not in each)])
             has_both_loops = isinstance(test, ast.AsyncFunctionDef) and "mark.anyio" in marks
             has_both_loops |= any(argument.arg == "loop_name" for argument in test.args.args)
-            if has_both_loops and not re.search(r"only_on_trio|mark\.long|mark\.servers", marks):
-                yield from re.findall(r"\b[LD]\d+\b", ast.get_docstring(test) or "")
+            if not re.search(r"mark\.long|mark\.servers", marks):
+                for name in re.findall(r"\b[A-Z]\d+\b", ast.get_docstring(test) or ""):
+                    yield name, has_both_loops and "only_on_trio" not in marks
 
 
-def test_each_guarantee_for_local_and_durable_actors_has_a_test_on_asyncio() -> None:
-    documented = set(re.findall(r"^\*\*([LD]\d+)\. ", (ROOT / "docs/semantics.md").read_text(), re.MULTILINE))
+@pytest.fixture(scope="module")
+def tested() -> set[tuple[str, bool]]:
     texts = [path.read_text() for path in (ROOT / "tests").rglob("test_*.py") if "_py3" not in path.name]
-    tested = {name for text in texts if re.search("anyio|loop_name", text) for name in guarantees_tested_on_asyncio(text)}
-    assert {"L1", "D1"} <= documented
-    assert sorted(documented - tested) == []
+    return {each for text in texts if re.search(r'"""[A-Z]\d', text) for each in named_guarantees(text)}
+
+
+def test_each_guarantee_has_a_test_in_the_usual_run(tested: set[tuple[str, bool]]) -> None:
+    assert {"L1", "D1", "C1"} <= GUARANTEES
+    assert sorted(GUARANTEES - {name for name, _ in tested}) == []
+
+
+def test_each_guarantee_for_local_and_durable_actors_has_a_test_on_asyncio(tested: set[tuple[str, bool]]) -> None:
+    assert sorted(name for name in GUARANTEES if name[0] in "LD" and (name, True) not in tested) == []

@@ -18,6 +18,7 @@ from casty_trio.serialization.state_codec import encode
 from casty_trio.settings import EntitySettings
 from casty_trio.stores import StateClaim, StateCommit, StoredMessage
 from casty_trio.testing import BehaviorTestKit, Simulation, effects, simulate
+from tests.long_cases import long_after
 from tests.persistence.accounts import FaultyStore
 from tests.persistence.notes import Do, Notes, ask, with_events, with_state
 from tests.sim.shop import make_client, make_node
@@ -404,12 +405,15 @@ def test_revisions_never_repeat() -> None:
 
 @pytest.mark.parametrize(
     ("person", "deletion", "options"),
-    [
-        (with_state, "delete", {}),
-        (with_state, "passivate, delete", {"remember_entities": True}),
-        (with_events, "erase", {"remember_entities": True}),
-        (with_events, "operator", {"remember_entities": True}),
-    ],
+    long_after(
+        1,
+        [
+            (with_state, "delete", {}),
+            (with_state, "passivate, delete", {"remember_entities": True}),
+            (with_events, "erase", {"remember_entities": True}),
+            (with_events, "operator", {"remember_entities": True}),
+        ],
+    ),
     ids=["state", "passivated", "events", "operator"],
 )
 def test_number_of_rows_stops_growing_under_constant_load(

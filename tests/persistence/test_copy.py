@@ -305,6 +305,7 @@ copy_store(*map(parse_store, sys.argv[1:]), messages=True, now=0, progress=lambd
 """
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_copy_whose_process_has_died_can_be_repeated(
     target: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -120,6 +120,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return str(tmp_path / "shop.db") if request.param == "sqlite" else new_database()
 
 
+@pytest.mark.long
 async def test_last_of_five_nodes_answers_after_four_are_killed_together(store: str) -> None:
     async with five_nodes(store) as cluster:
         assert (await cluster.uids()).keys() == cluster.processes.keys()

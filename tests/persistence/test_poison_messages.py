@@ -35,6 +35,7 @@ from casty_trio.settings import ActorSettings
 from casty_trio.stores import StateClaim, StateStore
 from casty_trio.testing import Simulation, simulate
 from tests.actors.supervised_actors import collect_events
+from tests.long_cases import long_after
 from tests.persistence.postgres import new_database
 
 pytestmark = pytest.mark.anyio
@@ -200,7 +201,7 @@ async def ask(asker: ClusterClient | ClusteredActorSystem, entity_id: str, text:
     return reply
 
 
-@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("nodes", long_after(1, [1, 3]))
 @pytest.mark.parametrize("is_running", [False, True])
 def test_stored_message_that_ends_its_node_is_set_aside_after_three_crashes(nodes: int, is_running: bool) -> None:
     """D9: the messages around it take effect once and in order, and those of other entities are not blamed."""
@@ -290,6 +291,7 @@ def test_ask_of_a_node_that_ends_other_nodes_fails_after_three_crashes() -> None
     simulate(scenario, 1)
 
 
+@pytest.mark.long
 def test_messages_that_are_under_way_during_many_crashes_are_not_blamed() -> None:
     """D9."""
 

@@ -13,6 +13,7 @@ import pytest
 
 from casty_trio import ActorSystem, SqliteStore
 from casty_trio.stores import StateClaim, StateCommit
+from tests.long_cases import long_after
 from tests.persistence.accounts import Balance, account, deposit
 
 pytestmark = pytest.mark.anyio
@@ -107,7 +108,7 @@ async def test_commit_is_not_confirmed_if_a_file_is_deleted_meanwhile(tmp_path: 
     await store.close()
 
 
-@pytest.mark.parametrize("suffixes", [["-wal"], ["-shm"], ["-wal", "-shm"]], ids="".join)
+@pytest.mark.parametrize("suffixes", long_after(1, [["-wal"], ["-shm"], ["-wal", "-shm"]]), ids="".join)
 async def test_no_change_is_lost_if_the_log_is_deleted(tmp_path: Path, suffixes: list[str]) -> None:
     """Two systems use the database."""
     path = tmp_path / "bank.db"

@@ -302,6 +302,7 @@ async def test_store_that_reads_but_does_not_write_is_reported_once(
         assert caplog.text.count("is available again") == 1
 
 
+@pytest.mark.long
 async def test_later_reason_why_the_store_is_unavailable_is_logged(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -13,6 +13,7 @@ from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, Keep
 from casty_trio.stores import MemberChange, MemberRow, MemberTable
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster
+from tests.long_cases import long_after
 from tests.persistence.accounts import account_entity, deposit
 
 THREE = ("n1", "n2", "n3")
@@ -274,7 +275,7 @@ def test_row_of_a_node_that_crashes_before_it_joins_is_deleted() -> None:
 
 
 @pytest.mark.parametrize("reset", [True, False], ids=["processes", "machines"])
-@pytest.mark.parametrize("interval", [0, 2, 12])
+@pytest.mark.parametrize("interval", long_after(1, [0, 2, 12]))
 def test_last_of_five_nodes_answers_for_all_entities(interval: float, reset: bool) -> None:
     """C12."""
 

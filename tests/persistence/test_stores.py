@@ -86,6 +86,7 @@ def set_option(database: str, option: str) -> None:
         connection.execute(f"ALTER DATABASE {connection.info.dbname} SET {option}".encode())
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_postgres_store_overrides_options_of_the_database() -> None:
     database = new_database()
@@ -94,6 +95,7 @@ async def test_postgres_store_overrides_options_of_the_database() -> None:
     await check_state_store(lambda: PostgresStore(database))
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_database_may_have_the_encoding_sql_ascii() -> None:
     database = new_database("ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0")
@@ -611,6 +613,7 @@ SELECT 'account', n::text, '', 'timer', now() + n % 2 * interval '1 day' FROM ge
 READ_ROWS = "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_xact_user_tables"
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("names", [["ann"], ["ann", "bob"]], ids=["one actor", "batch"])
 @pytest.mark.parametrize("call", CALLS)

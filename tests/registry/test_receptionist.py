@@ -30,6 +30,7 @@ from casty_trio.testing import Conditions, Simulation
 from casty_trio.transport.frames import FrameKind
 from tests.cluster.simulated_clusters import Cluster, cluster, run
 from tests.internals import node_of, runtime_of, services_of
+from tests.long_cases import long_after
 from tests.sim.shop import small_link
 
 THREE = ("n1", "n2", "n3")
@@ -227,7 +228,7 @@ def test_subscriber_may_live_on_another_node() -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", long_after(1, range(5)))
 def test_comparison_of_registries_repairs_lost_changes(seed: int) -> None:
     """R1: also through a third node, if two nodes cannot reach each other."""
 

@@ -17,6 +17,7 @@ from casty_trio.events import Lagged
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
+from tests.long_cases import long_after
 from tests.registry.followed_prices import PRICES, Price, publish, take, with_client
 
 UNKNOWN = Lagged(None)
@@ -335,7 +336,7 @@ async def disturb(nodes: Cluster) -> None:
     nodes.start(*(name for name in NODES if name in nodes.errors and not nodes.sim.host(name).alive))
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", long_after(1, range(4)))
 def test_follower_that_reloads_at_each_lagged_misses_nothing(seed: int) -> None:
     """P2: the numbers of each publisher are consecutive unless a `Lagged` stands between them, up to the last one."""
     ledger, followers = Ledger(), list[dict[str, int]]()

@@ -13,6 +13,7 @@ from casty_trio.events import LinkLost
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
 from casty_trio.testing.observer import EventRef
 from tests.internals import node_of
+from tests.long_cases import long_after
 from tests.remote.nodes import Note, collect_events, create_node, peer_of, running_nodes, sink, until, uri, watcher
 from tests.sim.shop import GetAll, Put, cart, request, running_tasks
 from tests.sim.steps import assert_nothing_is_left
@@ -76,7 +77,7 @@ def test_node_that_is_paused_while_it_leaves_reports_messages_that_may_be_lost()
     simulate(scenario, 1)
 
 
-@pytest.mark.parametrize("by", ["steps", "time"])
+@pytest.mark.parametrize("by", long_after(1, ["steps", "time"]))
 def test_cancelled_nodes_leave_no_tasks_or_connections(by: str) -> None:
     """L3: the nodes are cancelled at every step of this scenario."""
 

@@ -22,6 +22,7 @@ from casty_trio.transport.connection import open_link
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.session import Session
 from tests.internals import node_of
+from tests.long_cases import long_after
 from tests.remote.bad_peers import dial
 from tests.run_program import run_program
 from tests.sim.shop import (
@@ -315,7 +316,7 @@ def test_stopping_node_still_sends_the_reply_of_a_busy_entity() -> None:
     simulate(scenario, 1)
 
 
-@pytest.mark.parametrize("by", ["steps", "time"])
+@pytest.mark.parametrize("by", long_after(1, ["steps", "time"]))
 def test_cancelled_node_leaves_no_tasks_or_connections(by: str) -> None:
     """L3: a node with a client is cancelled at every step of this scenario."""
 

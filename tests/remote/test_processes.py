@@ -181,6 +181,7 @@ async def test_paused_process_continues_as_the_same_node() -> None:
         assert len(lost_links) == 1
 
 
+@pytest.mark.long
 async def test_messages_keep_their_order_through_connection_resets() -> None:
     """W5, L4: lost messages are reported, also those in old sockets that are not read any more."""
     rng = Random(7)

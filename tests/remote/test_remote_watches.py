@@ -21,6 +21,7 @@ from casty_trio.errors import NodeGoneError
 from casty_trio.events import LinkLost, NodeGone
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.internals import node_of, runtime_of
+from tests.long_cases import long_after
 from tests.remote.nodes import (
     Hand,
     Note,
@@ -203,7 +204,7 @@ def test_ended_watch_gets_no_signal_and_leaves_no_state() -> None:
     simulate(scenario, 1)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", long_after(3, range(10)))
 def test_terminated_arrives_after_the_messages_of_the_actor(seed: int) -> None:
     """L7: a connection that breaks can lose messages, but does not change the order."""
 
@@ -239,7 +240,7 @@ def test_terminated_arrives_after_the_messages_of_the_actor(seed: int) -> None:
     simulate(scenario, seed)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", long_after(3, range(10)))
 def test_each_end_is_signalled_once_despite_resets(seed: int) -> None:
     """L6: the connection breaks at random moments, while some of the actors stop."""
 

@@ -24,6 +24,7 @@ from casty_trio import (
     ShardHost,
 )
 from tests.cluster.simulated_clusters import Cluster
+from tests.long_cases import long_after
 from tests.sharding.several_nodes import IDS, run_cluster
 from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request, make_client
 
@@ -134,7 +135,7 @@ def shard_counts(cluster: Cluster) -> list[int]:
 @pytest.mark.parametrize("wait", [None, 0.0, 0.2, 2.0])
 @pytest.mark.parametrize(
     "strategy",
-    [None, RendezvousHash(), ExplicitShards({0: "n3", 1: "n2"}), NeverMove(), Modulo()],
+    long_after(1, [None, RendezvousHash(), ExplicitShards({0: "n3", 1: "n2"}), NeverMove(), Modulo()]),
     ids=["default", "rendezvous", "explicit", "never move", "modulo"],
 )
 def test_entities_keep_their_state_while_nodes_start(strategy: AllocationStrategy | None, wait: float | None) -> None:

@@ -15,6 +15,7 @@ from casty_trio.settings import LinkSettings
 from casty_trio.sharding.region import Region
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import Cluster, cluster
+from tests.long_cases import long_after
 from tests.sharding.several_nodes import Log, recorded_carts, recording
 from tests.sim.shop import Carts, GetAll, Put, entity_request
 
@@ -54,7 +55,7 @@ def run(scenario: Any, seed: int = 1) -> None:
     simulate(body, seed)
 
 
-@pytest.mark.parametrize("other_settings", [{"role": "x"}, {"num_shards": 7}, {"role": "x", "num_shards": 7}])
+@pytest.mark.parametrize("other_settings", long_after(2, [{"role": "x"}, {"num_shards": 7}, {"role": "x", "num_shards": 7}]))
 def test_node_with_other_settings_is_refused(other_settings: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
     """S5: also after another node has become the coordinator."""
 
@@ -149,6 +150,7 @@ def test_shards_of_a_refused_node_take_messages_elsewhere(other_settings: dict[s
     run(scenario)
 
 
+@pytest.mark.long
 def test_shards_that_do_not_fit_into_a_message_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     """S5: the nodes go on without the type."""
 

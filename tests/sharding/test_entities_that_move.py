@@ -10,6 +10,7 @@ import trio
 from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, EntityInfo, Passivation, ShardEnvelope
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import cluster, run
+from tests.long_cases import long_after
 from tests.sharding.recorded_entities import Close, Diary, GetInfo, Msg, Record
 
 THREE = ("n1", "n2", "n3")
@@ -20,7 +21,7 @@ def get_info(entity_id: str) -> Callable[[ActorRef[EntityInfo]], ShardEnvelope[M
     return lambda reply_to: ShardEnvelope(entity_id, GetInfo(reply_to))
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", long_after(1, range(2)))
 def test_moves_and_passivation_lose_no_message(seed: int) -> None:
     """S2, S7: nodes join and leave while entities are passivated by limit, by idle time and on request.
 

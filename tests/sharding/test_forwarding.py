@@ -32,6 +32,7 @@ from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.sharding.region import RETRY_REJECTED
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster
+from tests.long_cases import long_after
 from tests.sharding.ask_load import AskLoad
 from tests.sharding.several_nodes import Log, recorded_carts, watcher
 from tests.sim.shop import (
@@ -384,7 +385,7 @@ def test_watch_survives_the_spawn_of_the_type_on_its_node() -> None:
     with_nodes(scenario)
 
 
-@pytest.mark.parametrize("seed", range(1, 3))
+@pytest.mark.parametrize("seed", long_after(1, range(1, 3)))
 def test_messages_keep_their_order_when_the_contact_spawns_and_stops_the_type(seed: int) -> None:
     """S2, L1: shards move to the contact and away again while a client and the node itself send messages."""
 
@@ -471,7 +472,7 @@ def test_contact_forwards_messages_of_unknown_classes() -> None:
     with_nodes(scenario)
 
 
-@pytest.mark.parametrize("seed", range(1, 3))
+@pytest.mark.parametrize("seed", long_after(1, range(1, 3)))
 def test_no_ask_fails_while_slow_starting_nodes_restart(seed: int) -> None:
     """S2, C8: each node restarts in turn, and spawns its type two seconds after its start."""
 
@@ -595,7 +596,7 @@ def test_refused_daemons_start_when_conflicting_nodes_are_gone() -> None:
     with_nodes(scenario)
 
 
-@pytest.mark.parametrize("seed", range(1, 6))
+@pytest.mark.parametrize("seed", long_after(1, range(1, 6)))
 def test_type_takes_messages_after_it_restarts_on_all_nodes(seed: int) -> None:
     """At once, from each node and from clients."""
 

@@ -29,6 +29,7 @@ from casty_trio.model.entity import shard_of
 from casty_trio.settings import Overflow
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import PORT, Cluster
+from tests.long_cases import long_after
 from tests.sharding.several_nodes import collect_events, run_cluster
 from tests.sim.shop import make_client
 
@@ -620,7 +621,7 @@ async def one_busy_node(cluster: Cluster, diary: Diary, way: Way, seconds: dict[
     return system
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", long_after(1, WAYS))
 def test_rebalance_cancels_no_work_and_moves_the_shards_later(way: Way) -> None:
     """S2: also after several attempts."""
 

@@ -9,6 +9,7 @@ from casty_trio import ActorStoppedError, Behaviors, ClusteredActorSystem, Shard
 from casty_trio.errors import ShardCountError
 from casty_trio.model.entity import shard_of
 from tests.cluster.simulated_clusters import Cluster
+from tests.long_cases import long_after
 from tests.sharding.several_nodes import IDS, Log, recorded_carts, run_cluster, wait_shards_balanced
 from tests.sim.shop import Carts, GetAll, Put, cart, entity_request, request
 
@@ -35,7 +36,7 @@ def test_each_node_reaches_the_entities_on_all_nodes() -> None:
     run_cluster(3, scenario)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", long_after(1, range(3)))
 @pytest.mark.parametrize("delay", [0.0, 0.4])
 def test_planned_changes_lose_no_message(seed: int, delay: float) -> None:
     """S2, C8: two nodes join and two leave while all nodes send. Messages of each sender stay in order."""

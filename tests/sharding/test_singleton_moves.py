@@ -26,6 +26,7 @@ from casty_trio.settings import LinkSettings, SingletonSettings
 from casty_trio.sharding.singleton import SingletonService
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import cluster, run
+from tests.long_cases import long_after
 from tests.sharding.recorded_singleton import Close, GetNode, Log, Msg, Note
 from tests.sharding.several_nodes import collect_events
 from tests.sharding.singletons import THREE, Refs, formed, leave, where
@@ -469,7 +470,7 @@ def test_send_waits_for_room_while_the_singleton_moves() -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", long_after(2, range(6)))
 def test_sent_messages_stay_in_order_on_slow_connections(seed: int) -> None:
     """S8: some wait for room on the connection to the old host when the singleton moves."""
 

@@ -68,6 +68,7 @@ def test_s1_separate_clusters_may_each_run_an_entity(clusters: dict[str, int]) -
     run_story(story=entity_starts_on(A, B, at=20))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [0, 9])
 def test_s3_each_entity_is_asked_after_the_last_fault(seed: int) -> None:
     """The time without faults is a little more than twice the time that it takes to ask each entity once."""

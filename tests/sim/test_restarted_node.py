@@ -21,6 +21,7 @@ from casty_trio import (
     ShardEnvelope,
 )
 from casty_trio.testing import Conditions, Simulation, simulate
+from tests.long_cases import long_after
 from tests.sim.shop import NAME, PORT, Ctx, assert_no_message_lost, entity_request, make_client, running_tasks, small_link
 
 ASK_ERRORS = (ActorStoppedError, AskTimeoutError, MailboxFullError, OutcomeUnknownError)
@@ -117,7 +118,7 @@ class Workload:
         assert trio.current_time() - before <= timeout + 1e-9
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", long_after(1, range(3)))
 def test_message_order_and_ask_timeouts_hold_across_restarts(seed: int) -> None:
     """W5, K2, K4, K5, L3, L4: messages are handled in order and never twice, and no task or connection remains."""
 

@@ -18,6 +18,7 @@ from tests.sim.clustered import clustered, clustered_with_crashes
 PLAN = Plan(seed=3, nodes=3, length=10.0, calm=20.0)
 
 
+@pytest.mark.long
 def test_listings_are_correct_without_faults() -> None:
     """R1: `tests.sim.swarm` checks it with faults."""
     figures = run_plan(clustered, PLAN).figures
@@ -52,6 +53,7 @@ def ignore_changes(self: ClientListings, body: object) -> None:
 ON_FRAME: Any = ClientListings.on_frame
 
 
+@pytest.mark.long
 def test_client_that_misses_changes_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     """R1."""
     monkeypatch.setattr(ClientListings, "on_frame", ignore_changes)
@@ -68,6 +70,7 @@ def never_compare(self: Registry, now: float) -> list[Any]:
     return []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "bug", "seen"),
     [

@@ -50,6 +50,7 @@ def test_marked_node_commits_nothing() -> None:
     assert run(hang, Isolate(5.0, "node-3"), Restart(5.0, "node-3"), rate=2.0)["clusters"] == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [3, 6])
 def test_one_cluster_commits_under_random_faults(seed: int) -> None:
     """C11, C12, D1 to D8."""
