@@ -21,6 +21,7 @@ from casty_trio import ClusterClient
 from casty_trio.cli.commands import main
 from casty_trio.errors import PoisonMessageError
 from tests.cli.program import Harm
+from tests.long_cases import long_after
 
 ROOT = Path(__file__).parents[2]
 
@@ -123,7 +124,7 @@ async def test_ready_file_disappears_when_the_node_is_killed(node: Node) -> None
     await wait_until(lambda: not node.ready.exists())
 
 
-@pytest.mark.parametrize("how", ["wait for input", "wait in a task"])
+@pytest.mark.parametrize("how", long_after(1, ["wait for input", "wait in a task"]))
 async def test_blocking_ask_costs_one_start(node: Node, how: str) -> None:
     """D9."""
 
@@ -140,6 +141,7 @@ async def test_blocking_ask_costs_one_start(node: Node, how: str) -> None:
         assert await ask(client, "nothing") == "survived"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("how", "most_starts"), [("exit", 3), ("wait for input", 1)])
 async def test_poison_timer_is_listed_and_can_be_discarded(
     node: Node, how: str, most_starts: int, capsys: pytest.CaptureFixture[str]

@@ -179,7 +179,11 @@ async def run_client(sim: Simulation) -> None:
 
 
 @pytest.mark.parametrize(
-    ("peer", "by"), long_after(1, [("node", "steps"), ("node", "time"), ("silent", "time"), ("none", "time")])
+    ("peer", "by"),
+    long_after(
+        1,
+        [("node", "steps"), ("node", "time"), ("silent", "time"), ("none", "time")],
+    ),
 )
 def test_client_can_be_cancelled_at_every_step(peer: str, by: str) -> None:
     """L3 and L12: no task and no connection remains, and the block raises only the cancellation."""

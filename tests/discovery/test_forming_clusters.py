@@ -13,6 +13,7 @@ from casty_trio import ClusteredActorSystem, Env, discovery
 from casty_trio.discovery import NodeDirectory
 from casty_trio.testing import Simulation, simulate
 from tests.cancelled_nursery import fail_when_cancelled
+from tests.long_cases import long_after
 
 PORT = 25_520
 SIZE = 5
@@ -83,7 +84,7 @@ async def start_all(sim: Simulation, nursery: trio.Nursery, directory: FaultyDir
     return clusters
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", long_after(2, range(5)))
 def test_nodes_form_one_cluster_and_another_at_new_addresses(seed: int) -> None:
     async def scenario(sim: Simulation) -> None:
         directory = FaultyDirectory(sim.rng("directory"))
@@ -108,7 +109,7 @@ class OneEntryDirectory(FaultyDirectory):
         return [self._rng.choice(list(self.entries))]
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", long_after(2, range(5)))
 def test_nodes_form_one_cluster_although_each_look_up_finds_fewer_than_the_quorum(seed: int) -> None:
     async def scenario(sim: Simulation) -> None:
         directory = OneEntryDirectory(sim.rng("directory"))

@@ -11,6 +11,7 @@ from casty_trio import ActorContext, Behavior, Behaviors, MemberStatus, NodeDown
 from casty_trio.cluster.service import ClusterService
 from casty_trio.settings import ClusterSettings
 from tests.cluster.simulated_clusters import Cluster
+from tests.long_cases import long_after
 from tests.sharding.several_nodes import IDS, run_cluster, wait_shards_balanced
 from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request
 
@@ -38,7 +39,7 @@ class Handled:
         return begin
 
 
-@pytest.mark.parametrize(("seed", "leaves"), [(0, False), (1, False), (2, False), (3, False), (1, True)])
+@pytest.mark.parametrize(("seed", "leaves"), long_after(2, [(0, False), (1, True), (1, False), (2, False), (3, False)]))
 def test_removed_node_handles_nothing_after_a_pause(seed: int, *, leaves: bool) -> None:
     """S1, C6: neither queued messages nor new ones, also if the node was leaving."""
 
