@@ -19,7 +19,7 @@ from casty_trio.actors.mailbox import UNCOUNTED, MessagesWaiting
 from casty_trio.actors.message_size import MessageLoad
 from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.errors import ActorStoppedError, AskError, MailboxFullError
-from casty_trio.event_loop import Parking, current_time, delay_ctrl_c, running_loop
+from casty_trio.event_loop import Parking, current_time, delay_ctrl_c, postpone_cancel_if, running_loop
 
 if TYPE_CHECKING:
     from casty_trio.model.context import Mailbox
@@ -183,7 +183,9 @@ class MailboxChannel(Generic[M]):
         """Wait behind the other senders until the message has got a place in the full mailbox."""
         if self.senders is None:
             self.senders = WaitingLine()
-        await self.senders.wait(Waiter(side, item))
+        waiter = Waiter(side, item)
+        with postpone_cancel_if(lambda: waiter.is_served):
+            await self.senders.wait(waiter)
 
     def admit_sender(self) -> None:
         """Queue the message of the sender that has waited longest."""

@@ -108,8 +108,7 @@ class MailboxSendChannel(SendChannel[M_contra]):
     async def send(self, value: M_contra) -> None:
         """Send a message. If the mailbox is full, wait for room, behind the senders that came before.
 
-        A call that a cancel scope ends has sent nothing. But ``Task.cancel`` of asyncio may also end a call whose message
-        has just entered.
+        A cancelled call has sent nothing.
 
         Raises:
             trio.ClosedResourceError: this side is closed, also during the wait.

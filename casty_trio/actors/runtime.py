@@ -147,6 +147,8 @@ class ActorRuntime:
         Raises:
             SystemClosedError: the system is not running.
         """
+        if self._closed:
+            raise SystemClosedError(f"{self.name} is used outside its block, which has ended")
         if not self.running:
             kind = type(self.system).__name__
             raise SystemClosedError(f"{self.name} is used outside its block: write 'async with {kind}(...)'")

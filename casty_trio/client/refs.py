@@ -6,8 +6,7 @@ A ref encodes a message, asks the `StreamRouter` for a connection, and writes th
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import AsyncGenerator, Callable
-from contextlib import suppress
+from collections.abc import Callable
 from functools import partial
 from math import inf
 from typing import Any, ClassVar, Final, NoReturn, TypeVar, cast
@@ -35,7 +34,6 @@ from casty_trio.errors import (
     OverloadedError,
     ReplyNotSentError,
     ShardCountError,
-    SystemClosedError,
     UsageError,
 )
 from casty_trio.logs import ThrottledLogger
@@ -43,7 +41,7 @@ from casty_trio.model.address import ActorAddress, check_name, quote_name
 from casty_trio.model.entity import ShardEnvelope, check_entity_message
 from casty_trio.model.events import Connected
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.shared_data import DataAccess, Level, Position, ValueChange, ValueName, check_level
+from casty_trio.model.shared_data import DataAccess, Level, Position, ValueChange, ValueChanges, ValueName, check_level
 from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.serialization import refs as ref_codec
 from casty_trio.serialization.codec import Codec
@@ -420,13 +418,9 @@ class ClientData(DataAccess):
                     raise NotEnoughNodesError(f"no node has answered about {name.key!r} within {timeout:g} s") from error
                 await anyio.sleep(PAUSE)
 
-    async def changes(self, name: ValueName) -> AsyncGenerator[Any]:
+    def changes(self, name: ValueName) -> ValueChanges[Any]:
         copy = _ValueCopy(name, self._reader)
-        await self._wait_changed(name, copy)
-        with suppress(SystemClosedError):  # the client has stopped
-            while True:
-                yield copy.view.value
-                await self._wait_changed(name, copy)
+        return ValueChanges(partial(self._wait_changed, name, copy), lambda: copy.view.value)
 
     async def _wait_changed(self, name: ValueName, copy: _ValueCopy) -> None:
         """Wait until a value differs from a copy, and update the copy."""

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing, asynccontextmanager
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
 import anyio
-from anyio.lowlevel import cancel_shielded_checkpoint, checkpoint, checkpoint_if_cancelled
+from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.refs import Carrier, ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
@@ -46,6 +46,7 @@ from casty_trio.model.shared_data import (
     Level,
     Position,
     ValueChange,
+    ValueChanges,
     ValueName,
     check_level,
 )
@@ -177,29 +178,28 @@ class DataService(DataAccess):
     def value(self, name: ValueName) -> Any:
         return self._views.value(name, in_own_thread=running_thread() == self._runtime.thread)
 
-    async def changes(self, name: ValueName) -> AsyncGenerator[Any]:
-        async with aclosing(self.follow(name.key, name.field)) as changes:
-            async for _ in changes:
-                yield self.value(name)
+    def changes(self, name: ValueName) -> ValueChanges[Any]:
+        return self.follow(name.key, name.field, partial(self.value, name))
 
-    async def follow(self, key: str, field: str = "") -> AsyncGenerator[None]:
-        """Yield when this node has the values of the others, and after each change of a value, until the system stops.
+    def follow(self, key: str, field: str, read: Callable[[], Any]) -> ValueChanges[Any]:
+        """Return a result when this node has the values of the others, and after each change of a value.
 
         Parameters:
             key: name of the value.
             field: name of a value in a map; empty for other values, and for a whole map.
-
-        Raises:
-            SystemClosedError: the system has stopped already.
+            read: computes the result.
         """
-        self._runtime.check_running()
-        await self._initialized.wait()  # so that the first value is not the initial one of a node that has just started
-        if self._is_closed:
-            raise SystemClosedError(f"{self._runtime.name} stops")
-        while not self._is_closed:
-            changed = self._changes.setdefault((key, field), anyio.Event())
-            yield
+        changed = self._initialized  # so that the first value is not the initial one of a node that has just started
+
+        async def wait() -> None:
+            nonlocal changed
+            self._runtime.check_running()
             await changed.wait()
+            if self._is_closed:
+                raise SystemClosedError(f"{self._runtime.name} stops")
+            changed = self._changes.setdefault((key, field), anyio.Event())
+
+        return ValueChanges(wait, read)
 
     def _on_changed(self, key: str, field: str) -> None:
         if self._storage is not None and not field:
@@ -221,7 +221,7 @@ class DataService(DataAccess):
             SystemClosedError: this node has left the cluster.
         """
         self._check(write, timeout)
-        await checkpoint_if_cancelled()
+        await checkpoint()
         if self._cluster.has_left:
             raise SystemClosedError(f"{self._runtime.node_id} has left: change {change.key!r} in the phase 'before-leave'")
         size = len(change.payload)
@@ -240,7 +240,6 @@ class DataService(DataAccess):
         self._check_and_change(change, by_client=by_client)
         if write == "local":
             self.send_soon()
-            await cancel_shielded_checkpoint()
         else:
             await self.wait_confirmed(write, deadline - self._now(), with_others=change.replaces)
 
@@ -758,10 +757,9 @@ class ClientRequests:
                 return request
             case messages.FollowValue(key, field, known):
                 with anyio.move_on_after(messages.FOLLOW_TIME):
-                    async with aclosing(self._data.follow(key, field)) as changes:
-                        async for _ in changes:
-                            if known != Position(self._replica.digest(key, field)):
-                                return request
+                    async for digest in self._data.follow(key, field, partial(self._replica.digest, key, field)):
+                        if known != Position(digest):
+                            return request
                 return None
 
     def _check_change(self, change: ValueChange) -> None:

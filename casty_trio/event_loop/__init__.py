@@ -17,7 +17,7 @@ import anyio
 import trio
 from trio.lowlevel import in_trio_run, in_trio_task
 
-from casty_trio.event_loop.asyncio_loop import AsyncioLoop, AsyncioNursery
+from casty_trio.event_loop.asyncio_loop import AsyncioLoop, AsyncioNursery, postpone_cancel_if
 from casty_trio.event_loop.host_task import HostTask
 from casty_trio.event_loop.interface import EventLoop, NativeTask, Nursery, Parking, WrappedCoroutine
 from casty_trio.event_loop.trio_loop import TrioLoop
@@ -35,6 +35,7 @@ __all__ = [
     "delay_ctrl_c",
     "hosted",
     "open_nursery",
+    "postpone_cancel_if",
     "running_loop",
 ]
 

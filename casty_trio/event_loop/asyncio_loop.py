@@ -6,8 +6,8 @@ import asyncio
 import gc
 import math
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
 from contextvars import Context, copy_context
 from functools import partial
 from types import FrameType, TracebackType
@@ -30,7 +30,7 @@ class ParkedFuture(asyncio.Future[None]):
     """
 
     on_cancel: Callable[[], object] | None = None
-    _waiter: tuple[Callable[[Self], object], Context | None] | None = None
+    _waiter: tuple[Callable[[Any], object], Context | None] | None = None
 
     def add_done_callback(self, callback: Callable[[Self], object], /, *, context: Context | None = None) -> None:
         self._waiter = callback, context
@@ -76,6 +76,27 @@ class AsyncioParking(Parking):
         self._future = None
         if on_cancel is not None:
             on_cancel()
+
+
+@contextmanager
+def postpone_cancel_if(has_succeeded: Callable[[], bool]) -> Generator[None]:
+    """Let a wait return if another task has completed its operation, although ``Task.cancel`` has arrived since.
+
+    The task is then cancelled at its next ``await``, as on Trio, unless it has left the block of the ``asyncio.timeout``
+    that cancelled it. Begin the operation with a checkpoint, or a loop around it might never be cancelled.
+    """
+    try:
+        yield
+    except asyncio.CancelledError as cancellation:
+        if not has_succeeded():
+            raise
+        task = cast("asyncio.Task[Any]", asyncio.current_task())
+        task.get_loop().call_soon(_cancel_again, task, task.cancelling(), *cancellation.args[:1])
+
+
+def _cancel_again(task: asyncio.Task[Any], requests: int, message: object = None) -> None:
+    if task.cancelling() >= requests and task.cancel(message):
+        task.uncancel()  # it is still one request
 
 
 class DelayedWakeUp(asyncio.Future[None]):

@@ -42,7 +42,7 @@ class Parking(ABC):
     """A place where one task waits until another task wakes it. anyio would need a new event for each wait.
 
     A cancel scope does not interrupt a wait that `unpark` has ended. But ``Task.cancel`` of asyncio does, as long as the
-    task has not continued. So a task takes what it has waited for after it wakes: nothing is handed to it before.
+    task has not continued. So a task takes what it has waited for after it wakes, or it uses `postpone_cancel_if`.
     """
 
     __slots__ = ()

@@ -8,14 +8,15 @@ classes below convert a program's call into a `ValueChange`, and a `View` conver
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Set as AbstractSet
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Set as AbstractSet
+from contextlib import asynccontextmanager, closing
 from types import NoneType
 from typing import Annotated, Any, ClassVar, Final, Generic, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import msgspec
 from msgspec import Meta
 
+from casty_trio.errors import SystemClosedError
 from casty_trio.validation import check_count, check_flag, check_seconds, check_text, is_typed_dict, refuse
 
 T = TypeVar("T")
@@ -137,6 +138,37 @@ class ValueCodec(Protocol):
     def encode(self, value: object) -> bytes: ...
 
 
+class ValueChanges(AsyncIterator[T]):
+    """The iterator of `SharedValue.changes`. It is a class, because a cancelled wait would end an async generator.
+
+    Parameters:
+        wait: waits for the first value, or for the next change. A `SystemClosedError` after the first value ends the
+            iteration.
+        read: returns the present value.
+    """
+
+    def __init__(self, wait: Callable[[], Awaitable[None]], read: Callable[[], T]) -> None:
+        self._wait = wait
+        self._read = read
+        self._has_begun = self._is_closed = False
+
+    async def __anext__(self) -> T:
+        if self._is_closed:
+            raise StopAsyncIteration
+        try:
+            await self._wait()
+        except SystemClosedError:
+            if self._has_begun:
+                raise StopAsyncIteration from None
+            raise
+        self._has_begun = True
+        return self._read()
+
+    def close(self) -> None:
+        """End the iteration."""
+        self._is_closed = True
+
+
 class DataAccess(ABC):
     """Reads and changes the values of a cluster.
 
@@ -164,7 +196,7 @@ class DataAccess(ABC):
         """See `SharedValue.read`."""
 
     @abstractmethod
-    def changes(self, name: ValueName) -> AsyncGenerator[Any]:
+    def changes(self, name: ValueName) -> ValueChanges[Any]:
         """See `SharedValue.changes`.
 
         Raises:
@@ -248,7 +280,7 @@ class SharedValue(Generic[T]):
             ...     async for value in values:
             ...         print(sorted(value))
         """
-        async with aclosing(self._access.changes(self._name)) as values:
+        with closing(self._access.changes(self._name)) as values:
             yield values
 
     async def delete(self, *, write: Level = "local", timeout: float = TIMEOUT) -> None:

@@ -28,7 +28,7 @@ from urllib.parse import unquote
 from weakref import WeakValueDictionary
 
 import anyio
-from anyio.lowlevel import cancel_shielded_checkpoint, checkpoint, checkpoint_if_cancelled
+from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.ask import AskSlot, budget_of, fail_unsent
 from casty_trio.actors.local_refs import AdapterRef, LocalRef, find_adapter
@@ -295,10 +295,11 @@ class Peer:
                     await connection.link.send(kind, body)
                     return
             else:
-                await checkpoint_if_cancelled()
+                await checkpoint()
+                if changed.is_set():
+                    continue
                 with suppress(LinkFullError):
                     self._hold(BufferedMessage(kind, body, uid, 0))
-                    await cancel_shielded_checkpoint()
                     return
             await changed.wait()
 

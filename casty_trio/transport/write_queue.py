@@ -18,7 +18,7 @@ from casty_trio.errors import (
     LinkClosedError,
     LinkFullError,
 )
-from casty_trio.event_loop import Parking, running_loop
+from casty_trio.event_loop import Parking, postpone_cancel_if, running_loop
 from casty_trio.transport.frames import (
     CONTROL_KINDS,
     HEADER_SIZE,
@@ -174,17 +174,15 @@ class WriteQueue:
     async def send(self, kind: int, body: bytes) -> None:
         """Wait for room, and queue one message. Callers are served in order. There is no timeout.
 
-        A cancelled call has queued nothing, with one exception: asyncio's own ``task.cancel()`` (not a cancel scope) at the
-        moment when the caller gets its room.
+        A cancelled call has queued nothing.
 
         Raises:
             LinkClosedError: the link is closed, also while the caller waits.
             MessageTooLargeError: the message exceeds the limit of the peer.
         """
-        await anyio.lowlevel.checkpoint_if_cancelled()
+        await anyio.lowlevel.checkpoint()  # not after the write, because ``Task.cancel`` ignores shields
         if len(body) + HEADER_SIZE <= self._room:
             self.write(kind, body)
-            await anyio.lowlevel.cancel_shielded_checkpoint()
             return
         chunks = self._frames_of(kind, body)
         await self._wait(_Waiter(chunks, sum(map(len, chunks))))
@@ -207,12 +205,12 @@ class WriteQueue:
     async def _wait(self, waiter: _Waiter) -> None:
         if not self._waiters and self._fits(waiter.size, self._limit):
             self._append(waiter.chunks)
-            await anyio.lowlevel.cancel_shielded_checkpoint()
             return
         self._waiters.append(waiter)
         self._seal()
         try:
-            await waiter.parking.park()
+            with postpone_cancel_if(lambda: waiter.queued):
+                await waiter.parking.park()
         finally:
             if waiter in self._waiters:  # cancelled; the next one may be small enough
                 self._waiters.remove(waiter)

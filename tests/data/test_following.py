@@ -190,3 +190,18 @@ def test_actor_replies_to_another_node_with_the_value_of_a_set() -> None:
         assert await other.ask(actor, lambda reply_to: reply_to) == frozenset({"ann"})
 
     with_client(scenario)
+
+
+@pytest.mark.parametrize("follower", ["node", "client"])
+def test_iteration_continues_after_a_wait_for_a_change_has_timed_out(follower: str) -> None:
+    async def scenario(nodes: Cluster, client: ClusterClient) -> None:
+        data = client.data if follower == "client" else nodes.systems["n3"].data
+        async with data.counter("x").changes() as values:
+            assert await anext(values) == 0
+            with trio.move_on_after(1) as scope:
+                await anext(values)
+            assert scope.cancelled_caught
+            await nodes.systems["n2"].data.counter("x").add()
+            assert await anext(values, None) == 1
+
+    with_client(scenario)
