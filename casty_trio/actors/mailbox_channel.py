@@ -102,6 +102,7 @@ class MailboxChannel(Generic[M]):
 
     Attributes:
         items: the queue, for reading only. Besides messages, it contains the internal items of `actors.mailbox`.
+        take: removes the first item from the queue, and returns it. It keeps its place until `release`.
         owner: is set by the ref of the actor. A channel of `open_mailbox` drops no message, and has none.
         senders: the tasks that wait for room; None before the first.
         sent: the number of messages that were offered or accepted. The actor subtracts those that it does not handle.
@@ -121,12 +122,14 @@ class MailboxChannel(Generic[M]):
         "owner",
         "senders",
         "sent",
+        "take",
     )
     owner: MailboxOwner
 
     def __init__(self, load: MessageLoad | None = None, overflow: Overflow = "drop_new") -> None:
         self._items: deque[M] = deque()
         self.items: Collection[M] = self._items
+        self.take: Callable[[], M] = self._items.popleft  # a method would cost a tenth of the time of a message
         self.load: MessageLoad | None = load
         self.overflow: Overflow = overflow
         self.senders: WaitingLine | None = None
@@ -249,10 +252,6 @@ class MailboxChannel(Generic[M]):
         if self.is_awaited and self._parking is not None:
             self._parking.unpark()  # first, because it raises near the recursion limit
             self.is_awaited = False
-
-    def take(self) -> M:
-        """Remove the first item from the queue. It keeps its place until `release`."""
-        return self._items.popleft()
 
     def put_back(self, items: Sequence[M]) -> None:
         """Put items that still have their places before all others."""
