@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import Context, ContextVar
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, TypeVarTuple, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from casty_trio.event_loop import NativeTask
 
@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from casty_trio.actors.interfaces import RuntimeView
 
 R = TypeVar("R")
-Ts = TypeVarTuple("Ts")
+M = TypeVar("M")
+S = TypeVar("S")
 
 _owner: ContextVar[tuple[ActorTask, int] | None] = ContextVar("casty_trio.actor_task", default=None)
 """The `ActorTask` from which the running task descends, and the number of its step at that time."""
@@ -41,9 +42,10 @@ class ActorTask:
         native: the task of the event loop.
         context: the context variables of the task.
         asks: the asks for which the task and the tasks in it wait, by their ids, because refs compare by address.
+        is_in_call: whether a function of `call` runs now.
     """
 
-    __slots__ = ("_is_borrowing", "_label", "_step", "asks", "cell", "context", "group", "native")
+    __slots__ = ("_label", "_step", "asks", "cell", "context", "group", "is_in_call", "native")
 
     def __init__(self, cell: TaskOwner, group: Any, label: str = "") -> None:
         self.cell: TaskOwner = cell
@@ -52,7 +54,7 @@ class ActorTask:
         self.context: Context = cast("Context", cell.runtime.loop.context_of(self.native))
         self.asks: dict[int, Any] = {}
         self._label = label
-        self._is_borrowing = False
+        self.is_in_call: bool = False
         self._step = 1
         _owner.set((self, 0))
 
@@ -75,18 +77,18 @@ class ActorTask:
         self.end_step()
         _owner.set(None)
 
-    def call(self, function: Callable[[*Ts], R], *args: *Ts) -> R:
-        """Call a function in the present task as if it ran in this one, which waits meanwhile."""
-        self._is_borrowing = True
+    def call(self, function: Callable[[M, S], R], message: M, slot: S) -> R:
+        """Handle an ask in the present task as if it ran in this one, which waits meanwhile."""
+        self.is_in_call = True
         try:
-            return self.context.run(function, *args)
+            return self.context.run(function, message, slot)
         finally:
-            self._is_borrowing = False
+            self.is_in_call = False
 
     def includes_caller(self, step: int) -> bool:
         """Whether the calling code, which has inherited the variable in a step of this task, is a part of it."""
         loop = self.cell.runtime.loop
-        if self._is_borrowing or loop.current_task() is self.native:
+        if self.is_in_call or loop.current_task() is self.native:
             return True
         return step == self._step and loop.may_run_within(self.native)
 

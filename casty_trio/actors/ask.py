@@ -64,18 +64,17 @@ class AskSlot(ReplySlot):
     Attributes:
         copy_reply: copies the reply as if it came from another node; None without ``check_serialization=True``.
         asker: the task of the actor that waits for the reply; None if no actor waits.
-        caller_deadline: the earliest deadline of the caller's cancel scopes, in scheduler time.
     """
 
     __slots__ = (
         "__weakref__",
+        "_caller_deadline",
         "_number",
         "_parking",
         "_runtime",
         "_timeout",
         "_value",
         "asker",
-        "caller_deadline",
         "copy_reply",
         "error",
         "message",
@@ -96,7 +95,7 @@ class AskSlot(ReplySlot):
         self._timeout = timeout
         self._parking: Parking | None = None
         self.asker: ActorTask | None = None
-        self.caller_deadline: float = math.inf
+        self._caller_deadline = math.inf
         self._number = 0
         self.copy_reply: Callable[[Any], Any] | None = None
         self.may_call: bool = True
@@ -162,7 +161,8 @@ class AskSlot(ReplySlot):
 
     @property
     def waits_until(self) -> float:
-        return min(self.deadline, self.caller_deadline)
+        is_in_caller = self.callee is not None and self._parking is None  # the handler runs in the task of the asker
+        return min(self.deadline, self._runtime.loop.effective_deadline() if is_in_caller else self._caller_deadline)
 
     @property
     def is_nested(self) -> bool:
@@ -172,6 +172,7 @@ class AskSlot(ReplySlot):
     def park(self, message: object) -> Awaitable[object]:
         """Wait until the ask is over. The caller awaits the result at once, and calls `give_up` if this raises."""
         self.message = message
+        self._caller_deadline = self._runtime.loop.effective_deadline()  # only now: it takes as long as a direct answer
         self.asker = running_task()
         if self.asker is not None:
             self.asker.asks[id(self)] = self

@@ -20,10 +20,10 @@ handlers needs no coroutine per message and no cancel scope, and an asker can ru
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, final
 
 import anyio
-from outcome import Error, Outcome, Value
 
 from casty_trio.actors.actor_task import ActorTask
 from casty_trio.actors.children import Children
@@ -162,7 +162,7 @@ class ActorCell(Generic[R]):
         self.busy_since: float | None = None
         self.last_failure: Exception | None = None
         self._batch = Batch(runtime.settings.batch)
-        self._handed: Outcome[Pending] | None = None
+        self._handed: Pending | BaseException = None
 
     @property
     def path(self) -> str:
@@ -226,7 +226,7 @@ class ActorCell(Generic[R]):
         if pending is STOPPED:
             return
         with self.supervision.open_scope():  # it stays open: a scope for each handler would cost more than the handler
-            while not isinstance(pending, Instruction):
+            while pending is not STOPPED:
                 pending = await (self._wait() if pending is None else self._finish(pending)) or self._handle_batch()
             return
         self.supervision.raise_cancelling_signal(self.dispatcher)
@@ -246,11 +246,12 @@ class ActorCell(Generic[R]):
                 if self._handed is None:  # otherwise, the result comes first; the next wait raises again
                     raise
         self._batch.begin(self.runtime.clock())
-        handed, self._handed = self._handed, None
         try:
-            return None if handed is None else handed.unwrap()
+            if isinstance(self._handed, BaseException):
+                raise self._handed
+            return self._handed
         finally:
-            del handed  # the traceback of its exception refers to this frame: leave no cycle
+            self._handed = None
 
     def _handle_batch(self) -> Pending:
         """Continue the batch until it is over, or until a result has to be awaited. Signals come before messages."""
@@ -265,7 +266,7 @@ class ActorCell(Generic[R]):
             batch.left -= 1
             item = mailbox.take()
             if has_bookkeeping or type(item) in ENVELOPES:
-                pending = self._handle(dispatcher.open(item))
+                pending = self._handle(item)
             else:  # the same for a plain message, without the calls, which would take a third of its time
                 dispatcher.handled += 1
                 self.present.slot, self.present.message = None, item
@@ -280,8 +281,10 @@ class ActorCell(Generic[R]):
         self.busy_since = None
         return None
 
-    def _handle(self, message: Any) -> Pending:
-        """Pass a result of `Dispatcher.open` to the handler."""
+    @allow_ctrl_c
+    def _handle(self, item: object, ask: ReplySlot | None = None) -> Pending:
+        """Pass an item of the mailbox to the handler, or the message of an ask that `answer` handles."""
+        message: Any = self.dispatcher.open(item) if ask is None else self.dispatcher.open_ask(item, ask)
         kind: object = type(message)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
         if kind is NoMessage:
             return message.pending  # type: ignore[no-any-return] # it is a `NoMessage`
@@ -292,8 +295,10 @@ class ActorCell(Generic[R]):
             self.extras.used_stash.detach(slot)  # the handler may have stashed the message before it answered
         return pending
 
-    def _apply(self, result: object) -> Pending:
+    def _apply(self, result: Any) -> Pending:
         """Apply the result of a handler."""
+        if type(result) is CoroutineType:
+            return result
         pending = self.behavior.apply(result)
         if pending is UNHANDLED:
             self.dispatcher.report_unhandled()
@@ -308,7 +313,7 @@ class ActorCell(Generic[R]):
         assert task is not None  # it runs
         if self.busy_since is None:
             self.busy_since = self.runtime.clock()
-        if isinstance(pending, Pause):
+        if type(pending) is Pause:
             await pending.waiting
             self._batch.left += 1  # so an actor that is suspended again and again still makes progress
             return None
@@ -325,7 +330,8 @@ class ActorCell(Generic[R]):
             slow_actors.end_handler(self)
         if is_starting:
             return self._finish_start(result)
-        self.dispatcher.detach_answered()
+        if self.extras.used_stash is not None:
+            self.dispatcher.detach_answered()
         return None if result is None else self._apply(result)
 
     # --- Asks of an idle actor ----------------------------------------------------------------------------------------
@@ -337,33 +343,25 @@ class ActorCell(Generic[R]):
         The actor's task continues only if there is more to do. It then gets the exception of the handler, or the result if
         that has to be awaited.
         """
-        task, mailbox, gate = self.task, self.mailbox, self.runtime.gate
+        task, gate = self.task, self.runtime.gate
         assert task is not None  # it waits
         message, slot.called_with = slot.called_with, None  # leave no cycle
         has_to_wait = (gate is not None and gate.time_left <= 0) or (self.policy.is_hosted and self.policy.is_suspended())
-        if has_to_wait or self.behavior.task is not None:
+        if has_to_wait or self.behavior.task is not None or task.is_in_call:  # the last: an eager task of asyncio asks
             slot.held_by = self.ref
-            mailbox.put_front([AskedMessage(message, slot)])
+            self.mailbox.put_front([AskedMessage(message, slot)])
             return
         began = 0.0 if gate is None else real_time()
-        mailbox.suspend_wait()
         try:
-            pending = task.call(self._handle_ask, message, slot)
-            if pending is not None:
-                self._handed = Value(pending)
+            self._handed = task.call(self._handle, message, slot)
         except BaseException as error:  # noqa: BLE001 - it is raised again in the actor's task, where supervision decides
-            self._handed = Error(error)
+            self._handed = error
         if gate is not None:
             gate.charge(began)
-        mailbox.continue_wait()
         if self._handed is None:
             self.dispatcher.end_message()
-        if self._handed is not None or mailbox.items or self.supervision.signals:
-            mailbox.wake()
-
-    @allow_ctrl_c
-    def _handle_ask(self, message: object, slot: ReplySlot) -> Pending:
-        return self._handle(self.dispatcher.open_ask(message, slot))
+        else:
+            self.mailbox.wake()
 
     # --- Start and restart --------------------------------------------------------------------------------------------
 

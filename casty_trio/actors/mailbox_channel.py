@@ -239,12 +239,8 @@ class MailboxChannel(Generic[M]):
         return self._parking.park(self.suspend_wait)
 
     def suspend_wait(self) -> None:
-        """Let nothing wake the actor: its wait is cancelled, or another task handles a message for it."""
+        """Let nothing wake the actor, because its wait is cancelled."""
         self.is_awaited = False
-
-    def continue_wait(self) -> None:
-        """Undo `suspend_wait`, unless the wait was cancelled meanwhile. The caller has to `wake` the actor for new items."""
-        self.is_awaited = self._parking is not None and self._parking.is_parked
 
     @delay_ctrl_c
     def wake(self) -> None:

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
-from anyio.lowlevel import checkpoint, checkpoint_if_cancelled
+from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.ask import AskSlot, AskTurn, Deadlines
 from casty_trio.actors.cell import ActorCell
@@ -342,10 +342,8 @@ class ActorRuntime:
         watch: bool = False,
     ) -> Any:
         """Send a message with a reply ref, and wait for the reply; see `ActorSystem.ask`."""
-        target: Any = ref
-        kind: object = type(ref)
-        is_askable = kind is LocalRef or hasattr(target, "deliver")  # faster than `isinstance(ref, AskableRef)`
-        if not is_askable:
+        deliver = getattr(ref, "deliver", None)  # faster than `isinstance(ref, AskableRef)`
+        if deliver is None:
             if isinstance(ref, BroadcastRef):
                 return await ref.ask_each(msg_factory, timeout=timeout, watch=watch)
             self._check_plain_ref(ref, watch)
@@ -354,20 +352,15 @@ class ActorRuntime:
             self.check_loop()
         if type(timeout) is not float or not timeout >= 0.0:  # a fast check of the usual values
             check_seconds("timeout", timeout)
-        now, caller_deadline = self.clock(), self.loop.effective_deadline()
-        if caller_deadline == -math.inf:
-            await checkpoint_if_cancelled()  # before the message is sent
+        await self.loop.checkpoint_if_cancelled()  # before the message is sent
+        now = self.clock()
         slot = AskSlot(self, ref, timeout, now, watch)
-        slot.caller_deadline = caller_deadline
         try:
             message = msg_factory(slot)
-            if kind is LocalRef and (cell := target.cell).mailbox.is_awaited and cell.runtime is self:
-                cell.mailbox.sent += 1  # as `LocalRef.deliver` does for an idle actor, without the cost of a call
-                slot.callee, slot.called_with = cell, message
-            elif is_askable:
-                target.deliver(message, slot)
-            else:
+            if deliver is None:
                 ref.tell(message)
+            else:
+                deliver(message, slot)
         except BaseException:  # the caller gets the exception, and does not wait even if an actor has the reply ref
             slot.abandon()
             if not callable(msg_factory):

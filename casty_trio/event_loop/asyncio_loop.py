@@ -220,13 +220,14 @@ class AsyncioNursery(AbstractAsyncContextManager["AsyncioNursery"]):
 
 
 class AsyncioLoop(EventLoop):
-    __slots__ = ("_loop", "checkpoint", "clock", "new_parking")
+    __slots__ = ("_loop", "checkpoint", "checkpoint_if_cancelled", "clock", "new_parking")
     name: LoopName = "asyncio"
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self.clock: Callable[[], float] = self._loop.time
         self.checkpoint: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)
+        self.checkpoint_if_cancelled: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled
         self.new_parking: Callable[[], Parking] = AsyncioParking
 
     @property

@@ -72,6 +72,7 @@ class EventLoop(ABC):
         name: the name of the library. uvloop counts as asyncio.
         clock: returns the scheduler time in seconds.
         checkpoint: lets other tasks run, and raises if the task is cancelled.
+        checkpoint_if_cancelled: raises if a cancel scope has cancelled the task, and otherwise lets no other task run.
         new_parking: creates a `Parking`.
     """
 
@@ -79,6 +80,7 @@ class EventLoop(ABC):
     name: LoopName
     clock: Callable[[], float]
     checkpoint: Callable[[], Awaitable[None]]
+    checkpoint_if_cancelled: Callable[[], Awaitable[None]]
     new_parking: Callable[[], Parking]
 
     @property

@@ -48,12 +48,13 @@ class TrioParking(Parking):
 
 
 class TrioLoop(EventLoop):
-    __slots__ = ("_root", "_token", "checkpoint", "clock", "new_parking")
+    __slots__ = ("_root", "_token", "checkpoint", "checkpoint_if_cancelled", "clock", "new_parking")
     name: LoopName = "trio"
 
     def __init__(self) -> None:
         self.clock: Callable[[], float] = trio.lowlevel.current_clock().current_time
         self.checkpoint: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        self.checkpoint_if_cancelled: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint_if_cancelled
         self.new_parking: Callable[[], Parking] = TrioParking
         self._token = trio.lowlevel.current_trio_token()
         self._root: Any = trio.lowlevel.current_root_task()
