@@ -16,7 +16,8 @@ from casty_trio import (
     tls as tls,
 )
 from casty_trio.actors.mailbox_sides import MailboxReceiveChannel, MailboxSendChannel, open_mailbox
-from casty_trio.actors.system_shutdown import ShutdownHook, SignalScope
+from casty_trio.actors.shutdown_signals import SignalScope
+from casty_trio.actors.system_shutdown import ShutdownHook
 from casty_trio.client.client import ClusterClient
 from casty_trio.cluster.downing import (
     Decision,

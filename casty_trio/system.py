@@ -17,7 +17,8 @@ from casty_trio.actors.dead_letters import DeadLetterRef
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.refs import ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
-from casty_trio.actors.system_shutdown import Phase, ShutdownHook, SignalScope, termination_signals
+from casty_trio.actors.shutdown_signals import SignalScope, termination_signals
+from casty_trio.actors.system_shutdown import Phase, ShutdownHook
 from casty_trio.cluster.downing import DowningStrategy
 from casty_trio.cluster_runtime.runtime import ClusterRuntime
 from casty_trio.discovery.lookups import Addresses

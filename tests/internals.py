@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from casty_trio import ActorRef, ActorSystem, ClusteredActorSystem
-    from casty_trio.actors.interfaces import ActorView
+    from casty_trio.actors.cell import ActorCell
     from casty_trio.actors.runtime import ActorRuntime
     from casty_trio.cluster.service import ClusterService
     from casty_trio.cluster_runtime.runtime import ClusterRuntime
@@ -35,7 +35,7 @@ def runtime_of(system: ActorSystem) -> ActorRuntime:
     return system._runtime
 
 
-def actors_of(system: ActorSystem) -> Iterator[ActorView]:
+def actors_of(system: ActorSystem) -> Iterator[ActorCell[Any]]:
     """All actors of a system, as `ActorSystem.statistics` visits them."""
     return system._runtime._root.descendants()
 

@@ -226,8 +226,9 @@ class ActorCell(Generic[R]):
         if pending is STOPPED:
             return
         with self.supervision.open_scope():  # it stays open: a scope for each handler would cost more than the handler
-            while pending is not STOPPED:
-                pending = await (self._wait() if pending is None else self._finish(pending)) or self._handle_batch()
+            while type(pending) is not Instruction:
+                step = self._wait() if pending is None else self._finish(pending)
+                pending = await step or self._handle_batch()
             return
         self.supervision.raise_cancelling_signal(self.dispatcher)
 
@@ -298,7 +299,7 @@ class ActorCell(Generic[R]):
     def _apply(self, result: Any) -> Pending:
         """Apply the result of a handler."""
         if type(result) is CoroutineType:
-            return result
+            return result  # pyright: ignore[reportUnknownVariableType] # a handler may return anything
         pending = self.behavior.apply(result)
         if pending is UNHANDLED:
             self.dispatcher.report_unhandled()
@@ -317,7 +318,7 @@ class ActorCell(Generic[R]):
             await pending.waiting
             self._batch.left += 1  # so an actor that is suspended again and again still makes progress
             return None
-        if isinstance(pending, TaskBehavior):
+        if type(pending) is TaskBehavior:
             return await TaskRun(self, pending).run(task)
         is_starting = self.behavior.handler is None
         if not is_starting:

@@ -117,7 +117,7 @@ class Children(Generic[C]):
 
     def descendants(self) -> Iterator[C]:
         """All actors below the parent. No recursion: trees may be deeper than Python's stack."""
-        remaining = [self]
+        remaining: list[Children[C]] = [self]
         while remaining:
             for cell in list(remaining.pop().cells.values()):  # another thread may ask for the statistics
                 yield cell

@@ -1,17 +1,18 @@
 """Messages that no actor will handle. Each one is counted, logged, and published as a `DeadLetter`.
 
 The part that cannot deliver a message gives the reason. For the messages that an actor leaves when it stops, this is
-`ActorCell.discard`.
+`Dispatcher.leave`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from casty_trio.actors.mailbox import MessagesWaiting
 from casty_trio.actors.refs import AskableRef, ReplySlot
 from casty_trio.errors import UnknownActorError
-from casty_trio.logs import LossLog
+from casty_trio.logs import Log, LossLog
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.events import DeadLetter, Event
 from casty_trio.model.failures import escaped
@@ -31,9 +32,10 @@ class DeadLetters:
         sent: the number of messages that were sent to local actors and reached no handler.
     """
 
-    def __init__(self, runtime: RuntimeView) -> None:
-        self._runtime = runtime
-        self._loss_log = LossLog(runtime.log, runtime.env.now, runtime.settings.logged_dead_letters)
+    def __init__(self, log: Log, loss_log: LossLog, publish: Callable[..., None]) -> None:
+        self._log = log
+        self._loss_log = loss_log
+        self._publish = publish
         self.count: int = 0
         self.sent: int = 0
 
@@ -58,10 +60,10 @@ class DeadLetters:
         if isinstance(message, EncodedMessage):  # its class is unknown here
             kind = escaped(message.name)
         if late:
-            self._runtime.log.debug("late reply for %s (%s): %s", recipient.path, reason, kind)
+            self._log.debug("late reply for %s (%s): %s", recipient.path, reason, kind)
         else:
             self._loss_log.info("dead letter for %s (%s): %s", recipient.path, reason, kind)
-        self._runtime.publish(DeadLetter, message, recipient, reason)
+        self._publish(DeadLetter, message, recipient, reason)
 
 
 class DeadLetterRef(AskableRef[Any]):

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
 
 import msgspec
 
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from casty_trio.actors.present_message import PresentMessage
 
 
+@final
 class Pause(msgspec.Struct):
     """A wait between two messages. It is no handler: it has no time limit, and does not use up the batch."""
 

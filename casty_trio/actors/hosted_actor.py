@@ -108,11 +108,11 @@ class HostedActor(ActorPolicy):
 
     def hurry_stop(self) -> None:
         """Let a planned stop begin after the current message: the actor leaves its queued messages and its open work."""
-        if self.planned_stop is not None and not self.cell.life.has_to_stop:
+        request = self.planned_stop
+        if request is not None and not self.cell.life.has_to_stop:
             self.leave_queued_messages()
-            if self.planned_stop is not None:
-                self.planned_stop.forced = True
-                self.review_stop()
+            request.forced = True
+            self.review_stop()
 
     def review_stop(self) -> None:
         """Let a planned stop that waits for open work check now whether it still has to."""

@@ -1,7 +1,7 @@
-"""The interfaces of `ActorRuntime` and `ActorCell` for the parts that these two create.
+"""The interfaces through which actors reach the layers above them: their system, and its store.
 
-The parts use these protocols instead of the classes, because the modules of the classes import all of them. To use another
-member in a part, add it here. `Any` stands for classes of the parts themselves.
+`ActorRuntime` creates the actors, and `persistence` builds on them, so this folder cannot import either. A part that needs
+only a log or a function gets that, and not a `RuntimeView`.
 """
 
 from __future__ import annotations
@@ -67,11 +67,10 @@ class PersistenceView(Protocol):
 
 
 class RuntimeView(Protocol):
-    """The members of `ActorRuntime` that its parts use; see there."""
+    """The settings, clock, log and services that a system offers to its actors, refs and asks; see `ActorRuntime`."""
 
     all_settings: Settings
     clock: Callable[[], float]
-    clustered: bool
     persistence: PersistenceView | None
     env: Env
     gate: HandlerGate | None
@@ -84,7 +83,6 @@ class RuntimeView(Protocol):
     settings: ActorSettings
     slow_actors: Any  # the `SlowActors`
     system: System
-    takes_signals: bool
     thread: int
 
     @property
@@ -103,8 +101,6 @@ class RuntimeView(Protocol):
     def offer_services(self, ref: Any, behavior: Behavior[Any], keys: Any) -> None: ...
     def number_ask(self, slot: Any) -> int: ...
     def watch_deadline(self, entry: Expiring) -> None: ...
-    def start_service(self, run: Callable[[], Awaitable[object]], name: str) -> None: ...
-    def lookup(self, path: str) -> ActorRef[Any] | None: ...
     def address_of(self, path: str, incarnation: int) -> ActorAddress: ...
     def next_incarnation(self) -> int: ...
     def publish(self, event_type: Callable[..., Event], *fields: object) -> None: ...

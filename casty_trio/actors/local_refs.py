@@ -34,7 +34,6 @@ from casty_trio.model.events import MailboxHighWater
 
 if TYPE_CHECKING:
     from casty_trio.actors.cell import ActorCell
-    from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.actors.mailbox_channel import MailboxChannel
 
 M = TypeVar("M", contravariant=True)
@@ -286,9 +285,9 @@ class AdapterRef(WatchableRef[M]):
                 del adapters[next(iter(adapters))]
 
 
-def find_adapter(runtime: RuntimeView, path: str, number: int) -> AdapterRef[Any] | None:
+def find_adapter(lookup: Callable[[str], object], path: str, number: int) -> AdapterRef[Any] | None:
     """An adapter that was sent to another process. Number 0 stands for the `own_adapter` of the present actor."""
-    actor = runtime.lookup(path.removesuffix(ADAPTER)) if path.endswith(ADAPTER) else None
+    actor = lookup(path.removesuffix(ADAPTER)) if path.endswith(ADAPTER) else None
     if not isinstance(actor, LocalRef):
         return None
     return own_adapter(actor) if number in (0, actor.incarnation) else actor.cell.extras.watches.adapters.get(number)

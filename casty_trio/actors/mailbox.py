@@ -23,7 +23,7 @@ class WatchedActorEnded(msgspec.Struct, eq=False):
 
 
 class StopAfterQueue(msgspec.Struct, eq=False):
-    """Stops an entity or a singleton after the messages before it; see `actors.hosted_cell`.
+    """Stops an entity or a singleton after the messages before it; see `actors.hosted_actor`.
 
     Attributes:
         message: the stop message of the program, which the actor handles instead of stopping at once; None without one.

@@ -36,7 +36,7 @@ from casty_trio.actors.watchdog import Watchdog, log_busy_actors
 from casty_trio.env import Env, default_env, entered, running_thread
 from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
 from casty_trio.event_loop import EventLoop, current_time, open_nursery, running_loop
-from casty_trio.logs import PrefixedLog, RepeatLog, ThrottledLogger, enable_loggers, library_logger
+from casty_trio.logs import LossLog, PrefixedLog, RepeatLog, ThrottledLogger, enable_loggers, library_logger
 from casty_trio.model.address import ActorAddress, check_name
 from casty_trio.model.behavior import Durable
 from casty_trio.model.context import Behavior, Mailbox, System
@@ -102,14 +102,16 @@ class ActorRuntime:
         self.log: PrefixedLog = PrefixedLog(library_logger("actors"), "node", self.node_id)
         self.repeat_log: RepeatLog = RepeatLog(self.log, current_time, self.call_later)
         self.slow_actors: SlowActors = SlowActors(self)
-        self._dead_letters = DeadLetters(self)
+        self._dead_letters = DeadLetters(
+            self.log, LossLog(self.log, self.env.now, self.settings.logged_dead_letters), self.publish
+        )
         self.event_stream: SystemEventStream = SystemEventStream(self)
         self._root: Children[ActorCell[Any]] = Children("")
         self.services: LocalReceptionist = LocalReceptionist(self)
         self.asks: Deadlines[AskSlot] = Deadlines()
         self._numbered_asks: WeakValueDictionary[int, ReplySlot] = WeakValueDictionary()
         self.deadlines: Deadlines[Expiring] = Deadlines()
-        self.shutdown: Shutdown = Shutdown(self)
+        self.shutdown: Shutdown = Shutdown(self.name, self.all_settings.shutdown, self.log, self.publish)
         self.shutdown.add_step("actors", self._stop_actors)
         self.clock: Callable[[], float] = current_time
         self._nursery = ServiceNursery(self.name)
@@ -213,7 +215,7 @@ class ActorRuntime:
             self.start_service(self.deadlines.run, "timers")
             if self.gate is not None:
                 self.start_service(self.gate.run, "gate")
-            self._watchdog = Watchdog(self)
+            self._watchdog = Watchdog(self, is_node=self.clustered)
             try:
                 yield
             finally:
@@ -256,7 +258,7 @@ class ActorRuntime:
         self._root.tell_stop(current_time() + (self.settings.grace if grace is None else grace))
 
     async def _stop_actors(self) -> None:
-        self.start_service(partial(log_busy_actors, self, self._root), "log of busy actors")
+        self.start_service(partial(log_busy_actors, self.log, self._root), "log of busy actors")
         await self._root.close(current_time() + self.settings.grace)
 
     # --- Actors -------------------------------------------------------------------------------------------------------
@@ -334,7 +336,7 @@ class ActorRuntime:
 
     # --- Asks ---------------------------------------------------------------------------------------------------------
 
-    async def ask(  # noqa: C901, PLR0915 - one function, because it runs once per ask
+    async def ask(  # noqa: C901 - one function, because it runs once per ask
         self,
         ref: ActorRef[Any],
         msg_factory: Callable[[ActorRef[Any]], Any],

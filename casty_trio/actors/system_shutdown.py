@@ -1,4 +1,4 @@
-"""The shutdown of a system in named phases, and the signals that start it. `ActorSystem.on_shutdown` describes the phases.
+"""The shutdown of a system in named phases. `ActorSystem.on_shutdown` describes the phases.
 
 All phases run one after the other, whether the block ends normally, by an exception or by a cancellation. In each phase, the
 hooks of the program run first, all at the same time. Then the steps of the system run one by one. Each part of the system
@@ -11,16 +11,13 @@ reaches the actors and connections anyway. A failure in one phase does not preve
 from __future__ import annotations
 
 import inspect
-import signal
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable
 from functools import partial
-from types import TracebackType
-from typing import TYPE_CHECKING, Final, Literal, Self
+from typing import TYPE_CHECKING, Literal
 
 import anyio
 
-from casty_trio.errors import SystemClosedError, UsageError
+from casty_trio.errors import SystemClosedError
 from casty_trio.event_loop import open_nursery
 from casty_trio.failure_guards import catch_task_failures
 from casty_trio.model.events import ShutdownHookFailed
@@ -29,7 +26,7 @@ from casty_trio.settings import ShutdownSettings
 from casty_trio.validation import check_choice, check_seconds, refuse
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.logs import Log
 
 Hook = Callable[[], object]
 Phase = Literal["before-leave", "drain", "leave", "actors", "connections"]
@@ -70,10 +67,13 @@ WaitingHooks = dict[ShutdownHook, tuple[Hook, float | None]]
 
 
 class Shutdown:
-    """Runs the shutdown phases of one system."""
+    """Runs the shutdown phases of one system. ``publish`` creates an event from its class and fields."""
 
-    def __init__(self, runtime: RuntimeView) -> None:
-        self._runtime = runtime
+    def __init__(self, name: str, settings: ShutdownSettings, log: Log, publish: Callable[..., None]) -> None:
+        self._name = name
+        self._settings = settings
+        self._log = log
+        self._publish = publish
         self._hooks: dict[Phase, WaitingHooks] = {phase: {} for phase in PHASES}
         self._steps: dict[Phase, list[Callable[[], Awaitable[object]]]] = {phase: [] for phase in PHASES}
 
@@ -86,7 +86,7 @@ class Shutdown:
             check_seconds("timeout", timeout)
         waiting = self._hooks.get(phase)
         if waiting is None:
-            raise SystemClosedError(f"{self._runtime.name} ends, and its phase {phase!r} has begun: it takes no more hooks")
+            raise SystemClosedError(f"{self._name} ends, and its phase {phase!r} has begun: it takes no more hooks")
         return ShutdownHook(hook, timeout, waiting)
 
     def add_step(self, phase: Phase, step: Callable[[], Awaitable[object]]) -> None:
@@ -128,15 +128,15 @@ class Shutdown:
             del raised, cause  # a traceback refers to this frame: leave no cycle
 
     async def _run_limited(self, phase: Phase, name: str, step: Callable[[], Awaitable[object]]) -> None:
-        limit = PHASES[phase](self._runtime.all_settings.shutdown)
+        limit = PHASES[phase](self._settings)
         with anyio.move_on_after(limit) as scope:
             await step()
         if scope.cancelled_caught:
             self._failed(phase, name, TimeoutError(f"it took more than {limit:g} s"))
 
     async def _run_hooks(self, phase: Phase, hooks: WaitingHooks) -> None:
-        limit = PHASES[phase](self._runtime.all_settings.shutdown)
-        name = f"{self._runtime.name} (shutdown)"
+        limit = PHASES[phase](self._settings)
+        name = f"{self._name} (shutdown)"
         with anyio.CancelScope(shield=True):  # each hook has its own deadline
             async with open_nursery() as nursery:
                 for hook, (run, timeout) in hooks.items():
@@ -152,68 +152,10 @@ class Shutdown:
             self._failed(phase, str(hook), TimeoutError(f"it took more than {limit:g} s, and was cancelled"))
 
     def _failed(self, phase: Phase, hook: str, failure: Exception) -> None:
-        self._runtime.log.error("shutdown: %s failed in the phase %r", hook, phase, exc_info=failure)
-        self._runtime.publish(ShutdownHookFailed, phase, hook, failure)
+        self._log.error("shutdown: %s failed in the phase %r", hook, phase, exc_info=failure)
+        self._publish(ShutdownHookFailed, phase, hook, failure)
 
 
 def _lets_hooks_run(error: BaseException) -> bool:
     """Whether hooks still run after this error. After `KeyboardInterrupt` they do not, so that the program ends quickly."""
     return all(isinstance(each, Exception | anyio.get_cancelled_exc_class()) for each in leaf_errors(error))
-
-
-def termination_signals() -> tuple[signal.Signals, ...]:
-    """The signals besides SIGINT that ask a process to end: SIGTERM, and on Windows also SIGBREAK (Ctrl-Break)."""
-    return tuple(getattr(signal, name) for name in ("SIGTERM", "SIGBREAK") if hasattr(signal, name))
-
-
-SIGNAL_RECEIVED: Final = "%s received: shutting down; a second SIGTERM ends the process at once"
-
-
-class SignalScope:
-    """The block of `shutdown_on_signals`: cancels its body when the process receives a signal.
-
-    Only the body is cancelled, so the system around it runs all phases of its shutdown. After the first signal, the former
-    handlers are active again: a second SIGTERM ends the process at once, and a second Ctrl-C raises `KeyboardInterrupt`. The
-    first signal has no effect if the system is already shutting down.
-
-    Attributes:
-        received: the signal that cancelled the body; None before that.
-    """
-
-    def __init__(self, runtime: RuntimeView, numbers: tuple[signal.Signals, ...]) -> None:
-        self.received: signal.Signals | None = None
-        self._runtime = runtime
-        self._numbers = numbers
-        self._body = anyio.CancelScope()
-        self._receiver = ExitStack()
-
-    async def __aenter__(self) -> Self:
-        """Start to handle the signals.
-
-        Raises:
-            RuntimeError: this is not the main thread.
-            SystemClosedError: the system is not running.
-            UsageError: the system has had such a block before.
-        """
-        runtime = self._runtime
-        if not runtime.running:
-            raise SystemClosedError(f"{runtime.name} does not run: take signals inside its block")
-        if runtime.takes_signals:
-            raise UsageError(f"{runtime.name} takes signals already, until it has ended: one such block is enough")
-        signals = self._receiver.enter_context(runtime.env.signals(*self._numbers))
-        runtime.takes_signals = True
-        runtime.start_service(partial(self._wait, signals), "signals")
-        self._body.__enter__()
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool:
-        """Catch the cancellation of the body."""
-        return bool(self._body.__exit__(kind, error, traceback))
-
-    async def _wait(self, signals: AsyncIterator[int]) -> None:
-        with self._receiver:
-            self.received = signal.Signals(await anext(signals))
-        self._runtime.log.info(SIGNAL_RECEIVED, self.received.name)
-        self._body.cancel()

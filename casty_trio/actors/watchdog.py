@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from casty_trio.actors.cell import ActorCell
     from casty_trio.actors.children import Children
     from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.logs import Log
 
 CHECKS_PER_LIMIT = 4
 """The number of checks within the limit. So a block is detected at most a quarter of the limit too late."""
@@ -41,10 +42,10 @@ CLUSTERED_LIMIT = 0.5
 class Watchdog:
     """Watches the event loop in which it is created, unless the settings of the system disable it."""
 
-    def __init__(self, runtime: RuntimeView) -> None:
+    def __init__(self, runtime: RuntimeView, *, is_node: bool) -> None:
         limit = runtime.settings.blocked_after
         if limit is None:
-            limit = CLUSTERED_LIMIT if runtime.clustered else math.inf
+            limit = CLUSTERED_LIMIT if is_node else math.inf
         self._runtime = runtime
         self._limit = limit
         self._answered = True
@@ -158,7 +159,7 @@ MOST_NAMED: Final = 10
 LIBRARIES: Final = frozenset({"trio", "casty_trio", "anyio", "asyncio", "uvloop", "outcome", "contextlib"})
 
 
-async def log_busy_actors(runtime: RuntimeView, top_level: Children[ActorCell[Any]]) -> None:
+async def log_busy_actors(log: Log, top_level: Children[ActorCell[Any]]) -> None:
     """Log which actors are still busy 1, 2, 4, ... seconds after all actors of a system have begun to stop."""
     began, next_log = current_time(), 1.0
     while True:
@@ -168,7 +169,7 @@ async def log_busy_actors(runtime: RuntimeView, top_level: Children[ActorCell[An
         if busy:
             named = ", ".join(f"{task.name} {waiting_place(task)}" for task in busy[:MOST_NAMED])
             more = f" and {len(busy) - MOST_NAMED} more" if len(busy) > MOST_NAMED else ""
-            runtime.log.warning("still busy %.0f s after the actors began to stop: %s%s", passed, named, more)
+            log.warning("still busy %.0f s after the actors began to stop: %s%s", passed, named, more)
         next_log = 2 * passed
 
 

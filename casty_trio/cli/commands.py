@@ -26,7 +26,7 @@ from anyio.abc import TaskGroup
 from outcome import Outcome, Value, acapture
 
 from casty_trio import leases
-from casty_trio.actors.system_shutdown import SIGNAL_RECEIVED, termination_signals
+from casty_trio.actors.shutdown_signals import SIGNAL_RECEIVED, termination_signals
 from casty_trio.cli.freeze_monitor import BEAT, open_monitor
 from casty_trio.cli.imports import import_object, with_traceback
 from casty_trio.cli.loops import LOOPS, run_on

@@ -199,7 +199,7 @@ class ClientRuntime:
         """The living actor at a path, or one of its adapters; incarnation 0 matches any."""
         ref = self.actors.lookup(path)
         if not isinstance(ref, LocalRef):
-            return find_adapter(self.actors, path, incarnation)
+            return find_adapter(self.actors.lookup, path, incarnation)
         return ref if incarnation in (0, ref.incarnation) else None
 
     # --- Lost messages ----------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ their views may differ by the changes that were under way when the network split
 - members that reach only some of the others count for the side of the deciding node, and go down if this side stays.
 
 A node may also have been removed without noticing: because it was paused, or because the network has split. Then other nodes
-start its entities and singletons. To run none of them twice, their actors (`HostedCell`) pause while a `MembershipCheck` is
+start its entities and singletons. To run none of them twice, their actors (`HostedActor`) pause while a `MembershipCheck` is
 running. `ClusterService` starts a check when
 
 - this node was late, so it may have been removed in the meantime,

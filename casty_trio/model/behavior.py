@@ -1,6 +1,6 @@
 """Behaviours: values that tell an actor how to handle its next message.
 
-`Behaviors` creates them and checks the arguments. `ActorCell`, the actors of clients and `BehaviorTestKit` run them.
+`Behaviors` creates them and checks the arguments. `ActorCell` and `BehaviorTestKit` run them.
 
 A behaviour is a frozen value, and state is in the closure of its handler. A handler returns the behaviour for the next
 message, so a handler that raises or is cancelled has changed nothing. Behaviours are msgspec structs because an actor with
@@ -16,7 +16,7 @@ import inspect
 import math
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, Never, Protocol, TypedDict, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Never, Protocol, TypedDict, TypeVar, Unpack, cast, final, overload
 
 import msgspec
 from msgspec.structs import replace
@@ -83,6 +83,7 @@ class Setup(Behavior[M], frozen=True, eq=False):
     factory: Factory[M]
 
 
+@final
 class TaskBehavior(Behavior[M], frozen=True, eq=False):
     """Runs one function that receives the messages from the mailbox."""
 
@@ -90,6 +91,7 @@ class TaskBehavior(Behavior[M], frozen=True, eq=False):
     on_terminated: Callable[[Terminated], M] | None = None
 
 
+@final
 class Instruction(Behavior[Any], frozen=True, eq=False):
     """An instruction to the runtime, such as ``Behaviors.same()``."""
 

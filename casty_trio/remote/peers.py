@@ -844,7 +844,7 @@ class Peers:
         if found is None or found.cell.ended:
             ref = self.runtime.lookup(path)
             if not isinstance(ref, LocalRef):
-                return find_adapter(self.runtime, path, incarnation)
+                return find_adapter(self.runtime.lookup, path, incarnation)
             if len(self._actors) >= MAX_CACHED_ACTORS:
                 self._actors.clear()
             self._actors[path] = found = ref

@@ -25,7 +25,7 @@ at the same time. Some members do not answer:
 - The claim does not wait for removed members. A member that was declared down is removed after `removal_margin` seconds, in
   which it stops its actor. If a member leaves in another way, but without an answer, the claim waits for the same time.
 
-After a network split or a long pause, a removed node may still have its actor. `HostedCell` suspends this actor while the
+After a network split or a long pause, a removed node may still have its actor. `HostedActor` suspends this actor while the
 membership of the node is unconfirmed. A lease is a further protection against a second running actor.
 
 A planned move loses no message and keeps the order:
