@@ -11,7 +11,7 @@
 | `extras` | `optional_parts` | stash, timers and watches |
 | `policy` | `policy` | everything in which entities, singletons and their parents differ from ordinary actors |
 
-The parts do not import the cell. The ref (`local_refs`) and the context (`context`) do: they are its two faces.
+The parts do not import the cell. Its ref (`local_refs`), its context (`context`), `OpenWork` and `TaskRun` are built on it.
 
 A step of the actor is a plain call that returns a `Pending`: the loop awaits only what has to wait. So an actor with plain
 handlers needs no coroutine per message and no cancel scope, and an asker can run its handler; see `ActorCell.answer`.
@@ -34,7 +34,6 @@ from casty_trio.actors.optional_parts import OptionalParts
 from casty_trio.actors.present_message import PresentMessage
 from casty_trio.actors.refs import AskedMessage, MailboxRef, ReplySlot
 from casty_trio.actors.supervision import Supervision
-from casty_trio.actors.task_behavior import TaskRun
 from casty_trio.env import real_time
 from casty_trio.errors import ActorFailedError, SystemClosedError
 from casty_trio.event_loop import allow_ctrl_c, current_time, delay_ctrl_c
@@ -319,7 +318,7 @@ class ActorCell(Generic[R]):
             self._batch.left += 1  # so an actor that is suspended again and again still makes progress
             return None
         if type(pending) is TaskBehavior:
-            return await TaskRun(self, pending).run(task)
+            return await self.runtime.run_task_behavior(self, pending)
         is_starting = self.behavior.handler is None
         if not is_starting:
             slow_actors.begin_handler(self, self.policy.handler_timeout)
@@ -347,8 +346,12 @@ class ActorCell(Generic[R]):
         task, gate = self.task, self.runtime.gate
         assert task is not None  # it waits
         message, slot.called_with = slot.called_with, None  # leave no cycle
-        has_to_wait = (gate is not None and gate.time_left <= 0) or (self.policy.is_hosted and self.policy.is_suspended())
-        if has_to_wait or self.behavior.task is not None or task.is_in_call:  # the last: an eager task of asyncio asks
+        if (
+            (gate is not None and gate.time_left <= 0)
+            or (self.policy.is_hosted and self.policy.is_suspended())
+            or self.behavior.task is not None  # its function takes the message itself
+            or task.is_in_call  # the handler has started an eager task of asyncio, which asks this actor
+        ):
             slot.held_by = self.ref
             self.mailbox.put_front([AskedMessage(message, slot)])
             return

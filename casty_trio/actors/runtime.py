@@ -31,6 +31,7 @@ from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.actors.slow_actors import SlowActors
 from casty_trio.actors.subscriptions import LocalReceptionist, SystemEventStream
 from casty_trio.actors.system_shutdown import Shutdown
+from casty_trio.actors.task_behavior import TaskRun
 from casty_trio.actors.tree import draw
 from casty_trio.actors.watchdog import Watchdog, log_busy_actors
 from casty_trio.env import Env, default_env, entered, running_thread
@@ -38,7 +39,7 @@ from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
 from casty_trio.event_loop import EventLoop, current_time, open_nursery, running_loop
 from casty_trio.logs import LossLog, PrefixedLog, RepeatLog, ThrottledLogger, enable_loggers, library_logger
 from casty_trio.model.address import ActorAddress, check_name
-from casty_trio.model.behavior import Durable
+from casty_trio.model.behavior import Durable, Instruction, TaskBehavior
 from casty_trio.model.context import Behavior, Mailbox, System
 from casty_trio.model.deadlines import Expiring, ScheduledCall
 from casty_trio.model.events import Event
@@ -287,6 +288,10 @@ class ActorRuntime:
                 "client have none"
             )
         return self.persistence.begin(ref, behavior)
+
+    def run_task_behavior(self, cell: ActorCell[Any], behavior: TaskBehavior[Any]) -> Awaitable[Instruction | None]:
+        """Run the function of ``Behaviors.task`` in the task of its actor; see `TaskRun.run`."""
+        return TaskRun(cell, behavior).run()
 
     def offer_services(self, ref: LocalRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None:
         """Register the services of a behaviour that a setup or handler has returned."""

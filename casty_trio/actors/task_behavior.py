@@ -28,7 +28,6 @@ from casty_trio.event_loop.channels import ClosedResourceError, EndOfChannel, Wo
 from casty_trio.model.behavior import STOPPED, Instruction, TaskBehavior
 
 if TYPE_CHECKING:
-    from casty_trio.actors.actor_task import ActorTask
     from casty_trio.actors.cell import ActorCell
     from casty_trio.actors.refs import ReplySlot
     from casty_trio.model.events import Terminated
@@ -62,9 +61,10 @@ class TaskRun:
         self._last_ask: ReplySlot | None = None
         self._pause: anyio.Event | None = None
 
-    async def run(self, task: ActorTask) -> Instruction | None:
+    async def run(self) -> Instruction | None:
         """Call the function. Returns `STOPPED`, or None if the channel has ended and the cell has to take a signal."""
-        cell = self._cell
+        cell, task = self._cell, self._cell.task
+        assert task is not None  # it runs
         if not self._is_start:
             await cell.runtime.loop.checkpoint()  # a function that fails at once must not block the loop
         elif (check := cell.policy.check_start()) is not None:

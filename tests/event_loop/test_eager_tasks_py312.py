@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, ClusterClient, ClusteredActorSystem
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, counter
 from tests.event_loops import only_on_asyncio
 
@@ -55,3 +56,20 @@ async def test_client_asks_an_actor_of_a_node() -> None:
         node.spawn(Behaviors.sharded(echo, num_shards=2), "echo")
         async with ClusterClient([node.self_node.address], "shop") as client:
             assert await client.ask(client.entity_ref("echo", "ann"), Name) == "ann"
+
+
+async def test_task_that_a_handler_starts_can_ask_its_actor() -> None:
+    """The task asks before the handler has returned, and gets its answer afterwards."""
+    asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+    asks: list[asyncio.Future[str]] = []
+
+    def receive(ctx: Ctx, message: Any) -> None:
+        if isinstance(message, Get):
+            asks.append(asyncio.ensure_future(ctx.ask(ctx.self, Name)))
+        message.reply_to.tell(type(message).__name__)
+
+    async with ActorSystem() as system:
+        ref = system.spawn(Behaviors.receive(receive))
+        await wait_all_tasks_blocked()
+        assert await system.ask(ref, Get) == "Get"
+        assert await asks[0] == "Name"
