@@ -51,8 +51,8 @@ Guard: TypeAlias = Callable[[], AbstractContextManager[object]]
 class BehaviorHost(Protocol):
     """The members of `ActorRuntime` that a behaviour needs; see there. `BehaviorTestKit` has its own."""
 
-    clock: Callable[[], float]
-
+    @property
+    def clock(self) -> Callable[[], float]: ...
     def begin_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]: ...
     def offer_services(self, ref: Any, behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None: ...
 

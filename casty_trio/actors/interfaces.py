@@ -70,7 +70,6 @@ class RuntimeView(Protocol):
     """The settings, clock, log and services that a system offers to its actors, refs and asks; see `ActorRuntime`."""
 
     all_settings: Settings
-    clock: Callable[[], float]
     persistence: PersistenceView | None
     env: Env
     gate: HandlerGate | None
@@ -85,6 +84,8 @@ class RuntimeView(Protocol):
     system: System
     thread: int
 
+    @property
+    def clock(self) -> Callable[[], float]: ...
     @property
     def running(self) -> bool: ...
     def check_thread(self) -> None: ...

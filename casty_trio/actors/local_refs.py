@@ -31,6 +31,7 @@ from casty_trio.event_loop import delay_ctrl_c
 from casty_trio.held_calls import HeldCall
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.events import MailboxHighWater
+from casty_trio.model.ref import ActorRef
 
 if TYPE_CHECKING:
     from casty_trio.actors.cell import ActorCell
@@ -285,7 +286,7 @@ class AdapterRef(WatchableRef[M]):
                 del adapters[next(iter(adapters))]
 
 
-def find_adapter(lookup: Callable[[str], object], path: str, number: int) -> AdapterRef[Any] | None:
+def find_adapter(lookup: Callable[[str], ActorRef[Any] | None], path: str, number: int) -> AdapterRef[Any] | None:
     """An adapter that was sent to another process. Number 0 stands for the `own_adapter` of the present actor."""
     actor = lookup(path.removesuffix(ADAPTER)) if path.endswith(ADAPTER) else None
     if not isinstance(actor, LocalRef):

@@ -92,8 +92,8 @@ class Tracker:
         self.hooks = defaultdict[Ref, str](str)
         self.started, self.stopped = Counter[Ref](), Counter[Ref]()
         self.errors: list[str] = []
-        self._publish = runtime_of(system).publish
-        runtime_of(system).publish = self.on_event  # type: ignore[method-assign] # works also while the system is cancelled
+        self._publish = runtime_of(system).event_stream.publish
+        runtime_of(system).event_stream.publish = self.on_event  # type: ignore[method-assign] # works also while cancelled
 
     def on_event(self, event_type: Any, *fields: Any) -> None:
         """Record an event of the runtime before it is published."""

@@ -183,9 +183,9 @@ def test_drain_returns_messages_of_a_stopping_entity() -> None:
         send(region, SHARD_0[0], 1, work=1.0)
         send(region, SHARD_0[0], 2)
         await trio.sleep(0.5)
-        cell = children.targets[SHARD_0[0]].cell
-        assert cell is not None
-        cell.stop(5.0)
+        entity = children.running(SHARD_0[0])
+        assert entity is not None
+        entity.cell.stop(5.0)
         drain = Drain(children, 0)
         send(region, SHARD_0[0], 3)
         await wait_finished(drain)
