@@ -23,7 +23,7 @@ import httpx
 import pytest
 import trustme
 
-from casty_trio.env import RealEnv
+from casty_trio import RealEnv
 from tests.doc_tables import DOCS
 from tests.etcd import etcd_server, free_ports, running
 

@@ -11,8 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-from casty_trio import env
-from casty_trio.env import RealEnv
+from casty_trio import RealEnv, env
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems do not have both clocks")

@@ -21,6 +21,7 @@ from casty_trio import (
     Behavior,
     Behaviors,
     Directive,
+    Env,
     Mailbox,
     MailboxFullError,
     OneForOneStrategy,
@@ -28,7 +29,6 @@ from casty_trio import (
     SupervisionStrategy,
     Terminated,
 )
-from casty_trio.env import Env
 from casty_trio.errors import StashFullError, SystemClosedError
 from casty_trio.events import ActorStarted, DeadLetter
 from casty_trio.settings import ActorSettings

@@ -8,9 +8,7 @@ from typing import Any
 
 import trio
 
-from casty_trio import ClusteredActorSystem
-from casty_trio.env import Env
-from casty_trio.model.member import MemberStatus
+from casty_trio import ClusteredActorSystem, Env, MemberStatus
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.internals import runtime_of
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from casty_trio.model.member import MemberStatus
+from casty_trio import MemberStatus
 from tests.cluster import convergence, detector_figures
 from tests.cluster.convergence import BEGIN, END, FAULTS, PAGE, measure
 from tests.cluster.member_model import MemberCluster

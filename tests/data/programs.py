@@ -6,8 +6,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
-from casty_trio import ActorRef, ClusterClient, ClusteredActorSystem, MemoryStore
-from casty_trio.model.shared_data import SharedData
+from casty_trio import ActorRef, ClusterClient, ClusteredActorSystem, MemoryStore, SharedData
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import NAME as CLUSTER, PORT, Cluster, cluster, run
 

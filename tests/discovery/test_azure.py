@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 from azure.data.tables import TableClient
 
-from casty_trio import discovery
-from casty_trio.env import RealEnv
+from casty_trio import RealEnv, discovery
 from casty_trio.errors import DiscoveryError, SettingsError
 from tests.discovery.azurite import azure_tables
 

@@ -14,12 +14,12 @@ from casty_trio import (
     ClusterClient,
     ClusteredActorSystem,
     Delivery,
+    Env,
     MemoryStore,
     OneForOneStrategy,
     Topic,
     UnknownActorError,
 )
-from casty_trio.env import Env
 from casty_trio.errors import EncodeError, OverloadedError, ReconnectTimeoutError, SettingsError
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.settings import AccessSettings, ClientSettings

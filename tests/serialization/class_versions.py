@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import make_dataclass
 from typing import Any
 
-from casty_trio.serialization.type_names import message
+from casty_trio import message
 
 
 def version(name: str = "shop.Add", **fields: Any) -> type[Any]:

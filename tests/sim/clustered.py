@@ -9,22 +9,10 @@ from typing import Any
 
 import trio
 
+from casty_trio import ClusteredActorSystem, ClusterState, MemberStatus
 from casty_trio.errors import NodeDownedError
-from casty_trio.model.events import (
-    ClusterState,
-    Event,
-    MemberDowned,
-    MemberExited,
-    MemberLeft,
-    MemberRemoved,
-    UnreachableMember,
-)
-from casty_trio.model.member import MemberStatus
-from casty_trio.system import ClusteredActorSystem
-from casty_trio.testing.network import Network
-from casty_trio.testing.observer import Invariant, Life
-from casty_trio.testing.plan import Bench
-from casty_trio.testing.simulation import NodeProgram, SimulatedEnv
+from casty_trio.events import Event, MemberDowned, MemberExited, MemberLeft, MemberRemoved, UnreachableMember
+from casty_trio.testing import Bench, Invariant, Life, Network, NodeProgram, SimulatedEnv
 from tests.internals import is_downed, member_of, observations_of, refuses_connections
 from tests.sim.entities import EntityTraffic, Item, Tally
 from tests.sim.hand_offs import HandOffs, first_fault

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from math import inf
 
-from casty_trio.system import ClusteredActorSystem
-from casty_trio.testing.plan import Bench
-from casty_trio.testing.simulation import NodeProgram, SimulatedEnv
+from casty_trio import ClusteredActorSystem
+from casty_trio.testing import Bench, NodeProgram, SimulatedEnv
 from tests.sim.memberships import Suspicions
 from tests.sim.traffic import MESSAGES, Traffic
 

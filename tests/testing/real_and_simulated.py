@@ -8,7 +8,7 @@ import pytest
 import trio
 from anyio.abc import ByteStream, Listener
 
-from casty_trio.env import Env, RealEnv
+from casty_trio import Env, RealEnv
 from casty_trio.testing import simulate
 
 HOST = "127.0.0.1"
