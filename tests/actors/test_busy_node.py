@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 import anyio
@@ -114,7 +114,7 @@ async def asks_of_idle_actors(system: ClusteredActorSystem, jobs: Jobs) -> None:
     ],
 )
 async def test_other_tasks_run_between_the_jobs_of_actors(
-    begin: Callable[[ClusteredActorSystem, Jobs], Awaitable[None]],
+    begin: Callable[[ClusteredActorSystem, Jobs], Coroutine[Any, Any, None]],
 ) -> None:
     """C5: jobs are counted instead of seconds, because the machine may be slow."""
     jobs, most_in_a_row = Jobs(), 0

@@ -295,7 +295,7 @@ def test_failing_factory_stops_only_its_entity() -> None:
 
 def test_foreign_cancellation_fails_only_the_entity_that_raises_it() -> None:
     """L2, S5: a helper that keeps the error of its first caller raises it in other entities."""
-    errors = list[trio.Cancelled]()
+    errors = list[BaseException]()
 
     def load(entity_id: str) -> Behavior[Msg]:
         if entity_id == "bad":
