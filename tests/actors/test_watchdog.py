@@ -15,8 +15,6 @@ from typing import Any
 
 import anyio
 import pytest
-import trio
-import trio.testing
 
 from casty_trio import ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Settings
 from casty_trio.actors.watchdog import find_running_actor
@@ -196,7 +194,7 @@ async def test_warning_is_repeated_while_the_loop_stays_blocked(caplog: pytest.L
     assert [text.partition(" s,")[0].rpartition(" ")[2] for text in caplog.messages] == ["1.0", "10.0", "100.0"]
 
 
-async def test_watchdog_thread_ends_if_its_loop_has_ended() -> None:
+async def test_watchdog_thread_ends_if_its_loop_has_ended(loop_name: str) -> None:
     """L3: also if the system did not leave its block."""
     checks: list[Callable[[Callable[[], FrameType | None]], bool]] = []
 
@@ -208,7 +206,7 @@ async def test_watchdog_thread_ends_if_its_loop_has_ended() -> None:
         async with ActorSystem(env=RecordingEnv(), settings=ActorSettings(blocked_after=1.0)):
             pass
 
-    await anyio.to_thread.run_sync(trio.run, main)
+    await anyio.to_thread.run_sync(lambda: anyio.run(main, backend=loop_name))
     assert checks[0](lambda: None) is False
 
 

@@ -22,15 +22,10 @@ from casty_trio import (
     Subscribe,
     Terminated,
 )
-from casty_trio.errors import (
-    NotSupportedOnClientError,
-    NotWatchableError,
-    SelfAskError,
-    UsageError,
-)
+from casty_trio.errors import NotSupportedOnClientError, NotWatchableError, SelfAskError, UsageError
 from casty_trio.events import DeadLetter, SpyEvent
 from casty_trio.testing import TestProbe
-from tests.client.test_actors import (
+from tests.client.local_actors import (
     AskThem,
     Follow,
     Followers,

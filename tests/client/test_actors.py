@@ -3,7 +3,6 @@
 import math
 import queue
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -34,12 +33,7 @@ from casty_trio import (
     UsageError,
 )
 from casty_trio.client.refs import ClientRef
-from casty_trio.errors import (
-    NameInUseError,
-    RequestRefusedError,
-    SettingsError,
-    SystemClosedError,
-)
+from casty_trio.errors import NameInUseError, RequestRefusedError, SettingsError, SystemClosedError
 from casty_trio.events import ClientEvent, Connected, LinkLost
 from casty_trio.remote.connection import ClientActorRef
 from casty_trio.settings import ActorSettings
@@ -47,106 +41,23 @@ from casty_trio.testing import Conditions, Simulation, simulate
 from tests.actors.helpers import Panic, kept_cancellation
 from tests.actors.supervised_actors import collect_events
 from tests.cancelled_nursery import fail_when_cancelled
+from tests.client.local_actors import (
+    AskThem,
+    Follow,
+    Followers,
+    News,
+    Papers,
+    Print,
+    Question,
+    newspaper,
+    papers_of,
+    question,
+    reader,
+    to,
+)
 from tests.internals import node_of, runtime_of
 from tests.remote.nodes import watcher
 from tests.sim.shop import NAME, PORT, Ctx, make_client, make_node, running_tasks, small_link
-
-
-@dataclass(frozen=True)
-class News:
-    """A text for the followers of a newspaper."""
-
-    text: str
-
-
-@dataclass(frozen=True)
-class Question:
-    """Requests a reply."""
-
-    text: str
-    reply_to: ActorRef[str]
-
-
-@dataclass(frozen=True)
-class Follow:
-    """Adds an actor to the followers."""
-
-    follower: ActorRef[News | Question]
-
-
-@dataclass(frozen=True)
-class Print:
-    """Sends a text to all followers."""
-
-    text: str
-
-
-@dataclass(frozen=True)
-class AskThem:
-    """Asks the first follower, and forwards its reply."""
-
-    text: str
-    reply_to: ActorRef[str]
-
-
-@dataclass(frozen=True)
-class Followers:
-    """Requests the refs of all followers."""
-
-    reply_to: ActorRef[tuple[ActorRef[News | Question], ...]]
-
-
-Paper = Follow | Print | AskThem | Followers
-
-
-def newspaper(entity_id: str) -> Behavior[Paper]:
-    """Entity that sends `News` to its followers, which can be actors of nodes and of clients."""
-
-    def with_followers(followers: tuple[ActorRef[News | Question], ...]) -> Behavior[Paper]:
-        async def receive(ctx: Ctx, message: Paper) -> Behavior[Paper]:
-            match message:
-                case Follow(follower):
-                    return with_followers((*followers, follower))
-                case Print(text):
-                    for follower in followers:
-                        follower.tell(News(text))
-                case AskThem(text, reply_to):
-                    reply_to.tell(await ctx.ask(followers[0], lambda r: Question(text, r), timeout=2.0))
-                case Followers(reply_to):
-                    reply_to.tell(followers)
-            return Behaviors.same()
-
-        return Behaviors.receive(receive)
-
-    return with_followers(())
-
-
-def reader(received: list[str]) -> Behavior[News | Question]:
-    """Actor that records news and replies to questions."""
-
-    def receive(ctx: Ctx, message: News | Question) -> None:
-        match message:
-            case News(text):
-                received.append(text)
-            case Question(text, reply_to):
-                reply_to.tell(text.upper())
-
-    return Behaviors.receive(receive)
-
-
-def to(make: Callable[[ActorRef[Any]], Any]) -> Callable[[ActorRef[Any]], ShardEnvelope[Any]]:
-    return lambda reply_to: ShardEnvelope("daily", make(reply_to))
-
-
-def question(text: str) -> Callable[[ActorRef[Any]], Any]:
-    return lambda reply_to: Question(text, reply_to)
-
-
-Papers = ActorRef[ShardEnvelope[Paper]]
-
-
-def papers_of(client: ClusterClient) -> Papers:
-    return client.entity_ref("paper", num_shards=5)
 
 
 async def keep_printing(papers: Papers) -> None:
