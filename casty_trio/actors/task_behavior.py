@@ -26,6 +26,7 @@ from casty_trio.errors import DeathPactError
 from casty_trio.event_loop import ParkingLot, delay_ctrl_c
 from casty_trio.event_loop.channels import ClosedResourceError, EndOfChannel, WouldBlock
 from casty_trio.model.behavior import STOPPED, Instruction, TaskBehavior
+from casty_trio.validation import check_awaitable
 
 if TYPE_CHECKING:
     from casty_trio.actors.cell import ActorCell
@@ -87,7 +88,9 @@ class TaskRun:
 
     async def _call(self) -> None:
         try:
-            await self._behavior.run(self._cell.context, MailboxReceiveChannel(self))
+            running = self._behavior.run(self._cell.context, MailboxReceiveChannel(self))
+            check_awaitable("the result of the function of a task (use async def, without yield)", running)
+            await running
         except EndOfChannel:
             if not self._has_ended:  # the end of another channel
                 raise

@@ -306,7 +306,10 @@ def check_initial_behavior(behavior: Any) -> None:
     elif kind is Projection:
         raise UsageError("a projection is spawned by a system itself, with no wrapper around it: system.spawn(..., name)")
     elif not isinstance(behavior, Behavior):
-        raise UsageError(f"{behavior!r} is no behaviour: spawn what Behaviors.receive(...) gives (did you call yours?)")
+        raise UsageError(
+            f"{behavior!r} is no behaviour: spawn the result of Behaviors.receive(...) or Behaviors.task(...) "
+            "(did you call yours?)"
+        )
 
 
 def is_wrapped(value: object) -> bool:

@@ -481,3 +481,12 @@ def test_message_types_are_read_from_the_annotation_of_the_channel() -> None:
     async def run(ctx: Ctx, mailbox: MailboxReceiveChannel[Get | Fail]) -> None: ...
 
     assert behavior_message_types(Behaviors.task(run)) == (Get, Fail)
+
+
+async def test_function_that_is_not_async_fails_with_the_remedy() -> None:
+    def run(ctx: Ctx, mailbox: Channel) -> Any:
+        return None
+
+    async with checked_system() as system:
+        with pytest.raises(ActorFailedError, match="use async def"):
+            await system.ask(system.spawn(Behaviors.task(run)), lambda reply_to: reply_to)
