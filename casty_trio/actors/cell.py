@@ -28,7 +28,7 @@ import anyio
 from casty_trio.actors.actor_task import ActorTask
 from casty_trio.actors.children import Children
 from casty_trio.actors.current_behavior import CurrentBehavior
-from casty_trio.actors.dispatch import ENVELOPES, Dispatcher, NoMessage, Pause, Pending, WatchNotice
+from casty_trio.actors.dispatch import ENVELOPES, Dispatcher, DispatchPause, NoMessage, Pending, WatchNotice
 from casty_trio.actors.life_cycle import ENDED, RESTARTING, RUNNING, STARTING, LifeCycle
 from casty_trio.actors.optional_parts import OptionalParts
 from casty_trio.actors.present_message import PresentMessage
@@ -307,13 +307,13 @@ class ActorCell(Generic[R]):
             self.present.slot = self.present.message = None  # the handler may have passed the reply ref on
         return pending
 
-    async def _finish(self, pending: Coroutine[Any, Any, Any] | Pause | TaskBehavior[Any]) -> Pending:
+    async def _finish(self, pending: Coroutine[Any, Any, Any] | DispatchPause | TaskBehavior[Any]) -> Pending:
         """Await a pause, a step of the start, a handler, or the function of a task behaviour, and apply its result."""
         task, slow_actors = self.task, self.runtime.slow_actors
         assert task is not None  # it runs
         if self.busy_since is None:
             self.busy_since = self.runtime.clock()
-        if type(pending) is Pause:
+        if type(pending) is DispatchPause:
             await pending.waiting
             self._batch.left += 1  # so an actor that is suspended again and again still makes progress
             return None

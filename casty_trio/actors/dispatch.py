@@ -10,7 +10,7 @@ program gets. It calls no handler: `ActorCell` does that.
 | `AdaptedMessage` | the result of the adapter's function |
 | `Timer`, `PipedResult`, `StoredItem` | its message; `SKIPPED` for a cancelled timer or an outdated stored message |
 | `WatchedActorEnded` | a `WatchNotice`; `SKIPPED` if the watch has ended |
-| `MessagesWaiting` | a `NoMessage` with the `Pause` in which the actor reads its messages from the store |
+| `MessagesWaiting` | a `NoMessage` with the `DispatchPause` in which the actor reads its messages from the store |
 | `StopAfterQueue` | the stop message, or a `NoMessage` with `STOPPED`; `SKIPPED` while the stop waits for open work |
 
 Each message is counted once as sent, by `MailboxChannel.sent`, and once as handled or as a dead letter.
@@ -51,13 +51,13 @@ if TYPE_CHECKING:
 
 
 @final
-class Pause(msgspec.Struct):
+class DispatchPause(msgspec.Struct):
     """A wait between two messages. It is no handler: it has no time limit, and does not use up the batch."""
 
     waiting: Awaitable[None]
 
 
-Pending: TypeAlias = Coroutine[Any, Any, Any] | Pause | TaskBehavior[Any] | Instruction | None
+Pending: TypeAlias = Coroutine[Any, Any, Any] | DispatchPause | TaskBehavior[Any] | Instruction | None
 """The next step of an actor: await a result or a pause, run a task, end (`STOPPED`), or take the next message (None)."""
 
 
@@ -187,15 +187,15 @@ class Dispatcher:
             self._runtime.log.error(text, self._ref.path)
             return SKIPPED
         reading = self._runtime.persistence.take_messages(self._ref)
-        return SKIPPED if reading is None else NoMessage(Pause(reading))
+        return SKIPPED if reading is None else NoMessage(DispatchPause(reading))
 
     def drop_requests(self) -> None:
         """Remove the requests to read stored messages from the mailbox, because the next read fulfils them all."""
         self.handled += len(self._mailbox.remove(lambda item: type(item) is MessagesWaiting))
 
-    def pause_if_suspended(self) -> Pause | None:
+    def pause_if_suspended(self) -> DispatchPause | None:
         """The wait of an actor that its policy has suspended; None if it may run."""
-        return Pause(self._policy.wait_resumed()) if self._policy.is_suspended() else None
+        return DispatchPause(self._policy.wait_resumed()) if self._policy.is_suspended() else None
 
     # --- After the handler --------------------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 
-from casty_trio.actors.dispatch import NoMessage, Pause, WatchNotice
+from casty_trio.actors.dispatch import DispatchPause, NoMessage, WatchNotice
 from casty_trio.actors.mailbox_sides import MailboxReceiveChannel, MailboxStatistics
 from casty_trio.errors import DeathPactError
 from casty_trio.event_loop import ParkingLot, delay_ctrl_c
@@ -46,7 +46,7 @@ class TaskRun:
         _has_ended: whether the channel has ended.
         _has_returned: whether the function has ended. A channel that outlives it has no effect on the actor.
         _last_ask: the ask of the message that was received last, if it was open when the function received again.
-        _pause: is set when the present `Pause` is over; None if there is none.
+        _pause: is set when the present `DispatchPause` is over; None if there is none.
     """
 
     def __init__(self, cell: ActorCell[Any], behavior: TaskBehavior[Any]) -> None:
@@ -217,7 +217,7 @@ class TaskRun:
     def _follow(self, step: object) -> None:
         """Act on a step that is no message: a pause, a stop, or another signal that ends the instance."""
         cell = self._cell
-        if isinstance(step, Pause):  # in a task of its own, because the caller may not wait, or may be cancelled
+        if isinstance(step, DispatchPause):  # in a task of its own, because the caller may not wait, or may be cancelled
             cell.ensure_children().start_task(partial(self._run_pause, step.waiting), "pause", 0.0)
             self._pause = anyio.Event()
         elif step is not None:
