@@ -18,14 +18,20 @@ class PresentMessage:
         ref: the ref of the actor.
         message: the message as it was sent; None between two messages, or if the handler has put it into the stash.
         slot: the ask that has brought the message; None for other messages.
+        has_earlier: whether the program may still work on earlier messages, as the function of a task behaviour does.
     """
 
-    __slots__ = ("message", "ref", "slot")
+    __slots__ = ("has_earlier", "message", "ref", "slot")
 
     def __init__(self, ref: MailboxRef[Any]) -> None:
         self.ref: MailboxRef[Any] = ref
         self.message: object = None
         self.slot: ReplySlot | None = None
+        self.has_earlier: bool = False
+
+    def ask_of(self, message: object) -> ReplySlot | None:
+        """The ask to which a message of the program belongs. A handler may have derived it from the present one."""
+        return None if self.has_earlier and message is not self.message else self.slot
 
     def on_stashed(self, message: object) -> None:
         """A message is in the stash, so it is not lost if its handler is cancelled."""

@@ -58,7 +58,7 @@ class ActorStash(context.Stash[M]):
             self.stored = None
             self._present.on_stashed(message)
             return
-        slot = self._present.slot
+        slot = self._present.ask_of(message)
         answered = slot is not None and slot.closed and slot.deadline > self._runtime.clock()
         if slot is None or answered:  # nobody waits, but the message still has to be handled
             self._items.append(message)

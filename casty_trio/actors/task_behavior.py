@@ -22,10 +22,11 @@ import anyio
 
 from casty_trio.actors.dispatch import DispatchPause, NoMessage, WatchNotice
 from casty_trio.actors.mailbox_sides import MailboxReceiveChannel, MailboxStatistics
-from casty_trio.errors import DeathPactError
+from casty_trio.errors import DeathPactError, UsageError
 from casty_trio.event_loop import ParkingLot, delay_ctrl_c
 from casty_trio.event_loop.channels import ClosedResourceError, EndOfChannel, WouldBlock
 from casty_trio.model.behavior import STOPPED, Instruction, TaskBehavior
+from casty_trio.model.context import Behavior
 from casty_trio.validation import check_awaitable
 
 if TYPE_CHECKING:
@@ -72,6 +73,7 @@ class TaskRun:
             await check
         cell.behavior.forget_handler()  # as in a setup, the actor cannot resume after a failure before the first `receive`
         cell.behavior.task = self._behavior
+        cell.present.has_earlier = True
         task.begin_step()
         try:
             await self._call()
@@ -80,6 +82,7 @@ class TaskRun:
             raise
         finally:
             task.end_step()
+            cell.present.has_earlier = False
             has_ended, self._has_ended, self._has_returned = self._has_ended, True, True
             self._wake_all()  # tasks that the function has left behind
             cell.runtime.slow_actors.end_handler(cell)
@@ -90,7 +93,7 @@ class TaskRun:
         try:
             running = self._behavior.run(self._cell.context, MailboxReceiveChannel(self))
             check_awaitable("the result of the function of a task (use async def, without yield)", running)
-            await running
+            self._check_result(await running)
         except EndOfChannel:
             if not self._has_ended:  # the end of another channel
                 raise
@@ -100,6 +103,14 @@ class TaskRun:
         finally:
             if self._pause is not None:  # a restart would cancel it, perhaps after it has taken messages out of the store
                 await self._pause.wait()
+
+    def _check_result(self, result: object) -> None:
+        """Refuse a next behaviour, as a handler would return it: the actor would stop without a word."""
+        if isinstance(result, Behavior) and result is not STOPPED:
+            raise UsageError(
+                f"the function of the task {self._cell.path} returned a behaviour, but a task has no next one: continue its "
+                "loop for the next message, or return None to stop"
+            )
 
     def _restore_last_ask(self) -> None:
         """Let a failure reach the last ask, also if the function has looked for another message in vain."""

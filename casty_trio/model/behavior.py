@@ -392,7 +392,7 @@ class Behaviors:
         message fails, unless it is answered.
 
         Parameters:
-            run: a coroutine function. Tasks in its nurseries may receive, too.
+            run: a coroutine function. Tasks in its nurseries may receive, too. It cannot return a next behaviour.
             on_terminated: turns the `Terminated` of a watched actor into a message. Without it, ``receive`` raises
                 `DeathPactError` when a watched actor has ended.
 

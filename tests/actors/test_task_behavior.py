@@ -3,6 +3,7 @@
 import asyncio
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import anyio
@@ -93,6 +94,20 @@ async def test_actor_stops_when_the_function_returns() -> None:
         tell_all(system.spawn(Behaviors.task(run)), 1, 2)
         await wait_all_tasks_blocked()
         assert (events[0].message, events[1].failure) == (2, None)
+
+
+@pytest.mark.parametrize(
+    ("result", "is_failure"), [(Behaviors.same(), True), (silent(), True), (Behaviors.stopped(), False)]
+)
+async def test_function_that_returns_a_next_behavior_fails(result: Behavior[Any], is_failure: bool) -> None:
+    async def run(ctx: Ctx, mailbox: Channel) -> Behavior[Any]:
+        return result
+
+    async with checked_system() as system:
+        events = collect_events(system, ActorStopped)
+        system.spawn(Behaviors.task(run))
+        await wait_all_tasks_blocked()
+        assert ("continue its loop" in str(events[0].failure)) == is_failure
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(4.0, ["flushed"]), (math.inf, [])])
@@ -341,6 +356,29 @@ async def test_stashed_ask_is_received_again() -> None:
 
     async with checked_system() as system:
         assert await system.ask(system.spawn(Behaviors.task(run)), Get, timeout=3.0) == 3.0
+
+
+@pytest.mark.parametrize("is_answered", [False, True])
+async def test_earlier_messages_in_the_stash_do_not_end_with_the_last_ask(is_answered: bool, log: Log) -> None:
+    """L17."""
+
+    async def run(ctx: Ctx, mailbox: Channel) -> None:
+        *earlier, last = [await mailbox.receive() for _ in range(3)]
+        for message in earlier:
+            ctx.stash.add(message)
+        if is_answered:
+            last.reply_to.tell("answer")
+        await anyio.sleep(2)
+        ctx.stash.unstash_all()
+        log.extend([message async for message in mailbox])
+
+    async with checked_system() as system:
+        ref = system.spawn(Behaviors.task(run))
+        tell_all(ref, 1, 2)
+        with suppress(TimeoutError):
+            await system.ask(ref, Get, timeout=1.0)
+        await anyio.sleep(3)
+    assert log == [1, 2]
 
 
 async def test_end_of_a_watched_actor_becomes_a_message(log: Log) -> None:
