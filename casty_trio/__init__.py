@@ -15,7 +15,7 @@ from casty_trio import (
     stores as stores,
     tls as tls,
 )
-from casty_trio.actors.mailbox_sides import MailboxReceiveChannel, MailboxSendChannel, open_mailbox
+from casty_trio.actors.mailbox_sides import MailboxSendChannel, open_mailbox
 from casty_trio.actors.shutdown_signals import SignalScope
 from casty_trio.actors.system_shutdown import ShutdownHook
 from casty_trio.client.client import ClusterClient
@@ -79,6 +79,7 @@ from casty_trio.model.shared_data import SharedCounter, SharedData, SharedFlag, 
 from casty_trio.persistence.postgres_store import PostgresStore
 from casty_trio.persistence.sqlite_store import MemoryStore, SqliteStore
 from casty_trio.persistence.store import StateStore
+from casty_trio.receive_channel import MailboxReceiveChannel
 from casty_trio.serialization.codec import Serializer, as_converter
 from casty_trio.serialization.type_names import message
 from casty_trio.settings import Settings, ShardingSettings

@@ -3,7 +3,6 @@
 Each value is a frozen copy from the moment of the call.
 """
 
-from casty_trio.actors.mailbox_sides import MailboxStatistics
 from casty_trio.client.client import ClientStatistics
 from casty_trio.model.projection import ProjectionStatus
 from casty_trio.model.statistics import (
@@ -16,6 +15,7 @@ from casty_trio.model.statistics import (
     StoreStatistics,
     SystemStatistics,
 )
+from casty_trio.receive_channel import MailboxStatistics
 from casty_trio.transport.connection import LinkStatistics
 
 __all__ = [

@@ -169,10 +169,16 @@ class AskSlot(ReplySlot):
         asker = running_task() if self._parking is None else self.asker  # the asker sends its message before it waits
         return asker is not None
 
-    def park(self, message: object) -> Awaitable[object]:
-        """Wait until the ask is over. The caller awaits the result at once, and calls `give_up` if this raises."""
+    def park(self, message: object, *, is_handled: bool) -> Awaitable[object]:
+        """Wait until the ask is over. The caller awaits the result at once, and calls `give_up` if this raises.
+
+        The deadline of the caller's scopes is looked up only if a handler of this system may still read it. On Trio, that
+        takes a fifth of the time of an ask over the network.
+        """
         self.message = message
-        self._caller_deadline = self._runtime.loop.effective_deadline()  # only now: it takes as long as a direct answer
+        is_sent_away = self.carrier is not None and self.callee is None
+        if not is_handled and not is_sent_away:
+            self._caller_deadline = self._runtime.loop.effective_deadline()
         self.asker = running_task()
         if self.asker is not None:
             self.asker.asks[id(self)] = self

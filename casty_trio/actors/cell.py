@@ -271,7 +271,9 @@ class ActorCell(Generic[R]):
                 dispatcher.handled += 1
                 self.present.slot, self.present.message = None, item
                 result = self.behavior.handler(self.context, item)
-                pending = None if result is None or result is SAME else self._apply(result)
+                if result is None or result is SAME:
+                    continue
+                pending = result if type(result) is CoroutineType else self._apply(result)
             if pending is not None:
                 return pending
         dispatcher.end_message()
@@ -337,11 +339,11 @@ class ActorCell(Generic[R]):
     # --- Asks of an idle actor ----------------------------------------------------------------------------------------
 
     @delay_ctrl_c
-    def answer(self, slot: ReplySlot) -> None:
+    def answer(self, slot: ReplySlot) -> bool:
         """Handle the message of an ask in the asker's task, while the actor's own task waits. This saves two task switches.
 
         The actor's task continues only if there is more to do. It then gets the exception of the handler, or the result if
-        that has to be awaited.
+        that has to be awaited. Returns whether the handler is done with the message.
         """
         task, gate = self.task, self.runtime.gate
         assert task is not None  # it waits
@@ -354,7 +356,7 @@ class ActorCell(Generic[R]):
         ):
             slot.held_by = self.ref
             self.mailbox.put_front([AskedMessage(message, slot)])
-            return
+            return False
         began = 0.0 if gate is None else real_time()
         try:
             self._handed = task.call(self._handle, message, slot)
@@ -362,10 +364,11 @@ class ActorCell(Generic[R]):
             self._handed = error
         if gate is not None:
             gate.charge(began)
-        if self._handed is None:
-            self.dispatcher.end_message()
-        else:
+        if self._handed is not None:
             self.mailbox.wake()
+            return False
+        self.dispatcher.end_message()
+        return slot.held_by is not self.ref  # else the message is in the stash
 
     # --- Start and restart --------------------------------------------------------------------------------------------
 

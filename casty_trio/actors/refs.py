@@ -166,8 +166,9 @@ class AdaptedMessage(msgspec.Struct, eq=False):
 class Callee(Protocol):
     """An idle actor; implemented by `ActorCell`."""
 
-    def answer(self, slot: ReplySlot) -> None:
-        """Handle `ReplySlot.called_with` in the present task."""
+    def answer(self, slot: ReplySlot) -> bool:
+        """Handle `ReplySlot.called_with` in the present task. Returns whether the handler is done with the message."""
+        ...
 
 
 class Carrier(Protocol):

@@ -375,12 +375,11 @@ class ActorRuntime:
                 raise message_factory_error(msg_factory) from None
             raise
         slot.may_call = False
-        if slot.callee is not None:
-            slot.callee.answer(slot)
+        is_handled = slot.callee is not None and slot.callee.answer(slot)
         if not slot.closed:
             self.asks.add(slot)  # also without a time-out, because the end of the system closes it
             try:
-                await slot.park(message)
+                await slot.park(message, is_handled=is_handled)
             except BaseException:
                 slot.give_up()
                 raise

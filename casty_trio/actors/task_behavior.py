@@ -21,18 +21,24 @@ from typing import TYPE_CHECKING, Any, Final
 import anyio
 
 from casty_trio.actors.dispatch import DispatchPause, NoMessage, WatchNotice
-from casty_trio.actors.mailbox_sides import MailboxReceiveChannel, MailboxStatistics
 from casty_trio.errors import DeathPactError, UsageError
 from casty_trio.event_loop import ParkingLot, delay_ctrl_c
 from casty_trio.event_loop.channels import ClosedResourceError, EndOfChannel, WouldBlock
+from casty_trio.logs import family_of
 from casty_trio.model.behavior import STOPPED, Instruction, TaskBehavior
 from casty_trio.model.context import Behavior
+from casty_trio.receive_channel import MailboxReceiveChannel, MailboxStatistics
 from casty_trio.validation import check_awaitable
 
 if TYPE_CHECKING:
     from casty_trio.actors.cell import ActorCell
     from casty_trio.actors.refs import ReplySlot
     from casty_trio.model.events import Terminated
+
+UNCAUGHT_END: Final = (
+    "the task of %s has ended by the EndOfChannel of its mailbox, so it may have left received messages unfinished: "
+    "receive with 'async for', or catch anyio.EndOfChannel"
+)
 
 NOTHING: Final = object()
 """The result of `TaskRun._take` if there is no message now."""
@@ -97,9 +103,11 @@ class TaskRun:
         except EndOfChannel:
             if not self._has_ended:  # the end of another channel
                 raise
+            self._warn_about_uncaught_end()
         except ExceptionGroup as group:
             if not self._has_ended or group.split(EndOfChannel)[1] is not None:
                 raise
+            self._warn_about_uncaught_end()
         finally:
             if self._pause is not None:  # a restart would cancel it, perhaps after it has taken messages out of the store
                 await self._pause.wait()
@@ -111,6 +119,11 @@ class TaskRun:
                 f"the function of the task {self._cell.path} returned a behaviour, but a task has no next one: continue its "
                 "loop for the next message, or return None to stop"
             )
+
+    def _warn_about_uncaught_end(self) -> None:
+        runtime, path = self._cell.runtime, self._cell.path
+        if runtime.repeat_log.allows(f"uncaught ends of the mailbox of {family_of(path)}"):
+            runtime.log.warning(UNCAUGHT_END, path)
 
     def _restore_last_ask(self) -> None:
         """Let a failure reach the last ask, also if the function has looked for another message in vain."""

@@ -54,7 +54,7 @@ from casty_trio.validation import (
 )
 
 if TYPE_CHECKING:
-    from casty_trio.actors.mailbox_sides import MailboxReceiveChannel
+    from casty_trio.receive_channel import MailboxReceiveChannel
 
 M = TypeVar("M")
 S = TypeVar("S")

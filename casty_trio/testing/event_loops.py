@@ -72,7 +72,7 @@ async def wait_all_tasks_blocked() -> None:
         await anyio.wait_all_tasks_blocked()
 
 
-class Timer(asyncio.TimerHandle):
+class ClockedTimer(asyncio.TimerHandle):
     """A timer of `ClockedLoop`. A cancelled timer releases its callback and its context at once."""
 
     def __init__(self, when: float, call: Callable[[], object], loop: asyncio.AbstractEventLoop, context: Context) -> None:
@@ -104,7 +104,7 @@ class ClockedLoop(asyncio.SelectorEventLoop):
 
     def __init__(self, clock: MockClock) -> None:
         self._mock_clock = clock
-        self._timers: list[tuple[float, int, Timer]] = []
+        self._timers: list[tuple[float, int, ClockedTimer]] = []
         self._timer_numbers = itertools.count()
         self._idle_waiters: list[asyncio.Future[None]] = []
         super().__init__(HookedSelector(self._wait))
@@ -115,7 +115,7 @@ class ClockedLoop(asyncio.SelectorEventLoop):
     def call_at(
         self, when: float, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        timer = Timer(when, partial(callback, *args), self, copy_context() if context is None else context)
+        timer = ClockedTimer(when, partial(callback, *args), self, copy_context() if context is None else context)
         if when < math.inf:
             heapq.heappush(self._timers, (when, next(self._timer_numbers), timer))
         return timer

@@ -12,6 +12,7 @@ from anyio.lowlevel import checkpoint
 
 from casty_trio import (
     ActorFailedError,
+    ActorSystem,
     Behavior,
     Behaviors,
     Directive,
@@ -528,3 +529,15 @@ async def test_function_that_is_not_async_fails_with_the_remedy() -> None:
     async with checked_system() as system:
         with pytest.raises(ActorFailedError, match="use async def"):
             await system.ask(system.spawn(Behaviors.task(run)), lambda reply_to: reply_to)
+
+
+async def test_end_of_the_channel_that_the_function_does_not_catch_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """L17: the function may have been collecting a batch."""
+
+    async def run(ctx: Ctx, mailbox: Channel) -> None:
+        await mailbox.receive()
+
+    async with ActorSystem() as system:
+        system.spawn(Behaviors.task(run), "batcher")
+        await wait_all_tasks_blocked()
+    assert "the task of /batcher has ended by the EndOfChannel" in caplog.text
