@@ -24,7 +24,7 @@ from casty_trio.actors.actor_task import ActorTask, running_task
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk
 from casty_trio.env import running_thread
 from casty_trio.errors import AskError, AskTimeoutError, ReplyNotSentError
-from casty_trio.event_loop import Parking, current_time, delay_ctrl_c
+from casty_trio.event_loop import EventLoop, Parking, current_time, delay_ctrl_c
 from casty_trio.held_calls import (
     HeldCall,
 )
@@ -247,10 +247,10 @@ class AskTurn:
         asks_left: the number of asks that may still end in this turn. The asker counts it down.
     """
 
-    __slots__ = ("_clock", "asks_left", "ends")
+    __slots__ = ("_loop", "asks_left", "ends")
 
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
+    def __init__(self, loop: EventLoop) -> None:
+        self._loop = loop
         self.ends: float = 0.0
         self.asks_left: int = 0
 
@@ -258,9 +258,9 @@ class AskTurn:
         """Let other tasks run, and begin the next turn."""
         ends = self.ends
         self.asks_left = 0
-        await checkpoint()
+        await self._loop.checkpoint()
         if not self.asks_left and ends == self.ends:  # no other asker has begun the next turn
-            self.ends = self._clock() + TURN
+            self.ends = self._loop.clock() + TURN
             self.asks_left = ASKS_PER_TURN
 
 

@@ -271,9 +271,7 @@ class ActorCell(Generic[R]):
                 dispatcher.handled += 1
                 self.present.slot, self.present.message = None, item
                 result = self.behavior.handler(self.context, item)
-                if result is None or result is SAME:
-                    continue
-                pending = result if type(result) is CoroutineType else self._apply(result)
+                pending = None if result is None or result is SAME else self._apply(result)
             if pending is not None:
                 return pending
         dispatcher.end_message()

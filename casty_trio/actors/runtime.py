@@ -211,7 +211,7 @@ class ActorRuntime:
         enable_loggers()
         self.loop = running_loop()
         self.clock = self.loop.clock
-        self._ask_turn = AskTurn(self.clock)
+        self._ask_turn = AskTurn(self.loop)
         async with self._nursery.open():
             self.start_service(self.asks.run, "asks")
             self.start_service(self.deadlines.run, "timers")

@@ -10,7 +10,7 @@ import math
 from contextlib import suppress
 from typing import Any
 
-from casty_trio.actors.refs import AskId, ReplySlot, WatchableRef
+from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, WatchableRef
 from casty_trio.client.runtime import ClientRuntime, log
 from casty_trio.errors import AskError, DecodeError, LinkClosedError, LinkFullError, MailboxFullError, RequestRefusedError
 from casty_trio.model.address import ActorAddress
@@ -41,7 +41,8 @@ class NodeAsk(ReplySlot):
         self.given_id: AskId | None = ask_id
         self.closed: bool = False
         self.watched = self.may_call = False  # the node watches the actor itself
-        self.carrier = self.callee = None
+        self.carrier: Carrier | None = None
+        self.callee: Callee | None = None
         self.repeated: int = 0
 
     @property

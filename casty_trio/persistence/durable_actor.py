@@ -168,20 +168,21 @@ class Change(msgspec.Struct, eq=False):
 
 def combine(changes: list[Change]) -> Change:
     """Combine the changes of one commit: all events and messages, and the last state and timers."""
-    snapshot = next((change for change in reversed(changes) if change.state_revision != UNCHANGED), changes[-1])
-    return Change(
-        changes[-1].revision,
-        snapshot.state,
-        snapshot.state_revision,
-        events=tuple(event for change in changes for event in change.events),
-        tags=tuple(tags for change in changes for tags in change.tags),
-        messages=[message for change in changes for message in change.messages],
-        timers={name: message for change in changes for name, message in change.timers.items()},
-        handled=[position for change in changes for position in change.handled],
-        failed=[position for change in changes for position in change.failed],
-        answers=[answer for change in changes for answer in change.answers],
-        erases_until=changes[0].erases_until,
-    )
+    total = Change(changes[-1].revision, erases_until=changes[0].erases_until)
+    events: list[bytes] = []
+    tags: list[tuple[str, ...]] = []
+    for change in changes:
+        if change.state_revision != UNCHANGED:
+            total.state, total.state_revision = change.state, change.state_revision
+        events += change.events
+        tags += change.tags
+        total.messages += change.messages
+        total.timers |= change.timers
+        total.handled += change.handled
+        total.failed += change.failed
+        total.answers += change.answers
+    total.events, total.tags = tuple(events), tuple(tags)
+    return total
 
 
 Handled: TypeAlias = tuple[Change | None, Behavior[Any], list[HeldCall]]

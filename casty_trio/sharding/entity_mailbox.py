@@ -59,6 +59,7 @@ class EntityActorRef(LocalRef[Any]):
 
     __slots__ = ()
     _mailbox: EntityMailbox  # pyright: ignore[reportIncompatibleVariableOverride] # only the constructor sets it
+    sent: int
 
     def deliver(self, message: Any, slot: ReplySlot | None) -> None:
         """As for any ref, but ``overflow="reject"`` raises nothing: the caller may be a connection."""
@@ -99,6 +100,7 @@ class EntityMailbox(MailboxChannel[Any]):
 
     __slots__ = ("_burst", "_delayed", "_entity", "_extra_asks", "_queries", "_stored", "_take_kept")
     load: MessageLoad  # pyright: ignore[reportIncompatibleVariableOverride] # only the constructor sets it
+    sent: int
 
     def __init__(
         self, entity: HostedActor, bound: Mailbox, *, has_burst: bool, take_kept: Callable[[], list[object]]

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from typing import Final
 
 import anyio
-import pytest
 from msgspec.structs import replace
 
 from casty_trio.model.entity import shard_of
@@ -28,8 +27,6 @@ from casty_trio.persistence.store import (
     StoredState,
 )
 from casty_trio.validation import LONGEST_TIME
-
-pytestmark = pytest.mark.anyio
 
 
 async def check_state_store(create: Callable[[], StateStore]) -> None:

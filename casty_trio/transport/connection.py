@@ -233,6 +233,7 @@ class Link:
         self.peer: Offer = session.peer
         self.peer_name: str = escaped(session.peer.node_id, NAME_LIMIT)
         self._queue = WriteQueue(session, self.peer_name)
+        self.write: Callable[[int, bytes], None] = self._queue.write
         self.session = session
         self.error: LinkError | None = None
         self.reason: str = ""
@@ -273,9 +274,6 @@ class Link:
     @property
     def pending_bytes(self) -> int:
         return self._queue.pending_bytes
-
-    def write(self, kind: int, body: bytes) -> None:
-        self._queue.write(kind, body)
 
     def write_reserved(self, kind: int, body: bytes) -> None:
         self._queue.write_reserved(kind, body)

@@ -116,7 +116,10 @@ class WriteQueue:
         self._is_faulty = False  # after a protocol error, only control frames are written: the last one has the reason
         self._closed_reason = ""  # the reason why nothing can be queued
         self.message_bytes_out: int = 0
-        self.bytes_out = self.frames_out = self.peak = self.refused = 0
+        self.bytes_out: int = 0
+        self.frames_out: int = 0
+        self.peak: int = 0
+        self.refused: int = 0
         self._seal()
 
     # --- for all callers ---------------------------------------------------------------------------------------------

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections import Counter, defaultdict, deque
-from collections.abc import AsyncGenerator
 from typing import Any
 
 import msgspec
@@ -20,6 +19,7 @@ from casty_trio.model.shared_data import (
     Level,
     SharedData,
     ValueChange,
+    ValueChanges,
     ValueName,
 )
 from casty_trio.model.shared_views import ItemReader, View
@@ -69,7 +69,7 @@ class Node(DataAccess):
     async def read(self, name: ValueName, level: Level, timeout: float) -> Any:
         raise NotImplementedError
 
-    def changes(self, name: ValueName) -> AsyncGenerator[Any]:
+    def changes(self, name: ValueName) -> ValueChanges[Any]:
         raise NotImplementedError
 
     async def change(self, change: ValueChange, write: Level, timeout: float) -> None:

@@ -147,7 +147,7 @@ def test_asyncio_run_ends_although_a_block_was_never_left(loop_name: str) -> Non
 
 
 async def test_timeout_in_a_handler_ends_only_its_block() -> None:
-    async def work(ctx: Ctx) -> str:
+    async def work(ctx: Ctx) -> object:
         try:
             async with asyncio.timeout(1):
                 return await ctx.ask(silent, Get)

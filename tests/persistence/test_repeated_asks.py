@@ -6,7 +6,7 @@ import gc
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
-from typing import Literal
+from typing import Any, Literal
 
 import anyio
 import pytest
@@ -189,7 +189,9 @@ def test_repeated_asks_are_not_kept_after_their_timeout(asker: str) -> None:
             home = bank.home
             other = next(name for name in NAMES if name != home)
             async with make_client(sim, contacts=[(home, PORT)], system_name="bank") as client:
-                ask: Callable[..., Coroutine[object, object, int]] = client.ask if asker == "client" else bank.systems[other].ask
+                ask: Callable[..., Coroutine[object, object, int]] = (
+                    client.ask if asker == "client" else bank.systems[other].ask
+                )
                 ref = client.entity_ref("account") if asker == "client" else bank.refs[other]
                 store.after_commit = partial(sim.network.cut, home, "client-1" if asker == "client" else other)
                 async with anyio.create_task_group() as asking:
@@ -819,4 +821,5 @@ async def test_actor_does_not_keep_the_ids_of_answered_asks() -> None:
         ref = system.spawn(account("ann"))
         await system.ask(ref, deposit_with_id)
         assert isinstance(ref, LocalRef)
-        assert not ref.cell.extras.durable._answering
+        durable: Any = ref.cell.extras.durable
+        assert not durable._answering
