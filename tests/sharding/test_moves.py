@@ -264,6 +264,7 @@ def test_leaving_node_does_not_restart_stopped_entities() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         hosts_of, duplicates, refs = dict[str, list[str]](), list[str](), dict[str, Carts]()
+        starts: list[tuple[str, str]] = []
 
         def begin(system: ClusteredActorSystem) -> None:
             def entity(entity_id: str) -> Behavior[Msg]:
@@ -273,6 +274,7 @@ def test_leaving_node_does_not_restart_stopped_entities() -> None:
                 def start(ctx: Any) -> Behavior[Msg]:
                     duplicates.extend(f"{entity_id} starts on {system.node_id} and runs on {node}" for node in nodes)
                     nodes.append(system.node_id)
+                    starts.append((system.node_id, entity_id))
                     return Behaviors.receive(receive)
 
                 nodes = hosts_of.setdefault(entity_id, [])
@@ -299,6 +301,7 @@ def test_leaving_node_does_not_restart_stopped_entities() -> None:
         assert trio.current_time() < 5  # the node waits for all entities that it has started
         await wait_shards_balanced(cluster, 2)
         assert duplicates == []
+        assert [entity for node, entity in starts if node == "n2"] == [busy]
         assert {node for entity in others for node in hosts_of[entity]} == {"n1", "n3"}
 
     run_cluster(3, scenario)
