@@ -13,6 +13,7 @@ from typing import Any
 
 import aiohttp
 import aiohttp.web
+import anyio
 import asyncpg
 import pytest
 import uvicorn
@@ -124,24 +125,25 @@ async def test_node_runs_in_the_lifespan_of_fastapi_under_uvicorn(tmp_path: Path
 
 
 INTERRUPTED = """
-import asyncio, sys
+import asyncio, signal, sys
 from casty_trio import Behaviors, ClusteredActorSystem
 
 async def work(ctx, seconds):
-    print("working", flush=True)
+    print("working\\n", end="", flush=True)
     await asyncio.sleep(seconds)
     print("finished", flush=True)
 
 async def main():
     try:
         async with ClusteredActorSystem("shop", "127.0.0.1", 0, "n1") as system:
-            system.on_shutdown("actors", lambda: print("stopping", flush=True))
+            system.on_shutdown("actors", lambda: print("stopping\\n", end="", flush=True))
             actor = Behaviors.with_lifecycle(Behaviors.receive(work), post_stop=lambda ctx: print("stopped"))
             system.spawn(actor).tell(float(sys.argv[1]))
             await asyncio.Event().wait()
     finally:
         print(len(asyncio.all_tasks()), "task")
 
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell ignores it for commands in the background
 try:
     asyncio.run(main())
 except KeyboardInterrupt:
@@ -156,13 +158,14 @@ except KeyboardInterrupt:
 )
 async def test_ctrl_c_under_asyncio_run_stops_the_node(seconds: int, signals: int, rest: list[str]) -> None:
     """L18: the first one lets the handler finish, and the second one cancels it."""
-    pipe = asyncio.subprocess.PIPE
     command = [sys.executable, "-W", "error", "-c", INTERRUPTED, str(seconds)]
-    process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
-    assert process.stdout is not None
-    async with asyncio.timeout(30):
-        for expected in [b"working\n", b"stopping\n"][:signals]:
-            assert await process.stdout.readline() == expected
-            process.send_signal(signal.SIGINT)
-        output, errors = await process.communicate()
+    with anyio.fail_after(30):
+        async with await anyio.open_process(command) as process:
+            assert process.stdout is not None
+            assert process.stderr is not None
+            for expected in [b"working\n", b"stopping\n"][:signals]:
+                assert await process.stdout.receive() == expected
+                process.send_signal(signal.SIGINT)
+            output = b"".join([chunk async for chunk in process.stdout])
+            errors = b"".join([chunk async for chunk in process.stderr])
     assert (output.decode().splitlines(), errors.decode()) == ([*rest, "1 task", "interrupted"], "")

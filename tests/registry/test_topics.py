@@ -704,7 +704,7 @@ CALLS: dict[str, Callable[[ClusteredActorSystem, ActorRef[Any]], object]] = {
 async def test_call_of_another_thread_is_refused(call: Callable[[ClusteredActorSystem, ActorRef[Any]], object]) -> None:
     async with real_node() as system:
         ref = system.spawn(Behaviors.ignore(), "a")
-        with pytest.raises(UsageError, match="belong to the thread in which the system runs"):
+        with pytest.raises(UsageError, match="belong to the thread in which the block runs"):
             await trio.to_thread.run_sync(call, system, ref)
 
 
@@ -758,7 +758,7 @@ async def test_another_thread_cannot_unsubscribe_an_actor() -> None:
     async with real_node() as system:
         ref = system.spawn(Behaviors.ignore(), "a")
         system.pubsub.subscribe(NEWS, ref)
-        with pytest.raises(UsageError, match="belong to the thread in which the system runs"):
+        with pytest.raises(UsageError, match="belong to the thread in which the block runs"):
             await trio.to_thread.run_sync(system.pubsub.unsubscribe, NEWS, ref)
         assert system.pubsub.count_subscribers(NEWS) == 1
 
