@@ -125,18 +125,27 @@ async def test_node_runs_in_the_lifespan_of_fastapi_under_uvicorn(tmp_path: Path
 
 
 INTERRUPTED = """
-import asyncio, signal, sys
+import asyncio, signal, sys, time
 from casty_trio import Behaviors, ClusteredActorSystem
+
+stopping = asyncio.Event()
+
+def announce():
+    print("stopping\\n", end="", flush=True)
+    stopping.set()
+    if sys.argv[1] == "100":
+        time.sleep(30)  # so that the second signal interrupts the event loop, and not a step of the shutdown
 
 async def work(ctx, seconds):
     print("working\\n", end="", flush=True)
+    await stopping.wait()
     await asyncio.sleep(seconds)
     print("finished", flush=True)
 
 async def main():
     try:
         async with ClusteredActorSystem("shop", "127.0.0.1", 0, "n1") as system:
-            system.on_shutdown("actors", lambda: print("stopping\\n", end="", flush=True))
+            system.on_shutdown("actors", lambda: asyncio.get_running_loop().call_soon(announce))
             actor = Behaviors.with_lifecycle(Behaviors.receive(work), post_stop=lambda ctx: print("stopped"))
             system.spawn(actor).tell(float(sys.argv[1]))
             await asyncio.Event().wait()
@@ -153,10 +162,10 @@ except KeyboardInterrupt:
 
 @pytest.mark.parametrize(
     ("seconds", "signals", "rest"),
-    [(1, 1, ["stopping", "finished", "stopped"]), (100, 2, ["stopped"])],
+    [(0.1, 1, ["stopping", "finished", "stopped"]), (100, 2, ["stopped"])],
     ids=["once", "twice"],
 )
-async def test_ctrl_c_under_asyncio_run_stops_the_node(seconds: int, signals: int, rest: list[str]) -> None:
+async def test_ctrl_c_under_asyncio_run_stops_the_node(seconds: float, signals: int, rest: list[str]) -> None:
     """L18: the first one lets the handler finish, and the second one cancels it."""
     command = [sys.executable, "-W", "error", "-c", INTERRUPTED, str(seconds)]
     with anyio.fail_after(30):

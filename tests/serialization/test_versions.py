@@ -15,7 +15,7 @@ from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_names import message, wire_name
-from tests.serialization.class_versions import version
+from tests.serialization.class_versions import unnamed_version, version
 
 
 class Size(Enum):
@@ -120,7 +120,7 @@ def test_renamed_struct_can_keep_its_old_tag() -> None:
 def test_upcaster_can_name_the_class_in_a_union_whose_class_gets_a_field_of_any_type() -> None:
     """As docs/persistence.md shows it."""
     card, wider_card = version("shop:Card", number=str), version("shop:Card", number=str, about=(Any, None))
-    old, new = version("test.Bill", how=card | str), make_dataclass("Add", [("how", wider_card | str)], frozen=True)
+    old, new = version("test.Bill", how=card | str), unnamed_version(how=wider_card | str)
     stored = [state_codec().encode(old(how)) for how in (card("123"), "cash")]
 
     def add_name(fields: dict[str, Any]) -> dict[str, Any]:
@@ -138,7 +138,7 @@ def test_upcaster_can_name_the_class_in_a_field_that_allows_a_second_class() -> 
     card, invoice = version("shop:Card", number=str), version("shop:Invoice", address=str)
     old = version("test.Payment", how=card)
     stored = state_codec().encode(old(card("123")))
-    wider = make_dataclass("Add", [("how", card | invoice)], frozen=True)
+    wider = unnamed_version(how=card | invoice)
     message("test.Payment", upcasters=[lambda fields: {**fields, "how": ["shop:Card", fields["how"]]}])(wider)
     codec = state_codec()
     codec.declare(wider)
