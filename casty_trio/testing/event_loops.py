@@ -120,6 +120,10 @@ class ClockedLoop(asyncio.SelectorEventLoop):
             heapq.heappush(self._timers, (when, next(self._timer_numbers), timer))
         return timer
 
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """Wait for the threads without the timeout, to which the clock would jump at once."""
+        await super().shutdown_default_executor()
+
     async def wait_until_idle(self) -> None:
         """Wait until no callback and no socket is ready, and no timer is due."""
         waiter = self.create_future()

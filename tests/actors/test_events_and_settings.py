@@ -3,7 +3,6 @@
 import dataclasses
 import logging
 import math
-import statistics
 import time
 from collections.abc import Awaitable, Callable
 from itertools import pairwise
@@ -227,7 +226,8 @@ async def messages_per_step(settings: ActorSettings) -> object:
         while sum(in_one_step) < 100:
             await anyio.lowlevel.checkpoint()
             in_one_step.append(len(handled) - sum(in_one_step))
-    return statistics.mode(filter(None, in_one_step))
+    *full, _ = filter(None, in_one_step)
+    return min(full)  # Trio shuffles its tasks, so the actor may take two steps between two of this task
 
 
 async def grace_of_stop(settings: ActorSettings) -> object:
