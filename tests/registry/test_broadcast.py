@@ -539,7 +539,7 @@ def test_message_types_are_taken_from_the_handler() -> None:
         return Behaviors.broadcasted(behavior).message_types
 
     assert types(listener()) == (News, GetNews, Count, Fail, Hang, Relay)
-    assert types(Behaviors.setup(set_up)) == (int, str)
+    assert set(types(Behaviors.setup(set_up))) == {int, str}  # `typing` may reuse `str | int` of another test
     assert types(Behaviors.with_lifecycle(Behaviors.receive(Method().receive))) == (int,)
     assert types(Behaviors.receive(bare)) == ()
     assert types(Behaviors.receive(nothing)) == ()  # type: ignore[arg-type]
