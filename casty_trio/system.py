@@ -24,7 +24,7 @@ from casty_trio.cluster_runtime.runtime import ClusterRuntime
 from casty_trio.discovery.lookups import Addresses
 from casty_trio.env import Env
 from casty_trio.errors import DecodeError, UnknownActorError
-from casty_trio.event_loop import delay_ctrl_c, hosted
+from casty_trio.event_loop import delay_ctrl_c, in_own_task
 from casty_trio.model.address import ActorAddress, AddressMap, check_name
 from casty_trio.model.behavior import Broadcasted, Daemons
 from casty_trio.model.context import Behavior, Mailbox, System, typed_as
@@ -130,7 +130,7 @@ class ActorSystem(System):
         Raises:
             SystemClosedError: the system was started before. Create a new one.
         """
-        life = hosted(self._live(), f"{self.name} (host)")
+        life = in_own_task(self._live(), f"{self.name} (host)")
         await life.__aenter__()
         self._life = life  # not earlier, because a second block is refused
         return self

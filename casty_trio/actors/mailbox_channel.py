@@ -239,7 +239,7 @@ class MailboxChannel(Generic[M]):
         return self._parking.park(self.suspend_wait)
 
     def suspend_wait(self) -> None:
-        """Let nothing wake the actor, because its wait is cancelled."""
+        """Mark the actor as not waiting, because its wait is cancelled."""
         self.is_awaited = False
 
     @delay_ctrl_c

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class ActorPolicy:
-    """Answers the questions of a cell. A policy that has a state belongs to one actor.
+    """The rules for one kind of actor. A policy that has a state belongs to one actor.
 
     Attributes:
         stops_escalation: whether an escalated failure that reaches this actor never goes further, but only stops the actor.

@@ -28,7 +28,7 @@ class TimedActor(Protocol):
 
     @property
     def runtime(self) -> Any:
-        """Has the methods ``check_thread``, ``clock`` and ``watch_deadline``."""
+        """The runtime of the system. Timers call its ``check_thread``, ``clock`` and ``watch_deadline``."""
 
 
 class Timer(msgspec.Struct, eq=False):

@@ -36,7 +36,7 @@ from casty_trio.errors import (
     ProtocolError,
     ReplyDecodeError,
 )
-from casty_trio.event_loop import delay_ctrl_c, hosted
+from casty_trio.event_loop import delay_ctrl_c, in_own_task
 from casty_trio.logs import Log, library_logger
 from casty_trio.model.address import ActorAddress, AddressMap, check_name
 from casty_trio.model.context import Asker, Behavior, Mailbox, typed_as
@@ -649,7 +649,7 @@ class ClientParts:
     async def enter(self) -> None:
         """Connect to a node, and wait until it has sent the state of the cluster; see `ClusterClient.__aenter__`."""
         deadline = anyio.current_time() + self._connect_timeout
-        self._life = hosted(self.runtime.open(), "casty_trio client (host)")
+        self._life = in_own_task(self.runtime.open(), "casty_trio client (host)")
         await self._life.__aenter__()
         try:
             contact, link = await self.finder.connect(self._connect_timeout, is_first=True)

@@ -184,7 +184,7 @@ class ClientRuntime:
     def ask(
         self, ref: ActorRef[Any], msg_factory: Callable[[Any], Any], timeout: float, watch: bool
     ) -> Coroutine[Any, Any, Any]:
-        """See `ClusterClient.ask`. Another thread may create the coroutine, so only that checks the thread."""
+        """See `ClusterClient.ask`. Another thread may create the coroutine, so the thread is checked when it runs."""
         if not self.is_open:
             raise self._closed_error()
         if getattr(ref, "runtime", None) is not self and not self.is_local(ref):

@@ -33,7 +33,7 @@ __all__ = [
     "allow_ctrl_c",
     "current_time",
     "delay_ctrl_c",
-    "hosted",
+    "in_own_task",
     "open_nursery",
     "postpone_cancel_if",
     "running_loop",
@@ -61,7 +61,7 @@ def open_nursery() -> AbstractAsyncContextManager[Nursery]:
     return trio.open_nursery() if in_trio_task() else AsyncioNursery()
 
 
-def hosted(inside: AbstractAsyncContextManager[object], name: str) -> AbstractAsyncContextManager[object]:
+def in_own_task(inside: AbstractAsyncContextManager[object], name: str) -> AbstractAsyncContextManager[object]:
     """Prepare the inside of a public block. On asyncio, a task with this name enters and leaves it; see `host_task`."""
     return inside if in_trio_task() else HostTask(inside, name)
 

@@ -81,7 +81,7 @@ class BarrierService:
                 self.close(SystemClosedError(f"{self._cluster.runtime.node_id} has stopped: nobody comes to its barriers"))
 
     async def _run(self) -> None:
-        """Handle changes, those at the same time together."""
+        """Handle the changes. Changes that occur at the same time are handled together."""
         while True:
             await self._changed.wait()
             while self._cluster.is_unconfirmed():  # other nodes may have removed this one, and count without it

@@ -288,7 +288,7 @@ class Entity(HostedActor):
             self.entities.router.request_higher_token(self.shard, self.fencing_token)
 
     def takes_over(self, item: object, failure: Exception | None) -> bool:
-        """Keep a message for the next actor, unless that would end as this one does: by itself, without handling any."""
+        """Keep a message for the next actor, unless this one ends by itself without handling any: the next would, too."""
         message, slot = content_of(item)
         if not (
             self.cell.dispatcher.handled or self.told_to_stop or self.cancelled or self.entities.is_draining(self.shard)
