@@ -6,6 +6,7 @@ nav:
   - Overview: index.md
   - Use:
       - Tutorial: tutorial.md
+      - Entities: entities.md
       - Cluster sharding: sharding.md
       - Durable state: persistence.md
       - Shared data: data.md
