@@ -7,7 +7,7 @@ class describe an ordinary actor.
 | --- | --- |
 | `ORDINARY` | any actor of ``spawn`` |
 | `BroadcastPolicy` (`registry.broadcast`) | the actor of a broadcasted behaviour on one node |
-| `Entity` (`sharding.entities`), `SingletonInstance` (`sharding.singleton`) | the two kinds of `HostedActor` |
+| `HostedEntity` (`sharding.entities`), `SingletonInstance` (`sharding.singleton`) | the two kinds of `HostedActor` |
 | `RegionPolicy` (`sharding.region`), `SingletonParentPolicy` (`sharding.singleton`) | the parents of these actors |
 """
 

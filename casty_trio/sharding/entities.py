@@ -12,7 +12,7 @@ The states of one entity:
 | state | `EntityChildren.targets` | next state |
 | --- | --- | --- |
 | absent | no entry | A message starts the entity. If entities are remembered, messages wait until its id is stored |
-| running | ref of the `Entity` | stopping if it is passivated or its shard leaves; absent if its actor ends by itself |
+| running | ref of the `HostedEntity` | stopping if it is passivated or its shard leaves; absent if its actor ends by itself |
 | stopping | `PausedEntity` with the actor | running if it is used again or its next actor starts; otherwise absent |
 """
 
@@ -87,12 +87,12 @@ MOVED: Final = "its shard has moved to another node"
 # --- Actors, and their replacement while they stop --------------------------------------------------------------------
 
 
-class EntityContext(Context[Any]):
+class HostedEntityContext(Context[Any]):
     """The context of an entity's handler. `self` is the ref by type and id, which stays valid when the entity moves."""
 
     __slots__ = ("_entity",)
 
-    def __init__(self, entity: Entity, cell: ActorCell[Any]) -> None:
+    def __init__(self, entity: HostedEntity, cell: ActorCell[Any]) -> None:
         super().__init__(cell)
         self._entity = entity
 
@@ -122,7 +122,7 @@ class EntityContext(Context[Any]):
             entity.paused.requested = True
 
 
-class Entity(HostedActor):
+class HostedEntity(HostedActor):
     """The present actor of one entity.
 
     Attributes:
@@ -161,7 +161,7 @@ class Entity(HostedActor):
         )
         behavior = Behaviors.setup(lambda _: sharded.factory(entity_id))  # in its own task, so a failure concerns it alone
         cell = ActorCell(
-            cluster.runtime, entities, name, behavior, self.mailbox, self, EntityActorRef, partial(EntityContext, self)
+            cluster.runtime, entities, name, behavior, self.mailbox, self, EntityActorRef, partial(HostedEntityContext, self)
         )
         self.ref: EntityActorRef = cell.ref
         super().__init__(cell, cluster)
@@ -317,8 +317,8 @@ class PausedEntity:
 
     __slots__ = ("_queued", "entity", "refusal", "requested", "shard_stays", "unhandled")
 
-    def __init__(self, entity: Entity) -> None:
-        self.entity: Entity = entity
+    def __init__(self, entity: HostedEntity) -> None:
+        self.entity: HostedEntity = entity
         self.unhandled: list[EntityMessage] = []
         self.refusal: str | None = None
         self.shard_stays: bool = False
@@ -424,7 +424,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         self.targets: dict[str, EntityTarget] = {}
         self._direct: dict[str, EntityTarget] = {}  # the targets in shards that this node owns, and that do not move
         self._unstored: dict[str, list[EntityMessage]] = {}  # for entities that may start when their ids are stored
-        self._shards: dict[int, dict[str, Entity]] = {}
+        self._shards: dict[int, dict[str, HostedEntity]] = {}
         self.preparations: dict[int, ShardPreparation] = {}
         self._draining: dict[int, list[PausedEntity]] = {}  # shards that leave, with the entities that stop only for that
         self._expected: dict[str, ExpectedInstance] = {}  # watched entities whose messages are held
@@ -435,7 +435,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         self._idle_time = passivation.idle
         self._checks_idle = False
         self._limit = passivation.limit
-        self._recent: OrderedDict[str, Entity] = OrderedDict()
+        self._recent: OrderedDict[str, HostedEntity] = OrderedDict()
         self.find: Callable[[str], EntityTarget | None] = self._direct.get if self._limit == math.inf else self._find
         self.remembering: RememberedEntities | None = None
         if store is not None:
@@ -450,12 +450,12 @@ class EntityChildren(Children[ActorCell[Any]]):
         shard = self.router.shard_of(entity_id)
         return not (self.is_draining(shard) or self.remembering.knows(shard, entity_id))
 
-    def running(self, entity_id: str) -> Entity | None:
+    def running(self, entity_id: str) -> HostedEntity | None:
         """The actor of an entity on this node, even if it is stopping; None if there is none."""
         target = self.targets.get(entity_id)
         if isinstance(target, PausedEntity):
             return target.entity
-        return None if target is None else cast("Entity", target.cell.policy)  # there are no other children
+        return None if target is None else cast("HostedEntity", target.cell.policy)  # there are no other children
 
     def has_room(self, entity_id: str) -> bool:
         """Whether an entity has an actor here whose mailbox takes a message of `send` now."""
@@ -523,7 +523,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         return self._finishing or self.closing
 
     @property
-    def _all(self) -> list[Entity]:
+    def _all(self) -> list[HostedEntity]:
         return [entity for actors in self._shards.values() for entity in actors.values()]
 
     @property
@@ -540,7 +540,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         if shard not in self._shards:
             self.router.assignments.mark_used(shard)
             self.node.timer.wake()
-        entity = Entity(self, entity_id, quote_name(entity_id), shard)
+        entity = HostedEntity(self, entity_id, quote_name(entity_id), shard)
         self.add(entity.cell)
         self.targets[entity_id] = entity.ref
         if shard in self.preparations:
@@ -585,7 +585,7 @@ class EntityChildren(Children[ActorCell[Any]]):
             self.router.held.load.remove(message)
         return messages
 
-    def passivate(self, entity: Entity, *, leave_queued: bool = False) -> None:
+    def passivate(self, entity: HostedEntity, *, leave_queued: bool = False) -> None:
         """Stop an actor when it has handled its queued messages; with ``leave_queued``, only the current one.
 
         If the actor is stopping already, it only checks again whether it still has to wait.
@@ -611,14 +611,14 @@ class EntityChildren(Children[ActorCell[Any]]):
                 self.pause(entity)  # the next actor gets its messages
             entity.cell.stop(self.node.runtime.settings.grace)
 
-    def pause(self, entity: Entity) -> PausedEntity:
+    def pause(self, entity: HostedEntity) -> PausedEntity:
         """Keep the messages of an actor that stops for the next one."""
         entity.paused = paused = PausedEntity(entity)
         self._set_target(entity, paused)
         self._forget_recent(entity)
         return paused
 
-    def _set_target(self, entity: Entity, target: EntityTarget) -> None:
+    def _set_target(self, entity: HostedEntity, target: EntityTarget) -> None:
         self.targets[entity.entity_id] = target
         if entity.entity_id in self._direct:
             self._direct[entity.entity_id] = target
@@ -650,7 +650,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         """An actor has ended. If it was paused, its messages go to the next actor, or to the new owner of the shard."""
         super().forget(cell)
         entity = cell.policy
-        assert isinstance(entity, Entity)  # there are no other children
+        assert isinstance(entity, HostedEntity)  # there are no other children
         entity_id, shard, paused = entity.entity_id, entity.shard, entity.paused
         del self.targets[entity_id]
         self._direct.pop(entity_id, None)
@@ -676,7 +676,7 @@ class EntityChildren(Children[ActorCell[Any]]):
             del self._shards[shard]
             self._on_shard_stopped(shard)
 
-    def _update_remembered(self, entity: Entity, remembering: RememberedEntities) -> None:
+    def _update_remembered(self, entity: HostedEntity, remembering: RememberedEntities) -> None:
         """An entity has ended, and no other actor follows now. Forget its id, or start it again later.
 
         The reason for the end is known only now: a stopping actor may fail, and its shard may stay after all.
@@ -698,7 +698,9 @@ class EntityChildren(Children[ActorCell[Any]]):
 
         Messages cost nothing extra: every actor counts them in any case, and the counts are compared now and then.
         """
-        unchanged: dict[Entity, tuple[int, int]] = {}  # number of messages, and for how many checks it has been the same
+        unchanged: dict[
+            HostedEntity, tuple[int, int]
+        ] = {}  # number of messages, and for how many checks it has been the same
         while self.targets:
             await anyio.sleep(max(self._idle_time / CHECKS, MIN_INTERVAL))
             before, unchanged = unchanged, {}
@@ -716,7 +718,7 @@ class EntityChildren(Children[ActorCell[Any]]):
                     self.passivate(entity)
         self._checks_idle = False
 
-    def _limit_running(self, entity: Entity) -> None:
+    def _limit_running(self, entity: HostedEntity) -> None:
         """An actor runs from now on. If there are too many, passivate the least recently used one."""
         if self._limit < math.inf:
             self._recent[entity.entity_id] = entity
@@ -725,7 +727,7 @@ class EntityChildren(Children[ActorCell[Any]]):
                 self.passivate(oldest)
                 self._forget_recent(oldest)  # even if it was stopping already, so that the next one is another actor
 
-    def _forget_recent(self, entity: Entity) -> None:
+    def _forget_recent(self, entity: HostedEntity) -> None:
         if self._recent.get(entity.entity_id) is entity:
             del self._recent[entity.entity_id]
 

@@ -461,7 +461,7 @@ MUTANTS = [
         "entities of a paused node continue before the node knows that it is still a member",
         "sharding/test_paused_nodes.py::test_removed_node_handles_nothing_after_a_pause",
         (
-            "Entity.__init__",
+            "HostedEntity.__init__",
             "super().__init__(cell, cluster)",
             'super().__init__(cell, type("Confirmed", (), {"is_unconfirmed": lambda self: False})())',
         ),
