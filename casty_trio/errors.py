@@ -25,6 +25,7 @@ __all__ = [
     "HandlerTimeoutError",
     "HandshakeError",
     "HandshakeTimeoutError",
+    "KeyReusedError",
     "LinkClosedError",
     "LinkError",
     "LinkFullError",
@@ -191,6 +192,10 @@ class PoisonMessageError(AskError):
     The message has changed nothing. The text names the entity and the class of the message. Do not ask again before you have
     corrected the handler: a new ask would harm further nodes.
     """
+
+
+class KeyReusedError(AskError):
+    """An idempotency key was used before with other arguments. Nothing was changed. Use a new key for a new request."""
 
 
 class CircularAskError(AskError, UsageError, RuntimeError):

@@ -21,6 +21,7 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import ActorTask, running_task
+from casty_trio.actors.keyed_asks import AskKey
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk
 from casty_trio.env import running_thread
 from casty_trio.errors import AskError, AskTimeoutError, ReplyNotSentError
@@ -101,6 +102,7 @@ class AskSlot(ReplySlot):
         self.may_call: bool = True
         self.repeated: int = 0
         self.given_id: AskId | None = None
+        self.key: AskKey | None = None
         self.callee: Callee | None = None
 
     @property

@@ -16,6 +16,7 @@ from casty_trio.model.ref import ActorRef
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.actors.keyed_asks import AskKey
 
 M = TypeVar("M", contravariant=True)
 
@@ -44,6 +45,7 @@ class ReplySlot(ActorRef[Any]):
         "deadline",
         "given_id",
         "held_by",
+        "key",
         "may_call",
         "repeated",
         "returnable",
@@ -79,6 +81,8 @@ class ReplySlot(ActorRef[Any]):
     before."""
     given_id: AskId | None
     """The value of `ask_id`, if this node has set one; else None."""
+    key: AskKey | None
+    """The idempotency key, from the time when the asked actor has opened the `KeyedMessage`; else None."""
     sent: SentAsk | None
     """The message that was sent to an entity on another node; unset before that, and None when the ask is over."""
     returnable: bool

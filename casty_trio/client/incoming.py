@@ -10,6 +10,7 @@ import math
 from contextlib import suppress
 from typing import Any
 
+from casty_trio.actors.keyed_asks import AskKey
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, WatchableRef
 from casty_trio.client.runtime import ClientRuntime, log
 from casty_trio.errors import AskError, DecodeError, LinkClosedError, LinkFullError, MailboxFullError, RequestRefusedError
@@ -39,6 +40,7 @@ class NodeAsk(ReplySlot):
         self._number = number
         self.deadline: float = deadline
         self.given_id: AskId | None = ask_id
+        self.key: AskKey | None = None
         self.closed: bool = False
         self.watched = self.may_call = False  # the node watches the actor itself
         self.carrier: Carrier | None = None

@@ -21,6 +21,7 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.ask import budget_of, fail_unsent
+from casty_trio.actors.keyed_asks import AskKey
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk, WatchableRef, Watcher
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.errors import (
@@ -91,6 +92,7 @@ class RemoteReplyRef(ReplySlot):
         self.may_call: bool = False
         self.repeated: int = 0
         self.given_id: AskId | None = None
+        self.key: AskKey | None = None
         self.nested: bool = False
         self.callee: Callee | None = None
         self._asked = asked

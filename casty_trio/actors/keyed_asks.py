@@ -1,0 +1,121 @@
+"""Asks with an idempotency key: the key, its envelope, and the fingerprint of the arguments.
+
+The asker sends a `KeyedMessage`. `Dispatcher` opens it, and leaves the key in `ReplySlot.key`. `DurableActor` stores the
+reply under the key, and answers later asks with this key from the store.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Iterable, Mapping, Set
+from datetime import UTC, datetime
+from decimal import Decimal
+from enum import Enum
+from hashlib import sha256
+from typing import Any, Final, cast
+
+import attrs
+import msgspec
+
+from casty_trio.actors.refs import ReplySlot
+from casty_trio.errors import EncodeError
+from casty_trio.model.ref import ActorRef
+from casty_trio.serialization.pydantic_models import is_model
+
+KEY_LIFETIME: Final = 24 * 60 * 60
+"""Seconds for which the reply to an ask with an idempotency key is kept."""
+
+MOST_LEVELS: Final = 100
+"""The deepest nesting of a value that has a fingerprint."""
+
+
+class AskKey(msgspec.Struct, frozen=True, array_like=True):
+    """The idempotency key of an ask.
+
+    Attributes:
+        text: identifies the ask among those of one actor. It contains the method, or the class of the message.
+        fingerprint: the `fingerprint` of the arguments.
+        keep: seconds for which the reply is kept in addition to the usual ten minutes; at most `KEY_LIFETIME` count.
+        message: position of a stored message, or 0. The reply is also kept as long as this message is in the store.
+    """
+
+    text: str
+    fingerprint: bytes
+    keep: int = 0
+    message: int = 0
+
+
+class KeyedMessage(msgspec.Struct, frozen=True):
+    """The message of an ask, with its idempotency key."""
+
+    key: AskKey
+    message: Any
+
+
+def fingerprint(value: object) -> bytes:
+    """A hash of a value that is the same in every process.
+
+    The order of sets and dicts does not count. Objects with fields count as dicts of their fields. Reply refs are left out.
+
+    Raises:
+        EncodeError: the value is nested too deeply, or contains itself.
+    """
+    return _digest(value, MOST_LEVELS)[:16]
+
+
+def _digest(value: object, levels: int) -> bytes:
+    if not levels:
+        raise EncodeError(f"a call with an idempotency key has a value with more than {MOST_LEVELS} levels, or with a cycle")
+    if isinstance(value, Enum):
+        return _digest(value.value, levels - 1)
+    if (fields := _fields_of(value)) is not None:
+        pairs = [_digest(name, levels - 1) + _digest(field, levels - 1) for name, field in fields.items()]
+        content = b"d" + b"".join(sorted(pairs))
+    elif isinstance(value, Set):
+        content = b"e" + b"".join(sorted([_digest(item, levels - 1) for item in cast("Set[object]", value)]))
+    elif isinstance(value, list | tuple | deque):
+        content = b"l" + b"".join([_digest(item, levels - 1) for item in cast("Iterable[object]", value)])
+    elif isinstance(value, bytes | bytearray | memoryview):
+        content = b"b" + bytes(cast("bytes", value))
+    else:
+        content = _text_of(value).encode(errors="surrogatepass")
+    return sha256(content).digest()
+
+
+def _fields_of(value: Any) -> Mapping[Any, Any] | None:
+    """The items of a dict, or the fields of an object; None for other values."""
+    cls = type(cast("object", value))
+    if isinstance(value, Mapping):
+        return cast("Mapping[Any, Any]", value)
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.asdict(value)
+    if dataclasses.is_dataclass(cls):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(cls)}
+    if attrs.has(cls):
+        return {field.name: getattr(value, field.name, None) for field in attrs.fields(cls)}
+    return dict(value) if is_model(cls) else None
+
+
+def _text_of(value: object) -> str:
+    """Describe a value that has no parts. The first letter tells the kinds apart."""
+    match value:
+        case str():
+            return "s" + str.__str__(value)
+        case bool() | None:
+            return f"c{value}"
+        case int():
+            return f"n{value:x}"
+        case float():
+            return f"n{int(value):x}" if value.is_integer() else f"f{value.hex()}"
+        case Decimal() if value.is_finite():
+            return f"m{value.normalize()}"
+        case datetime() if value.utcoffset() is not None:
+            return f"t{value.astimezone(UTC).isoformat()}"
+        case ReplySlot():
+            return "r"
+        case ActorRef():
+            return f"a{value.path}"
+        case _:  # the default text of an object contains its address in memory
+            text = str(value)
+            return "o" + (type(value).__qualname__ if " at 0x" in text else text)
