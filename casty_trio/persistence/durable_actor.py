@@ -554,6 +554,10 @@ class DurableActor:
         """Whether a timer waits in the store, or will wait there after the commit."""
         return name in self.inbox.timers
 
+    def expire_claim(self) -> None:
+        """Do not trust the claim of an empty row any longer."""
+        self._claim_expires = -math.inf
+
     @property
     def has_expired_claim(self) -> bool:
         """Whether its row may be gone. Then the actor claims it again before the next message."""

@@ -418,7 +418,7 @@ class PersistenceService:
         """More entities belong to this node: search for all messages that wait for them."""
         self._has_more_actors = True
 
-    def _wake_actor(self, kind: str, entity_id: str, position: int) -> bool:
+    def wake_actor(self, kind: str, entity_id: str, position: int) -> bool:
         """Ask an actor to read a stored message. Returns False if it is on another node, or has the message already."""
         actor = self._actors.get((kind, entity_id))
         if actor is None:
@@ -442,7 +442,7 @@ class PersistenceService:
                 key = message.kind, message.entity_id
                 if key in self._woken or message.position in self._newer:
                     continue
-                if self._wake_actor(*key, message.position):
+                if self.wake_actor(*key, message.position):
                     self._woken.add(key)
                     woken += 1
             if len(found) == BATCH:
@@ -459,6 +459,17 @@ class PersistenceService:
     async def _advance_age(self, seen: int, seconds: int) -> int:
         advance = partial(self._store.advance_age, seen, seconds)
         return await self._calls.retry_in_background(advance, "this node cannot remove old rows from the store")
+
+    async def skip_time(self, seconds: int) -> None:
+        """Let the rows of the store grow older at once, and delete those that have expired. Only for tests with one node."""
+        for actor in self._actors.values():
+            actor.expire_claim()
+        await self._advance_age(await self._advance_age(0, 0), seconds)
+        await self._remove_old()
+
+    def running_entities(self) -> list[ActorCell[Any]]:
+        """The durable entities that have loaded their state."""
+        return [actor.cell for (kind, _), actor in self._actors.items() if kind]
 
     async def _remove_old(self) -> None:
         """Delete the rows that have expired. Millions of them may take a minute, and the searches continue meanwhile."""

@@ -351,7 +351,8 @@ class MemoryStore(SqliteTables):
     """
 
     def __init__(self) -> None:
-        self._database = Database(MEMORY, _continuous_time())
+        self._clock = MemoryClock()
+        self._database = Database(MEMORY, self._clock.now)
         self._identity = self._database.create_tables()
         weakref.finalize(self, self._database.close)
 
@@ -386,21 +387,25 @@ def _check_path(path: str | PathLike[str]) -> None:
         )
 
 
-def _continuous_time() -> Callable[[], float]:
-    """Return a clock that continues from one event loop to the next, while the clock of each loop has its own start.
+class MemoryClock:
+    """The clock of a `MemoryStore`. It continues from one event loop to the next, while each loop has its own start.
 
     It does not refer to the store, because the database is closed when nothing refers to the store any more.
     """
-    offsets = weakref.WeakKeyDictionary[object, float]()
-    latest = 0.0
 
-    def now() -> float:
-        nonlocal latest
+    def __init__(self) -> None:
+        self._offsets = weakref.WeakKeyDictionary[object, float]()
+        self._latest = self._skipped = 0.0
+
+    def now(self) -> float:
+        """Return the seconds since the first call."""
         time = current_time()
-        latest = time + offsets.setdefault(current_token().native_token, latest - time)
-        return latest
+        self._latest = time + self._offsets.setdefault(current_token().native_token, self._latest - time)
+        return self._latest + self._skipped
 
-    return now
+    def skip(self, seconds: float) -> None:
+        """Move the clock forward."""
+        self._skipped += seconds
 
 
 class Database:

@@ -1,8 +1,8 @@
 """Test kit for actors and clusters.
 
-`BehaviorTestKit` runs one behaviour without a system. `TestProbe` is an actor that records what it receives. `simulate` runs
-whole systems in one thread on a virtual clock and an in-memory network. `run_plan` does this with a cluster and injects
-faults. See docs/testing.md.
+`BehaviorTestKit` runs one behaviour without a system. `TestProbe` is an actor that records what it receives.
+`TestSystem` runs entities without ports, and moves their time. `simulate` runs whole systems in one thread on a virtual
+clock and an in-memory network. `run_plan` does this with a cluster and injects faults. See docs/testing.md.
 """
 
 from casty_trio.testing import effects as effects, faults as faults
@@ -56,3 +56,4 @@ from casty_trio.testing.simulation import (
     simulate as simulate,
 )
 from casty_trio.testing.state_stores import check_state_store as check_state_store
+from casty_trio.testing.system import TestSystem as TestSystem

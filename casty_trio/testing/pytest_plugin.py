@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import suppress
 from contextvars import copy_context
-from functools import wraps
+from functools import partial, wraps
 from importlib import import_module
 from importlib.util import find_spec
 from inspect import iscoroutinefunction
@@ -20,11 +21,12 @@ import anyio.lowlevel
 import pytest
 import trio
 
-from casty_trio.errors import UsageError
+from casty_trio.errors import CastyError, UsageError
 from casty_trio.model.failures import ENDING
 from casty_trio.persistence.store import StateStore
 from casty_trio.system import ActorSystem
 from casty_trio.testing.failures import ActorFailures
+from casty_trio.testing.system import TestSystem
 
 asyncio_fixture: Callable[[Callable[..., Any]], Any] = pytest.fixture
 if find_spec("pytest_asyncio") is not None:
@@ -35,6 +37,9 @@ ENDING.update((pytest.fail.Exception, pytest.skip.Exception))
 
 ROUNDS = 100
 """Number of turns of the event loop after a test, in which actors handle queued messages and their results."""
+
+LAST_TELLS = 5.0
+"""Seconds after a test in which entities handle the remaining tells."""
 
 
 @pytest.fixture
@@ -62,43 +67,58 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
 
 @pytest.fixture
 def actor_store() -> StateStore | str | PathLike[str] | None:
-    """The store of `actor_system`; None unless a test module or ``conftest.py`` defines a fixture of this name."""
+    """The store of `actor_system` and `entity_system`; None unless a test module or ``conftest.py`` defines this fixture."""
     return None
 
 
 @pytest.fixture
-def actor_system(request: pytest.FixtureRequest, _system_holder: SystemHolder) -> Any:
+def actor_system(request: pytest.FixtureRequest, actor_failures: ActorFailures, actor_store: Any) -> Any:
     """An `ActorSystem` for one async test of pytest-trio, anyio or pytest-asyncio. The test fails if any actor fails.
 
     After the test, actors handle the messages that are still queued, and those that follow from them, so that a failure on
     the last one is noticed. If the system ends by itself, the test is cancelled and fails with the error of the system.
     """
-    is_of_pytest_asyncio = request.node.get_closest_marker("asyncio") is not None
-    return request.getfixturevalue("_system_for_pytest_asyncio" if is_of_pytest_asyncio else "_system")
+    return _open(request, "actor_system", ActorSystem("test", store=actor_store))
 
 
 @pytest.fixture
-def _system_holder(
-    request: pytest.FixtureRequest, actor_failures: ActorFailures, actor_store: StateStore | str | PathLike[str] | None
-) -> Generator[SystemHolder, None, None]:
-    holder, item = SystemHolder(ActorSystem("test", store=actor_store)), request.node
-    test = item.obj
+def entity_system(request: pytest.FixtureRequest, actor_failures: ActorFailures, actor_store: Any) -> Any:
+    """A `TestSystem` for one async test: one node with a store in memory and without ports. See `actor_system`.
+
+    The test fails if a method fails, also after a tell or a timer. After the test, entities handle the remaining tells.
+    """
+    return _open(request, "entity_system", TestSystem(store=actor_store))
+
+
+def _open(request: pytest.FixtureRequest, name: str, system: ActorSystem) -> ActorSystem:
+    """Let the plugin of the test enter the block of a system."""
+    item = request.node
+    holder, test = SystemHolder(name, system), item.obj
     if iscoroutinefunction(test):
         item.obj = holder.guard(test)
-    yield holder
-    item.obj = test
+        request.addfinalizer(partial(setattr, item, "obj", test))
+    request.getfixturevalue("_holders")[name] = holder
+    is_of_pytest_asyncio = item.get_closest_marker("asyncio") is not None
+    return request.getfixturevalue(f"_{name}_for_pytest_asyncio" if is_of_pytest_asyncio else f"_{name}")
 
 
 @pytest.fixture
-async def _system(_system_holder: SystemHolder) -> AsyncGenerator[ActorSystem, None]:
-    yield await _system_holder.open()
-    await _system_holder.close()
+def _holders() -> dict[str, SystemHolder]:
+    return {}
 
 
-@asyncio_fixture
-async def _system_for_pytest_asyncio(_system_holder: SystemHolder) -> AsyncGenerator[ActorSystem, None]:
-    yield await _system_holder.open()
-    await _system_holder.close()
+def _async_fixture(name: str) -> Callable[..., AsyncGenerator[ActorSystem, None]]:
+    async def hold(_holders: dict[str, SystemHolder]) -> AsyncGenerator[ActorSystem, None]:
+        yield await _holders[name].open()
+        await _holders[name].close()
+
+    return hold
+
+
+_actor_system = pytest.fixture(_async_fixture("actor_system"))
+_actor_system_for_pytest_asyncio = asyncio_fixture(_async_fixture("actor_system"))
+_entity_system = pytest.fixture(_async_fixture("entity_system"))
+_entity_system_for_pytest_asyncio = asyncio_fixture(_async_fixture("entity_system"))
 
 
 class SystemHolder:
@@ -108,7 +128,8 @@ class SystemHolder:
     runs all tests. In pytest-asyncio, it would not cancel the test.
     """
 
-    def __init__(self, system: ActorSystem) -> None:
+    def __init__(self, name: str, system: ActorSystem) -> None:
+        self._name = name
         self._system = system
         self._entered, self._may_leave, self._left = anyio.Event(), anyio.Event(), anyio.Event()
         self._test_scope: anyio.CancelScope | None = None
@@ -139,17 +160,24 @@ class SystemHolder:
             __tracebackhide__ = True
             if anyio.lowlevel.current_token() != self._loop:
                 raise UsageError(
-                    "actor_system runs on another event loop than the test: give asyncio_default_fixture_loop_scope and "
+                    f"{self._name} runs on another event loop than the test: give asyncio_default_fixture_loop_scope and "
                     "the loop scope of the test the same value"
                 )
             self._raise_error()
             with anyio.CancelScope() as self._test_scope:
                 await test(*args, **kwargs)
-                for _ in range(ROUNDS):  # bounded, because actors may send messages to each other without end
-                    await anyio.lowlevel.checkpoint()
+                await self._finish_messages()
             self._raise_error()
 
         return guarded
+
+    async def _finish_messages(self) -> None:
+        """The wait is bounded, because actors may send messages to each other without end."""
+        for _ in range(ROUNDS):
+            await anyio.lowlevel.checkpoint()
+        if isinstance(self._system, TestSystem):
+            with anyio.move_on_after(LAST_TELLS), suppress(CastyError):  # a test need not serve all recipients
+                await self._system.settle()
 
     async def _hold(self) -> None:
         try:

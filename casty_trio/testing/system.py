@@ -1,0 +1,267 @@
+"""`TestSystem`, a cluster of one node for tests of entities. It has no ports, and a test can move its time forward.
+
+Tells and timers of entities are rows of the store until the commit of their method, which also adds those that follow. So
+the store alone shows whether work is left, and its clock alone decides when a timer fires. The clock of the event loop stays
+as it is. This works on each event loop, with real or virtual time, and a month costs no more than its timers.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
+
+import anyio
+import cattrs
+from anyio.abc import ByteStream, Listener, SocketAttribute, TaskGroup
+from anyio.lowlevel import checkpoint
+
+from casty_trio.env import LOOPBACK, Env, RealEnv
+from casty_trio.errors import UnknownActorError, WaitTimeoutError
+from casty_trio.persistence.service import PersistenceService
+from casty_trio.persistence.sqlite_store import MemoryClock, MemoryStore
+from casty_trio.persistence.store import MOST_FAILURES, DueMessage, StoredMessage
+from casty_trio.persistence.store_calls import BATCH
+from casty_trio.settings import Settings, SettingsSection
+from casty_trio.system import ClusteredActorSystem
+from casty_trio.testing.failures import LivelockError
+from casty_trio.validation import check_instance, check_seconds
+
+T = TypeVar("T")
+
+PORT: Final = 25_520
+"""The port in the address of the node. Nothing listens on it."""
+
+MOST_ROUNDS: Final = 10_000
+"""Length of a chain of tells and due timers that counts as endless."""
+
+STALL_TIMEOUT: Final = 120.0
+"""Seconds for which `TestSystem.settle` waits for the next handled message."""
+
+TURNS: Final = 10
+"""Turns of the event loop between two looks at the store."""
+
+QUICK_LOOKS: Final = 10
+"""Looks without progress after which `TestSystem.settle` sleeps between them, because a method waits for something."""
+
+ROUNDING: Final = 1e-5
+"""Seconds. The clock moves so much past a timer, so that no rounding error keeps the timer from firing."""
+
+NEXT_DUE: Final = f"SELECT min(due) - now() FROM casty_message WHERE failures < {MOST_FAILURES} AND due > ?"
+
+_wall_times_at_zero: WeakKeyDictionary[MemoryClock, float] = WeakKeyDictionary()
+"""The time of a system continues in the next system with the same store."""
+
+
+class TestSystem(ClusteredActorSystem):
+    """A cluster of one node for tests, with a store in memory and without ports. It runs on Trio and on asyncio.
+
+    In pytest, use the fixture ``entity_system``. All messages are encoded and decoded, as between two nodes.
+
+    Parameters:
+        name: name of the cluster.
+        store: by default, a new one. With the store of an earlier `TestSystem`, its entities, timers and time continue.
+        messages: see `ClusteredActorSystem`.
+        converter: see `ClusteredActorSystem`.
+        settings: see `ClusteredActorSystem`.
+
+    Attributes:
+        store: the store.
+
+    Raises:
+        SettingsError: the store is no `MemoryStore`.
+
+    Examples:
+        >>> async def main() -> None:
+        ...     async with TestSystem() as system:
+        ...         start = system.now()
+        ...         await system.advance(timedelta(days=30))
+        ...         print((system.now() - start).days)
+        >>> trio.run(main)
+        30
+    """
+
+    __test__ = False  # pytest would collect it because of its name
+
+    def __init__(
+        self,
+        name: str = "test",
+        *,
+        store: MemoryStore | None = None,
+        messages: Iterable[object] | None = None,
+        converter: cattrs.Converter | None = None,
+        settings: Settings | SettingsSection | None = None,
+    ) -> None:
+        check_instance("the store of a TestSystem", store, MemoryStore)
+        self.store: MemoryStore = MemoryStore() if store is None else store
+        self._clock = self.store._clock  # pyright: ignore[reportPrivateUsage] # only tests may move it
+        self._database = self.store._database.connection  # pyright: ignore[reportPrivateUsage] # stores have no such query
+        self._settled_at = 0.0
+        env = _OfflineEnv(self._clock)
+        super().__init__(
+            name, LOOPBACK, PORT, name, messages=messages, converter=converter, settings=settings, env=env, store=self.store
+        )
+
+    def now(self) -> datetime:
+        """Return the time of the system in UTC. It begins at the real time, and `advance` moves it."""
+        return datetime.fromtimestamp(self._runtime.env.wall_time(), UTC)
+
+    async def advance(self, time: float | timedelta) -> None:
+        """Move the time forward, and fire the stored timers that become due, in order. This includes the timers they set.
+
+        Each timer fires at its own time, after the tells that follow from the earlier ones. Idempotency keys expire, too.
+        The clock of the event loop does not move, so sleeps and timeouts take as long as before.
+
+        Parameters:
+            time: seconds, or a `timedelta`.
+
+        Raises:
+            SettingsError: the time is negative or infinite.
+            CastyError: an error of `settle`.
+        """
+        left = time.total_seconds() if isinstance(time, timedelta) else time
+        check_seconds("the time to advance", left, finite=True)
+        await self.settle()
+        while (delay := self._next_delay()) is not None and delay <= left + ROUNDING:
+            left -= delay
+            await self._skip(delay + ROUNDING)
+        await self._skip(max(0.0, left))
+
+    async def settle(self) -> None:
+        """Wait until entities have handled all stored tells and due timers, and those that follow from them.
+
+        A message whose method has failed is tried again a second later. This method does not wait for that; `advance` does.
+
+        Raises:
+            UnknownActorError: a message waits for a type that is not served.
+            LivelockError: entities send tells or set due timers without end.
+            WaitTimeoutError: no message was handled for two minutes.
+            SystemClosedError: the system is not running.
+        """
+        self._runtime.check_running()
+        await checkpoint()
+        for _ in range(MOST_ROUNDS):
+            self._settled_at = self._clock.now()
+            due = await self._due_messages()
+            served = [each for each in due if self._cluster.sharding.spawned_region(each.kind) is not None]
+            if served:
+                await self._wait_for_one(served)
+            elif due:
+                raise UnknownActorError(f"a stored message waits for {_recipients(due)}: serve the type in this test")
+            else:
+                return
+        raise LivelockError(
+            f"messages for {_recipients(await self._due_messages())} follow each other without end. If a method computes "
+            "the time of a timer, take the present time from ctx.now(), which moves with advance()"
+        )
+
+    async def restart_entities(self) -> None:
+        """Stop all durable entities after `settle`. The next call or timer starts an entity from the store."""
+        await self.settle()
+        cells = self._persistence.running_entities()
+        for cell in cells:
+            cell.stop(self._runtime.settings.grace)
+        for cell in cells:
+            await self.wait_stopped(cell.ref)
+
+    @property
+    def _persistence(self) -> PersistenceService:
+        assert isinstance(self._runtime.persistence, PersistenceService)  # it has a store
+        return self._runtime.persistence
+
+    def _next_delay(self) -> float | None:
+        """Seconds until the next message that `settle` has not seen is due. Real time may have passed it meanwhile."""
+        [(delay,)] = self._database.execute(NEXT_DUE, (self._settled_at,))
+        return None if delay is None else max(0.0, delay)
+
+    async def _skip(self, seconds: float) -> None:
+        before = self._clock.now()
+        await self._persistence.skip_time(int(before + seconds) - int(before))
+        self._clock.skip(seconds)
+        await self.settle()
+
+    async def _due_messages(self) -> list[DueMessage]:
+        """The first due message of each entity, unless it waits behind a message that has failed."""
+        first: dict[tuple[str, str], DueMessage] = {}
+        after = None
+        while found := await self.store.waiting(after, BATCH):
+            after = found[-1]
+            for message in found:
+                first.setdefault((message.kind, message.entity_id), message)
+        blocked = {(each.kind, each.entity_id) for each in await self.store.messages([*first], 1) if _has_to_wait(each)}
+        return [message for key, message in first.items() if message.kind and key not in blocked]
+
+    async def _wait_for_one(self, due: list[DueMessage]) -> None:
+        """Wake the recipients of some messages, and wait until one of them has handled a message or has failed."""
+        with anyio.move_on_after(STALL_TIMEOUT):
+            looks = 0
+            while set(due) <= set(await self._due_messages()):
+                looks += 1
+                for message in due:  # each time, because the node may not have got its shards yet
+                    self._persistence.wake_actor(message.kind, message.entity_id, message.position)
+                for _ in range(TURNS):
+                    await checkpoint()
+                if looks > QUICK_LOOKS:
+                    await anyio.sleep(min(0.001 * (looks - QUICK_LOOKS), 0.1))
+            return
+        raise WaitTimeoutError(f"{_recipients(due)} has not handled a stored message for {STALL_TIMEOUT:g} s")
+
+
+def _has_to_wait(message: StoredMessage) -> bool:
+    return message.failures > 0 and message.delay > 0
+
+
+def _recipients(messages: list[DueMessage]) -> str:
+    return ", ".join(f"{each.kind}/{each.entity_id}" for each in messages[:5])
+
+
+class _OfflineEnv(Env):
+    """An environment without a network and without threads. Its wall clock follows the clock of the store."""
+
+    check_serialization: bool = True
+
+    def __init__(self, clock: MemoryClock) -> None:
+        self._clock = clock
+        self._real = RealEnv()
+
+    @property
+    def rng(self) -> random.Random:
+        return self._real.rng
+
+    def now(self) -> float:
+        return self._real.now()
+
+    def wall_time(self) -> float:
+        now = self._clock.now()
+        return now + _wall_times_at_zero.setdefault(self._clock, self._real.wall_time() - now)
+
+    def token(self, size: int) -> bytes:
+        return self._real.token(size)
+
+    async def connect(self, host: str, port: int) -> ByteStream:
+        await checkpoint()
+        raise OSError("a TestSystem has no network: test several nodes with simulate")
+
+    async def listen(self, host: str, port: int) -> Listener[ByteStream]:
+        await checkpoint()
+        return _SilentListener()
+
+    async def run_sync(self, function: Callable[[], T]) -> T:
+        await checkpoint()  # virtual time would not wait for a thread
+        return function()
+
+
+class _SilentListener(Listener[ByteStream]):
+    """A listener to which nobody can connect."""
+
+    @property
+    def extra_attributes(self) -> Mapping[Any, Callable[[], Any]]:
+        return {SocketAttribute.local_port: lambda: PORT, SocketAttribute.local_address: lambda: (LOOPBACK, PORT)}
+
+    async def serve(self, handler: Callable[[ByteStream], Any], task_group: TaskGroup | None = None) -> None:
+        await anyio.sleep_forever()
+
+    async def aclose(self) -> None:
+        await checkpoint()
