@@ -153,7 +153,7 @@ class AccessSettings(SettingsSection):
             always accepted.
         client_asks: maximum number of open asks of one client. Further ones fail with `OverloadedError`.
         client_topics: maximum number of topics that one client follows at once, with any number of tasks. A further one
-            raises `OverloadedError`.
+            raises `OverloadedError`. As many tasks may follow entities on this node; further ones wait.
         client_rate: bytes per second that one client may send, 65 536 or more. A burst of one second is allowed; then the
             client has to wait.
         client_data: whether clients may ``"change"`` shared values, only ``"read"`` them, or do nothing (``"none"``).

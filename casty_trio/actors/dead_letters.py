@@ -18,7 +18,7 @@ from casty_trio.model.events import DeadLetter, Event
 from casty_trio.model.failures import escaped
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.refs import EncodedMessage, decode_for_logs
-from casty_trio.transport.messages import RoomQuery
+from casty_trio.transport.messages import RoomQuery, ShardQuery
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import RuntimeView
@@ -51,7 +51,7 @@ class DeadLetters:
         """
         self.sent += sent
         message = decode_for_logs(message)
-        if type(message) is MessagesWaiting or type(message) is RoomQuery:
+        if isinstance(message, MessagesWaiting | RoomQuery | ShardQuery):
             return  # the message itself stays in the store, or with its sender
         self.count += 1
         if isinstance(message, Event):

@@ -182,6 +182,8 @@ class ClusterRef(AskableRef[M]):
         if ask.repeated:
             body = messages.with_fields(kind, body, repeated=True)
         ask.stream = stream = self.route(message, ask)  # before `write`, which may drop the message
+        if isinstance(message, messages.ShardQuery) and stream.buffered > self.runtime.settings.client.buffer // 10:
+            raise LinkFullError("too many messages wait for a connection")  # queries must not push out other messages
         stream.write(kind, body)
 
     def deliver(self, message: M, slot: ReplySlot | None) -> None:

@@ -383,8 +383,9 @@ class ContactStream(Stream):
     def _redirect_later(self, timeout: float = LAST_ANSWERS) -> None:
         """Look for another contact when this one has answered all asks, or after some seconds."""
         self._node_leaves = True
-        # A client that follows a shared value asks the next contact again.
-        asks = [ask for ask in self._asks.open.values() if type(ask.message) is not messages.FollowValue]
+        # A client that follows a shared value or an entity asks the next contact again.
+        repeated = messages.FollowValue, messages.ShardQuery
+        asks = [ask for ask in self._asks.open.values() if not isinstance(ask.message, repeated)]
         if timeout > 0 and any(map(self._has_written, asks)):
             self._timer = self._runtime.call_later(IDLE_CHECK, partial(self._redirect_later, timeout - IDLE_CHECK))
         elif self.link is not None:

@@ -186,6 +186,7 @@ class RemoteReplyRef(ReplySlot):
         slots = self.connection.incoming_asks
         if slots.get(self.number) is self:
             del slots[self.number]
+            self.connection.queries.discard(self.number)
         if self.carrier is not None:  # the reply may have come in another way
             self.carrier.ask_ended(self)
 
@@ -438,6 +439,7 @@ class PeerConnection:
     Attributes:
         peer: the other node, a `casty_trio.remote.peers.Peer`; None for a client.
         incoming_asks: the reply refs of the open asks of the other end, by their numbers.
+        queries: the numbers of those asks that are queries. They may wait for long, so they have a limit of their own.
         asks_to_client: the open asks that this node has sent to actors of the client, by their numbers.
         sent_refs: the addresses of refs that were sent to the client. Only the latest ones are remembered.
         subscribed: whether the client subscribes to the state of the cluster.
@@ -449,6 +451,7 @@ class PeerConnection:
         self.link: Link = link
         self.peer: Any = peer
         self.incoming_asks: dict[int, RemoteReplyRef] = {}
+        self.queries: set[int] = set()
         self.asks_to_client: dict[int, ReplySlot] = {}
         self._accepted_ask: RemoteReplyRef | None = None  # for the ask in the frame that is handled now
         self.sent_refs: dict[ActorAddress, None] = {}
@@ -461,6 +464,7 @@ class PeerConnection:
         self._node = node
         self._watch_deadline = node.runtime.deadlines.add
         self._max_asks = node.admission.settings.client_asks if peer is None else sys.maxsize
+        self._max_queries = node.admission.settings.client_topics if peer is None else sys.maxsize
 
     def __repr__(self) -> str:
         return f"<Connection to {self.link.peer_name}>"
@@ -504,12 +508,13 @@ class PeerConnection:
 
     # --- Asks of the other end ----------------------------------------------------------------------------------------
 
-    def accept_ask(self, frame: AskFrame, *asked: str) -> RemoteReplyRef:
+    def accept_ask(self, frame: AskFrame, *asked: str, is_query: bool = False) -> RemoteReplyRef:
         """Create the reply ref of an ask.
 
         Parameters:
             frame: contains the message.
             asked: the path of the asked actor, or its parts.
+            is_query: whether the message is a `ShardQuery`.
 
         Raises:
             ProtocolError: number or budget are invalid, or the number is in use.
@@ -524,13 +529,16 @@ class PeerConnection:
             raise ProtocolError(f"ask {number} of {self.link.peer_name} has {budget} seconds")
         if number < 0 or number in self.incoming_asks:
             raise ProtocolError(f"ask {number} of {self.link.peer_name} is open already, or no ask")
-        if len(self.incoming_asks) >= self._max_asks:
-            text = f"{self.runtime.node_id} has {self._max_asks} asks of this client open already: wait for replies"
+        count = len(self.queries) if is_query else len(self.incoming_asks) - len(self.queries)
+        if count >= (self._max_queries if is_query else self._max_asks):
+            text = f"{self.runtime.node_id} has {count} asks of this client open already: wait for replies"
             self.fail_ask(number, OverloadedError(text))
             self._node.admission.ask_refused(self.link.peer_name)
             raise OverloadedError(text)  # not in a variable: the cycle with its traceback would keep the received bytes
         slot = self.incoming_asks[number] = self._accepted_ask = RemoteReplyRef(self, number, deadline, asked)
         slot.watched, slot.may_call = frame.watch, True
+        if is_query:
+            self.queries.add(number)
         if budget is not None:
             self._watch_deadline(slot)
         return slot

@@ -78,7 +78,7 @@ from casty_trio.sharding.region_assignments import (
 from casty_trio.sharding.routing import NodeContext, ShardRouter
 from casty_trio.sharding.send_windows import CREDIT_BYTES
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.messages import RoomQuery, pack
+from casty_trio.transport.messages import RoomQuery, ShardQuery, pack
 
 M = TypeVar("M", contravariant=True)
 
@@ -298,7 +298,7 @@ class Region:
             check_entity_message(self.shard_type, entity_id, message)
             message = self.node.remote.check.copy(message)
         try:
-            target = self._find_direct(entity_id)
+            target = None if isinstance(message, ShardQuery) else self._find_direct(entity_id)
         except TypeError:  # the id is not hashable; `check_entity_message` raises the error
             target = None
         if target is None:
@@ -310,7 +310,7 @@ class Region:
 
     def _route(self, entity_id: str, message: Any, slot: ReplySlot | None) -> None:
         check_entity_message(self.shard_type, entity_id, message)
-        entity = self.entities.running(entity_id)
+        entity = None if isinstance(message, ShardQuery) else self.entities.running(entity_id)
         if slot is not None and entity is not None:  # the message may be held until the actor has ended
             entity.ref.refuse_circular_ask()
         if slot is None and entity is not None and entity.work.includes_caller:
@@ -365,7 +365,7 @@ class Region:
 
     def deliver_remote(self, entity_id: str, message: Any, slot: ReplySlot | None, *, from_client: bool) -> None:
         """Deliver a message from another node, which regards this one as the owner, or from a client."""
-        target = self._find_direct(entity_id)
+        target = None if isinstance(message, ShardQuery) else self._find_direct(entity_id)
         if target is None and from_client:
             self.router.route_received((entity_id, message, slot))
         elif target is None:

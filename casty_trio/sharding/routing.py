@@ -54,6 +54,7 @@ from casty_trio.settings import ShardingSettings
 from casty_trio.sharding.coordinator import can_host
 from casty_trio.sharding.held_messages import AcceptedMessage, EntityMessage, ShardMessageBuffer, unwrapped
 from casty_trio.sharding.messages import AssignmentsAck, RegionMessage, RegionReport, ShardTypeMessage
+from casty_trio.sharding.queries import ShardQueries
 from casty_trio.sharding.region_assignments import RegionAssignments
 from casty_trio.sharding.send_windows import SendWindows
 from casty_trio.transport import messages as wire
@@ -117,6 +118,7 @@ class NodeContext:
         durable_types: the types whose entities are durable. The node that starts the first one informs all members.
         remembered_types: the types that were spawned here with ``remember_entities=True``.
         nursery: runs the tasks of all sharded types.
+        queries: answers the queries for shards of this node.
         timer: calls `tick`. Call its method `wake` if the next tick may be due earlier.
     """
 
@@ -146,6 +148,7 @@ class NodeContext:
         self.remembered_types: set[str] = set()
         self._on_durable_type = on_durable_type
         self.nursery: ServiceNursery = ServiceNursery(cluster.runtime.name)
+        self.queries: ShardQueries = ShardQueries(self)
         self.timer: WakeupTimer = WakeupTimer(self.now, due, tick)
         self._changed = anyio.Event()
 
@@ -499,7 +502,10 @@ class ShardRouter:
             return
         try:
             content = content.decode() if isinstance(content, EncodedMessage) else content
-            self.entities.deliver(entity_id, content, slot)
+            if isinstance(content, wire.ShardQuery):
+                self.node.queries.receive(self, entity_id, content, slot)
+            else:
+                self.entities.deliver(entity_id, content, slot)
         except DecodeError as error:
             self._lose(message, RequestRefusedError(str(error)))
 
@@ -558,7 +564,10 @@ class ShardRouter:
     # --- Held messages ------------------------------------------------------------------------------------------------
 
     def _hold(self, message: EntityMessage, *, is_new: bool = False) -> None:
-        """Hold a message. Only a new one needs room in the buffer."""
+        """Hold a message. Only a new one needs room in the buffer. Queries leave nine tenths of it to other messages."""
+        if message[2] is not None and _is_query(message[1]) and self.held.count > self.node.settings.buffer // 10:
+            message[2].fail(MailboxFullError("too many messages wait for shards without an owner"))
+            return
         if is_new and not self.held.has_room:
             self._drop(message, "shards without an owner")
             return
@@ -644,6 +653,12 @@ class ShardRouter:
             self.node.cluster_log.warning(text, self.shard_type)
         else:
             self.check_hosts_at = now + NO_HOST_TIMEOUT
+
+
+def _is_query(message: object) -> bool:
+    if isinstance(message, EncodedMessage):
+        return message.name.startswith(wire.QUERY_PREFIX)
+    return isinstance(message, wire.ShardQuery)
 
 
 def unknown_type_error(node_id: str, shard_type: str) -> UnknownActorError:

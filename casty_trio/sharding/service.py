@@ -62,6 +62,7 @@ from casty_trio.sharding.messages import (
     SendToNode,
     ShardTypeMessage,
 )
+from casty_trio.sharding.queries import ShardQueries
 from casty_trio.sharding.region import DaemonRef, EntityRef, Region, RegionPolicy, RegionRef, wait_shards_moved
 from casty_trio.sharding.remembered_entities import DaemonIds
 from casty_trio.sharding.routing import TERMS_PER_GENERATION, UNKNOWN_TYPE_TIMEOUT, NodeContext, unknown_type_error
@@ -194,6 +195,7 @@ class ShardingService:
 
     Attributes:
         topology: sends the members, the types and the owners of shards to clients.
+        queries: answers the queries for shards of this node.
     """
 
     def __init__(
@@ -217,6 +219,7 @@ class ShardingService:
             tick=self._tick,
             on_durable_type=self._on_durable_type,
         )
+        self.queries: ShardQueries = self._node.queries
         cluster.hosts.append(self)
         cluster.node.handlers |= {
             FrameKind.ENTITY: self._on_entity_message,
@@ -232,6 +235,7 @@ class ShardingService:
         """Wake regions and coordinators when a time has come."""
         async with self._node.nursery.open():
             self._node.nursery.start_soon(self._node.timer.run, "sharding")
+            self._node.nursery.start_soon(self.queries.end_moved, "queries")
             yield
 
     # --- Programs and clients -----------------------------------------------------------------------------------------
@@ -634,7 +638,8 @@ def _slot_of(connection: PeerConnection, frame: ForwardedMessage | wire.EntityFr
     """The reply ref for a message to an entity, if it is an ask."""
     if not frame.ask:
         return None
-    slot = connection.accept_ask(frame, "", frame.shard_type, frame.entity_id)
+    is_query = frame.name.startswith(wire.QUERY_PREFIX)
+    slot = connection.accept_ask(frame, "", frame.shard_type, frame.entity_id, is_query=is_query)
     if frame.ask_id and connection.peer is not None:  # a client could ask for the replies of others
         slot.given_id = frame.ask_id
     slot.repeated = int(frame.repeated)

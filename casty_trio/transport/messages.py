@@ -159,6 +159,14 @@ class RoomQuery(msgspec.Struct, frozen=True):
     """Asks the mailbox of an entity for credit. The reply is a number of messages. Encoded like a message of a program."""
 
 
+QUERY_PREFIX: Final = "casty_trio.query."
+"""The beginning of the wire names of all queries, so that a node recognizes those that it only forwards."""
+
+
+class ShardQuery(msgspec.Struct, frozen=True):
+    """The base of asks that the owner of a shard answers in place of an entity; see `sharding.queries`."""
+
+
 class ActorFrame(msgspec.Struct, array_like=True, frozen=True):
     """A message for an actor by path.
 

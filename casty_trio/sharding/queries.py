@@ -1,0 +1,145 @@
+"""Queries: asks for an entity that the owner of its shard answers without the entity, for example from the store.
+
+A `ShardQuery` is sent like any ask of an entity, so it reaches a node that hosts the type, also from a client. It does not
+start the entity, and does not wait in its mailbox. Its answer may take long. If the shard leaves meanwhile, the query fails.
+A query changes nothing, so `ask_query` sends it again until there is an answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import Context, copy_context
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import anyio
+
+from casty_trio.actors.refs import ReplySlot
+from casty_trio.errors import (
+    ActorFailedError,
+    ActorStoppedError,
+    AskError,
+    AskTimeoutError,
+    CastyError,
+    EncodeError,
+    ReplyDecodeError,
+    ReplyNotSentError,
+    RequestRefusedError,
+    UnknownActorError,
+)
+from casty_trio.failure_guards import catch_failures
+from casty_trio.model.failures import describe_error
+from casty_trio.model.restart_strategies import Backoff
+from casty_trio.transport.messages import ShardQuery
+
+if TYPE_CHECKING:
+    from casty_trio.sharding.routing import NodeContext, ShardRouter
+
+QueryHandler: TypeAlias = Callable[[str, Any], Awaitable[object]]
+"""Gets the id of the entity and the query, and returns the reply. It is cancelled when nobody waits for the reply."""
+
+QUERY_TIMEOUT: Final = 60.0
+"""Seconds after which a query is sent again; up to a quarter less, so that many queries do not come together."""
+
+RETRY: Final = Backoff(0.02, 2.0, jitter=0.5)
+"""The delays after a query has failed."""
+
+MOST_DOUBTS: Final = 10
+"""Failures in a row after which a query ends, if they may be permanent. The delays add up to about five seconds."""
+
+
+async def ask_query(ask: Callable[[float], Awaitable[Any]], rng: Random, *, is_known: bool = False) -> Any:
+    """Send a query until there is an answer: across moves, crashes and lost connections.
+
+    Parameters:
+        ask: sends the query with a timeout in seconds, and returns the reply.
+        rng: the random numbers of the system.
+        is_known: whether the type has answered before. Then the query also waits while no node hosts the type.
+
+    Raises:
+        RequestRefusedError: the type has no handler for this query, or the handler has refused it.
+        UnknownActorError: no node hosts the type.
+        AskError: the handler has failed, or its reply cannot be sent or decoded.
+    """
+    failures = doubts = 0
+    while True:
+        try:
+            return await ask(QUERY_TIMEOUT * (1 - rng.random() / 4))
+        except (RequestRefusedError, ReplyDecodeError, ActorFailedError):
+            raise
+        except AskTimeoutError:
+            failures = doubts = 0
+        except AskError as error:
+            failures += 1
+            doubts += isinstance(error, ReplyNotSentError) or (isinstance(error, UnknownActorError) and not is_known)
+            if doubts >= MOST_DOUBTS:
+                raise
+            await anyio.sleep(RETRY.delay(failures, rng))
+
+
+class _OpenQuery:
+    """A query whose handler runs, or is about to. It is the `Carrier` of its reply ref."""
+
+    __slots__ = ("scope", "slot")
+
+    def __init__(self, slot: ReplySlot) -> None:
+        self.slot = slot
+        self.scope: anyio.CancelScope | None = None
+
+    def ask_ended(self, slot: ReplySlot) -> None:
+        if self.scope is not None:
+            self.scope.cancel()
+
+
+class ShardQueries:
+    """Answers the queries of all sharded types of a node. Each query has a task of its own."""
+
+    def __init__(self, node: NodeContext) -> None:
+        self._node = node
+        self._handlers: dict[tuple[str, type], tuple[QueryHandler, Context]] = {}
+        self._open: dict[tuple[ShardRouter, int], dict[_OpenQuery, None]] = {}  # by type and shard
+
+    def add(self, shard_type: str, query_class: type[ShardQuery], handler: QueryHandler) -> None:
+        """Answer the queries of one class for a type. Clients can send them, too."""
+        self._node.remote.codec.register(query_class)
+        self._handlers[shard_type, query_class] = handler, copy_context()  # not that of an actor that sends a query
+
+    def receive(self, router: ShardRouter, entity_id: str, query: ShardQuery, slot: ReplySlot | None) -> None:
+        """Begin to answer a query for a shard of this node."""
+        if slot is None or slot.closed:
+            return
+        if (router.shard_type, type(query)) not in self._handlers:
+            slot.fail(RequestRefusedError(f"{router.shard_type!r} is no served class of entities, so it cannot be read"))
+            return
+        slot.carrier = opened = _OpenQuery(slot)
+        key = router, router.shard_of(entity_id)
+        self._open.setdefault(key, {})[opened] = None
+        handler, context = self._handlers[router.shard_type, type(query)]
+        answer = partial(self._answer, key, opened, partial(handler, entity_id, query))
+        context.run(self._node.nursery.start_soon, answer, "query")
+
+    async def _answer(self, key: tuple[ShardRouter, int], query: _OpenQuery, run: Callable[[], Awaitable[object]]) -> None:
+        if not query.slot.closed:
+            with anyio.CancelScope() as query.scope, catch_failures(partial(self._fail, query.slot)):
+                reply = await run()
+                with suppress(EncodeError):  # it fails the ask
+                    await query.slot.send(reply)
+        del self._open[key][query]
+        if not self._open[key]:
+            del self._open[key]
+
+    def _fail(self, slot: ReplySlot, error: Exception) -> None:
+        if not isinstance(error, CastyError):
+            self._node.throttled_log.warning("query", "a query has failed", exc_info=error)
+        slot.fail(error if isinstance(error, RequestRefusedError) else ActorFailedError(describe_error(error)))
+
+    async def end_moved(self) -> None:
+        """Fail the queries of shards that leave this node, so that their senders ask the next owner. Runs for ever."""
+        while True:
+            await self._node.wait_changed()
+            for (router, shard), queries in list(self._open.items()):
+                if router.rejection is not None or not router.assignments.accepts(shard):
+                    for query in list(queries):
+                        query.slot.fail(ActorStoppedError(f"its shard is not on {self._node.runtime.node_id} any more"))
