@@ -29,10 +29,13 @@ from casty_trio.cluster.downing import (
     Situation,
     StaticQuorum,
 )
+from casty_trio.entities.context import EntityContext
+from casty_trio.entities.entity import Entity
 from casty_trio.env import Env, RealEnv
 from casty_trio.errors import (
     ActorFailedError,
     ActorStoppedError,
+    ApplicationError,
     AskError,
     AskTimeoutError,
     CastyError,
@@ -95,6 +98,7 @@ __all__ = [
     "ActorSystem",
     "AllForOneStrategy",
     "AllocationStrategy",
+    "ApplicationError",
     "AskError",
     "AskTimeoutError",
     "Backoff",
@@ -114,6 +118,8 @@ __all__ = [
     "Directive",
     "DownAll",
     "DowningStrategy",
+    "Entity",
+    "EntityContext",
     "EntityInfo",
     "Env",
     "EventStream",

@@ -11,6 +11,7 @@ from typing import Any
 __all__ = [
     "ActorFailedError",
     "ActorStoppedError",
+    "ApplicationError",
     "AskError",
     "AskTimeoutError",
     "BroadcastAskError",
@@ -25,6 +26,7 @@ __all__ = [
     "HandlerTimeoutError",
     "HandshakeError",
     "HandshakeTimeoutError",
+    "InvalidCallError",
     "KeyReusedError",
     "LinkClosedError",
     "LinkError",
@@ -67,6 +69,20 @@ class CastyError(Exception):
     """The base class of all exceptions of this library."""
 
 
+class ApplicationError(Exception):
+    """An answer of an entity, such as "not enough money". Define a subclass for each one, and raise it in a method.
+
+    The caller gets the same class, with the same arguments and attributes. Nothing is logged, and the entity continues with
+    its earlier state. It is no `CastyError`, because it belongs to the program.
+
+    Examples:
+        >>> class NotEnoughMoney(ApplicationError):
+        ...     def __init__(self, missing: int) -> None:
+        ...         super().__init__(f"{missing} are missing")
+        ...         self.missing = missing
+    """
+
+
 # Wrong use of the library
 
 
@@ -107,6 +123,10 @@ class UnsupportedTypeError(EncodeError, TypeError):
 
 class MessageTooLargeError(EncodeError):
     """An encoded message is larger than ``LinkSettings.max_message``. Raised at the sender."""
+
+
+class InvalidCallError(UsageError, TypeError):
+    """The entity does not have the called method, or the arguments do not fit. The method has not run."""
 
 
 class ShardCountError(UsageError, ValueError):

@@ -5,15 +5,18 @@ commit. Messages need no further code: `ActorRef.tell` holds them for every kind
 begins with ``if hold(self.method, ...): return``.
 
 The calls are kept for each thread. The handler is a plain function, so exactly its own code runs in the thread meanwhile. A
-context variable would be less exact: the tasks, callbacks and threads that the handler starts would inherit it.
+context variable would be less exact: the tasks, callbacks and threads that the handler starts would inherit it. The method
+of an entity awaits, so it needs one: see `HeldMethodCalls`.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from casty_trio.env import running_thread
 
@@ -57,9 +60,34 @@ holding_threads: Final[dict[int, list[HeldCall]]] = {}
 """The held calls of each thread in which the handler of a durable actor runs now."""
 
 
-def start_holding() -> list[HeldCall]:
-    """Hold the calls of this thread from now on. Returns the list that collects them."""
-    calls: list[HeldCall] = []
+class HeldMethodCalls(NamedTuple):
+    """The held calls of the method of an entity.
+
+    Attributes:
+        includes_caller: returns whether the running code is a part of the method. Actors that it spawns are not, nor are
+            tasks that outlive it.
+    """
+
+    calls: list[HeldCall]
+    includes_caller: Callable[[], bool]
+
+
+method_calls: Final[ContextVar[HeldMethodCalls | None]] = ContextVar("casty_trio.method_calls", default=None)
+
+
+@contextmanager
+def leaving_methods_at_once() -> Generator[None]:
+    """Do not hold the calls of the block if the caller is the method of an entity."""
+    before = method_calls.set(None)
+    try:
+        yield
+    finally:
+        method_calls.reset(before)
+
+
+def start_holding(calls: list[HeldCall] | None = None) -> list[HeldCall]:
+    """Hold the calls of this thread from now on. Returns the list that collects them; by default a new one."""
+    calls = [] if calls is None else calls
     holding_threads[running_thread()] = calls
     return calls
 
@@ -71,7 +99,10 @@ def stop_holding() -> None:
 
 def held_calls() -> list[HeldCall] | None:
     """The calls that the running handler has made so far; None if the caller is not in the handler of a durable actor."""
-    return holding_threads.get(running_thread())
+    calls = holding_threads.get(running_thread())
+    if calls is None and (method := method_calls.get()) is not None and method.includes_caller():
+        return method.calls
+    return calls
 
 
 def hold(call: Callable[..., object], *arguments: object, kind: type[HeldCall] = partial) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, 
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from os import PathLike
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar, overload
+from typing import Any, Literal, ParamSpec, Self, TypeVar, overload
 
 import anyio
 import cattrs
@@ -22,6 +22,9 @@ from casty_trio.actors.system_shutdown import Phase, ShutdownHook
 from casty_trio.cluster.downing import DowningStrategy
 from casty_trio.cluster_runtime.runtime import ClusterRuntime
 from casty_trio.discovery.lookups import Addresses
+from casty_trio.entities.access import EntityAccess
+from casty_trio.entities.entity import Entity
+from casty_trio.entities.gateway import EntityGateway
 from casty_trio.env import Env
 from casty_trio.errors import DecodeError, UnknownActorError
 from casty_trio.event_loop import delay_ctrl_c, in_own_task
@@ -73,6 +76,7 @@ M = TypeVar("M")
 R = TypeVar("R")
 E = TypeVar("E", bound=Event)
 T = TypeVar("T")
+P = ParamSpec("P")
 
 
 class ActorSystem(System):
@@ -450,7 +454,7 @@ class ActorSystem(System):
         return self._runtime.tree()
 
 
-class ClusteredActorSystem(ActorSystem):
+class ClusteredActorSystem(EntityAccess, ActorSystem):
     """An actor system that is a node of a cluster. Other nodes and clients connect to it over TCP.
 
     With a store, a node needs no other argument: all nodes with the same name and store form one cluster.
@@ -608,6 +612,31 @@ class ClusteredActorSystem(ActorSystem):
                 known. Then annotate the function.
         """
         return self._cluster.actors.spawn(behavior, name, mailbox=mailbox)
+
+    def serve(self, cls: Callable[P, Entity[Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Let this node run entities of a class. They are distributed over all nodes that serve it.
+
+        Parameters:
+            cls: a subclass of `Entity`.
+            args: arguments for its constructor, which runs whenever an entity starts on this node. They are not copied.
+            kwargs: further arguments, by name.
+
+        Raises:
+            UsageError: the system has no store, the arguments do not fit the constructor, a public method is not async, or
+                the state has no defaults.
+            UnsupportedTypeError: a method lacks an annotation, or the state, an argument or a result cannot be encoded.
+            NameInUseError: this node already has a type with the same name.
+            SystemClosedError: the system is not running.
+
+        Examples:
+            >>> system.serve(Account)
+            >>> system.serve(Order, payments)
+        """
+        self._cluster.entities.serve(cls, args, kwargs)
+
+    @property
+    def _entities(self) -> EntityGateway:
+        return self._cluster.entities.gateway
 
     @property
     def node_id(self) -> str:

@@ -28,6 +28,8 @@ from casty_trio.client.streams import ContactStream, Stream, StreamRouter
 from casty_trio.client.system import ClientSystem
 from casty_trio.client.topics import FollowedTopics
 from casty_trio.discovery.lookups import Addresses, Lookup
+from casty_trio.entities.access import EntityAccess
+from casty_trio.entities.gateway import EntityGateway
 from casty_trio.env import Env, default_env
 from casty_trio.errors import (
     ConnectError,
@@ -103,7 +105,7 @@ class ClientStatistics(msgspec.Struct, frozen=True):
     topics: int = 0
 
 
-class ClusterClient(Asker):
+class ClusterClient(EntityAccess, Asker):
     """Connects a program outside the cluster to its actors, as an ``async with`` block; on Trio and on asyncio.
 
     Inside the block, the client knows the state of the cluster, and messages go directly to the right nodes.
@@ -191,6 +193,10 @@ class ClusterClient(Asker):
 
         self._new_parts = new_parts
         self._parts: ClientParts = new_parts()
+
+    @property
+    def _entities(self) -> EntityGateway:
+        return self._parts.system.gateway
 
     def __repr__(self) -> str:
         link = self._parts.contact.link

@@ -69,6 +69,7 @@ class ClientRefs:
         self.router: StreamRouter = router
         self.asks: ClientAsks = runtime.asks
         self.send_windows: SendWindows = SendWindows()
+        self.state_codec: StateCodec = StateCodec(self.codec, self._write_lasting_ref, self.read_ref)
 
     def entity_ref(self, shard_type: str, entity_id: str | None, num_shards: int | None = None) -> ActorRef[Any]:
         """See `ClusterClient.entity_ref`."""
@@ -115,6 +116,9 @@ class ClientRefs:
             f"{ref!r} cannot be sent from this client: only its own refs, and those it was sent. Use client.ask, or pass "
             "messages on in an actor of client.spawn(...)"
         )
+
+    def _write_lasting_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes] | None:
+        return self.write_ref(ref) if isinstance(ref, ClientEntityRef) else None  # others do not outlive their nodes
 
     def read_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
         """Decode a ref in a message.
@@ -382,11 +386,7 @@ class ClientData(DataAccess):
     def __init__(self, refs: ClientRefs) -> None:
         self._runtime: ClientRuntime = refs.runtime
         self._ref = DataRef(refs)
-
-        def write_ref(ref: ActorRef[Any]) -> tuple[int, bytes] | None:
-            return refs.write_ref(ref) if isinstance(ref, ClientEntityRef) else None  # others do not outlive their nodes
-
-        codec = StateCodec(refs.codec, write_ref, refs.read_ref)
+        codec = refs.state_codec
         super().__init__(codec)
         self._reader = partial(ItemReader, decode=codec.decode, warn=ThrottledLogger(log, refs.runtime.env.now).warning)
 

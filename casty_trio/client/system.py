@@ -8,6 +8,8 @@ from typing import Any, TypeVar
 from anyio.lowlevel import checkpoint
 
 from casty_trio.client.refs import ClientData, ClientRefs
+from casty_trio.entities.access import EntityAccess
+from casty_trio.entities.gateway import EntityGateway
 from casty_trio.errors import NotSupportedOnClientError
 from casty_trio.model.behavior import Broadcasted, Durable, Sharded, Singleton, behavior_message_types, collect_wrappers
 from casty_trio.model.context import Behavior, Mailbox, System, typed_as
@@ -25,7 +27,7 @@ M = TypeVar("M")
 NEEDS_NODE = (Broadcasted, Durable, Projection, Sharded, Singleton)
 
 
-class ClientSystem(System):
+class ClientSystem(EntityAccess, System):
     """The client as its actors see it. `ClusterClient` describes the methods."""
 
     def __init__(self, refs: ClientRefs, data: ClientData) -> None:
@@ -33,6 +35,11 @@ class ClientSystem(System):
         self._data = data
         self._runtime = refs.runtime
         self._actors = refs.runtime.actors
+        self.gateway: EntityGateway = EntityGateway(refs.state_codec, refs.runtime.ask, refs.entity_ref)
+
+    @property
+    def _entities(self) -> EntityGateway:
+        return self.gateway
 
     @property
     def name(self) -> str:

@@ -14,6 +14,7 @@ Programs use it through `ClusteredActorSystem`.
 | `BarrierService` | barriers, at which parties on several nodes wait for each other |
 | `DataService` | values of which each node has a copy |
 | `ShardingService`, `SingletonService` | entities, daemons and singletons |
+| `EntityService` | entities with methods |
 | `MemberLifeCycle` | leaving the cluster, and joining it again |
 """
 
@@ -37,6 +38,7 @@ from casty_trio.cluster_runtime.life_cycle import MemberLifeCycle
 from casty_trio.cluster_runtime.refs import ClusterRefs
 from casty_trio.data.service import DataService
 from casty_trio.discovery.lookups import Addresses
+from casty_trio.entities.service import EntityService
 from casty_trio.errors import (
     UsageError,
 )
@@ -50,6 +52,7 @@ from casty_trio.persistence.store_membership import StoreMembership
 from casty_trio.registry.receptionist import ReceptionistService
 from casty_trio.registry.topics import TopicService
 from casty_trio.remote.node import Node
+from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.sharding.service import ShardingService
 from casty_trio.sharding.singleton import SingletonService
 from casty_trio.transport.messages import RoomQuery
@@ -85,7 +88,9 @@ class ClusterRuntime:
         self._singletons = SingletonService(cluster)
         self.actors: ClusterActors = ClusterActors(cluster, self.sharding, self._singletons)
         self._refs = ClusterRefs(cluster, self.sharding, self._singletons)
-        self.data: DataService = self._create_data_services(calls)
+        codec = self._refs.state_codec()
+        self.data: DataService = self._create_data_services(calls, codec)
+        self.entities: EntityService = EntityService(node.runtime, codec, self.actors.spawn, self.actors.entity_ref)
         self.clients: ClientSubscriptions = ClientSubscriptions(
             cluster, self.receptionist, self.topics, self.sharding.topology
         )
@@ -119,9 +124,9 @@ class ClusterRuntime:
         ):
             yield
 
-    def _create_data_services(self, calls: StoreCalls | None) -> DataService:
+    def _create_data_services(self, calls: StoreCalls | None, codec: StateCodec) -> DataService:
         """Create the service of the shared values and, if there is a store, that of the durable actors."""
-        runtime, codec = self.node.runtime, self._refs.state_codec()
+        runtime = self.node.runtime
         if calls is not None:
             wake, forget = self.sharding.wake_entity, self.sharding.forget_entity
             runtime.persistence = PersistenceService(runtime, calls, codec, self._refs.message_codec(), wake, forget)

@@ -32,6 +32,7 @@ from casty_trio.model.message_types import (
     factory_message_types,
     handler_message_types,
     parameter_types,
+    union_members,
 )
 from casty_trio.model.projection import PersistedEvent, Projection
 from casty_trio.model.ref import ActorRef
@@ -254,6 +255,57 @@ class Durable(Behavior[M], Generic[M], frozen=True, eq=False):
         if self.on_event is not None:
             found += parameter_types(self.on_event, 1)
         return tuple(dict.fromkeys(found))
+
+
+class MethodRunner(Protocol):
+    """The part of a durable handler that may await; implemented by `EntityHost`."""
+
+    def check_known(self, message: object) -> None:
+        """Raise an `UnknownTypeNameError` for a stored message that only another version of the program can handle."""
+
+    async def run(self, state: Any, message: object, key: Any, position: int) -> str:
+        """Run the method for a message, and keep its outcome for ``on_command``, which also raises its failure.
+
+        Parameters:
+            state: the present state, which the method may change.
+            message: the message.
+            key: the `AskKey` of the ask; None without one.
+            position: the position of a stored message; 0 for other messages.
+
+        Returns:
+            The reason why a message without a caller is refused for good; usually empty. Then ``on_command`` is not called.
+        """
+        ...
+
+
+class DurableMethods(Durable[M], Generic[M], frozen=True, eq=False, kw_only=True):
+    """The behaviour of an entity with methods. For each message, ``runner`` runs before ``on_command``."""
+
+    runner: MethodRunner
+    state_type: Any
+
+    def state_types(self) -> tuple[Any, ...]:
+        return union_members(self.state_type)
+
+    def stored_types(self) -> tuple[Any, ...]:
+        return (self.state_type,)
+
+
+@final
+class MethodResult(Behavior[Any], frozen=True, eq=False):
+    """The change that the method of an entity has made.
+
+    Attributes:
+        state: the new state.
+        events: the encoded events.
+        deletes: whether state, events and timers are deleted instead.
+        is_discarded: whether the entity continues with its earlier state instead.
+    """
+
+    state: Any
+    events: tuple[bytes, ...] = ()
+    deletes: bool = False
+    is_discarded: bool = False
 
 
 class Persisted(Behavior[M], Generic[M], frozen=True, eq=False):

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from casty_trio.model.statistics import SystemStatistics
 
 
+E = TypeVar("E")
 M = TypeVar("M")
 M_contra = TypeVar("M_contra", contravariant=True)
 N = TypeVar("N")
@@ -286,6 +287,14 @@ class System(Asker):
     @abstractmethod
     def entity_ref(self, shard_type: str, entity_id: str) -> ActorRef[Any]:
         """Return the ref of one entity of a sharded type; see `ClusteredActorSystem.entity_ref`."""
+
+    def entity(self, cls: type[E], id: str, /, *, timeout: float | None = None, idempotency_key: str | None = None) -> E:  # noqa: A002 - the usual name
+        """Return a proxy for an entity with methods; see `ClusteredActorSystem.entity`.
+
+        Raises:
+            UsageError: the system is not a `ClusteredActorSystem`.
+        """
+        raise UsageError(f"{self.name} has no entities: only a ClusteredActorSystem has any")
 
     @property
     @abstractmethod

@@ -153,6 +153,11 @@ def parameter_types(target: Any, position: int) -> tuple[Any, ...]:
     return _read(_registrable, target, names[position]) if len(names) > position else ()
 
 
+def resolved_annotation(target: Any, name: str) -> tuple[Any, ...]:
+    """Read the annotation of a parameter, or of ``"return"``, as a tuple of one type; () if it is missing or unknown."""
+    return _read(lambda found: (found,), target, name)
+
+
 def _is_alias(value: Any) -> bool:
     # By name, because `typing` has this class only from Python 3.12 on, and typing_extensions has its own.
     return type(value).__name__ == "TypeAliasType"

@@ -10,7 +10,7 @@ from abc import ABCMeta, abstractmethod
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar, final
 
-from casty_trio.held_calls import HeldCall, held_calls, holding_threads
+from casty_trio.held_calls import HeldCall, held_calls, holding_threads, method_calls
 from casty_trio.model.address import ActorAddress, quote_name
 from casty_trio.model.entity import ShardEnvelope
 from casty_trio.settings import ASK_TIMEOUT
@@ -77,7 +77,7 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
             MailboxFullError: the actor's mailbox is full and was created with ``overflow="reject"``.
             UsageError: the call comes from another thread than that of the system or client, or from a forked process.
         """
-        if holding_threads and (calls := held_calls()) is not None:  # the first check only saves a call
+        if (holding_threads or method_calls.get()) and (calls := held_calls()) is not None:  # the first check saves a call
             calls.append(self._tell_later(message))
         else:
             self._tell_now(message)

@@ -11,6 +11,8 @@
    one commit at a time. A commit contains all changes that were waiting when it began, so a busy actor stores its newest
    state once for many messages.
 
+For an entity with methods, `DurableActor._run_method` comes before the first step.
+
 If the call of the store fails, the commit may have taken effect nevertheless. Then `PersistenceService` renews the claim of
 the actor. The claimed row shows whether the changes are stored, have to be committed again, or are lost to another owner.
 If the store refuses a commit, its changes are committed one by one, to find the message that is the cause.
@@ -62,15 +64,28 @@ from casty_trio.held_calls import (
     start_holding,
     stop_holding,
 )
-from casty_trio.model.behavior import ASYNC_HANDLER, DELETED, ERASED, SAME, STOPPED, UNHANDLED, Durable, Persisted
+from casty_trio.model.behavior import (
+    ASYNC_HANDLER,
+    DELETED,
+    ERASED,
+    SAME,
+    STOPPED,
+    UNHANDLED,
+    Durable,
+    DurableMethods,
+    MethodResult,
+    MethodRunner,
+    Persisted,
+)
 from casty_trio.model.context import Behavior
 from casty_trio.model.failures import unhandled_error
-from casty_trio.persistence.attempts import Attempts, current_attempt
+from casty_trio.persistence.attempts import Attempt, Attempts, current_attempt
 from casty_trio.persistence.cleanup import kept_seconds
 from casty_trio.persistence.snapshot_cache import encode_snapshot, is_outdated, origin_of
 from casty_trio.persistence.store import (
     LAST_POSITION,
     MOST_FAILURES,
+    NO_MESSAGES,
     UNCHANGED,
     StateClaim,
     StateCommit,
@@ -223,7 +238,7 @@ class DurableActor:
         on_changed: Callable[[DurableActor], None],
     ) -> None:
         self.cell: ActorCell[Any] = cell
-        self.inbox: ActorInbox = ActorInbox(cell, codec, self._read_messages, on_newer)
+        self.inbox: ActorInbox = ActorInbox(cell, self._decode_stored, self._read_messages, on_newer)
         self.key: Key = key
         self.state: DurableState = state
         self.changes: ChangeQueue = changes
@@ -348,7 +363,7 @@ class DurableActor:
         """Handle a stored message that may have been under way during a crash, or set it aside."""
         stored: StoredMessage = item.stored
         try:
-            async with self.attempts.repeat(self, stored.position) as may_run:
+            async with self.attempts.repeat(self, stored.position, lambda: self.inbox.current is item) as may_run:
                 if may_run:
                     return self._handle(ctx, item.message, None, None)
         except BaseException:
@@ -383,6 +398,66 @@ class DurableActor:
         return text
 
     def _handle(self, ctx: Any, message: Any, slot: ReplySlot | None, ask_id: AskId | None) -> Result:
+        """Handle a message that has had no effect so far."""
+        runner, item = self.state.runner, self.inbox.current
+        if runner is None or (item is not None and isinstance(item.message, CastyError)):
+            return self._step(ctx, message, slot, ask_id)
+        return self._run_method(runner, ctx, message, slot, ask_id)
+
+    async def _run_method(
+        self, runner: MethodRunner, ctx: Any, message: Any, slot: ReplySlot | None, ask_id: AskId | None
+    ) -> Result:
+        """Await the method of an entity, and then take the step. The method sees only changes that are stored."""
+        item, refusal = self.inbox.current, ""
+        token = current_attempt.set(self._attempt(ask_id))
+        try:
+            await self.wait_stored()
+            if slot is not None and slot.closed:  # the caller has gone before the method has begun
+                return None
+            if self._loss is None:
+                key, position = None if slot is None else slot.key, 0 if item is None else item.stored.position
+                refusal = await runner.run(self.state.value, message, key, position)
+            if refusal:
+                self.state.restart()
+                await self._refuse(message, item, refusal)
+                return None
+        except BaseException:  # the actor is cancelled, and may continue
+            self.state.restart()
+            if item is not None:
+                self.inbox.forget_unhandled()
+                self.cell.ref.put_next([MESSAGES_WAITING])
+            raise
+        finally:
+            current_attempt.reset(token)
+        if self._loss is None:
+            return self._step(ctx, message, slot, ask_id)
+        self.inbox.forget_unhandled()
+        if slot is not None:
+            repeat_or_fail(slot, self._loss)
+        return None
+
+    async def _refuse(self, message: object, item: StoredItem | None, reason: str) -> None:
+        """Set a message aside whose method has refused it, because no caller would see that."""
+        if item is None:
+            self.cell.runtime.dead_letter(message, self.cell.ref, reason)
+            return
+        await self._calls.retry(partial(self.attempts.set_aside, self, item.stored.position))
+        self.inbox.skip(item)
+        self._report_stored(item, reason)
+
+    def _decode_stored(self, encoded: bytes) -> Any:
+        message = self._codec.decode(encoded)
+        if self.state.runner is not None:
+            self.state.runner.check_known(message)
+        return message
+
+    def _attempt(self, ask_id: AskId | None) -> Attempt | None:
+        """The attempt to handle the present message; None if the message cannot come again."""
+        item = self.inbox.current
+        message_id: int | AskId | None = ask_id if item is None else item.stored.position
+        return None if message_id is None else (self, message_id)
+
+    def _step(self, ctx: Any, message: Any, slot: ReplySlot | None, ask_id: AskId | None) -> Result:
         """Run the program's handler, queue its change for the store, and keep its calls until the change is stored."""
         is_told, stashed = slot is None and self.inbox.current is None, len(self.cell.extras.stash)
         change, result, calls = self._run_handler(ctx, message, ask_id)
@@ -413,8 +488,7 @@ class DurableActor:
     def _run_handler(self, ctx: Any, message: Any, ask_id: AskId | None) -> Handled:
         """Run the program's handler, and let the watchdog see its message."""
         item = self.inbox.current
-        message_id: int | AskId | None = ask_id if item is None else item.stored.position
-        token = current_attempt.set(None if message_id is None else (self, message_id))
+        token = current_attempt.set(self._attempt(ask_id))
         try:
             if item is not None:
                 return self._handle_stored(ctx, item)
@@ -468,7 +542,8 @@ class DurableActor:
                 calls[place] = self._store_timer(change, call)
         if change is not None and change.erases_until:
             cause: StoredItem | None = self.cell.extras.stash.stored
-            change.erases_until = LAST_POSITION if cause is None else cause.stored.position
+            if cause is not None:
+                change.erases_until = min(change.erases_until, cause.stored.position)
             on_erased: Callable[[], object] = self._on_erased
             calls.append(HeldCall(on_erased))
         if change is not None and (change.timers or change.deletes_state):
@@ -633,6 +708,7 @@ class DurableState:
 
     Attributes:
         value: the state after the last message, as a later start would read it.
+        runner: runs the methods of an entity; None for other behaviours.
     """
 
     def __init__(
@@ -642,6 +718,7 @@ class DurableState:
         self.value: Any = None
         self._path = path
         self._behavior = behavior
+        self.runner: MethodRunner | None = behavior.runner if isinstance(behavior, DurableMethods) else None
         self._accepted: set[type] = set()  # other classes than that of the initial state, see `_is_accepted`
         self._codec = codec
         self._encoded: bytes | None = None  # None stands for the initial state
@@ -725,6 +802,9 @@ class DurableState:
             elif isinstance(result, Persisted):
                 persisted: Persisted[Any] = result  # pyright: ignore[reportUnknownVariableType] # a handler may return anything
                 value, change, result = self._persist(persisted, revision)
+            elif type(result) is MethodResult:
+                value, change = self._change_of_method(result, revision)
+                result = SAME
             else:
                 value, change = self._change(result, revision + 1)
                 result = SAME
@@ -752,6 +832,20 @@ class DurableState:
         self._check_class(result)
         encoded, state = self._codec.encode_with_copy(result)
         return state, None if encoded == self._encoded else Change(revision, encoded, revision)
+
+    def _change_of_method(self, result: MethodResult, revision: int) -> tuple[Any, Change | None]:
+        """Like `_change`, for an entity with methods. Events are stored together with the state, so none is replayed."""
+        if result.is_discarded:
+            self.restart()
+            return self.value, None
+        revision += max(1, len(result.events))
+        if result.deletes:
+            return self._initial_state(), Change(revision, None, revision, erases_until=NO_MESSAGES)
+        self._check_class(result.state)
+        encoded, state = self._codec.encode_with_copy(result.state)
+        if not result.events and encoded == (self._encoded or self._codec.encode(self._initial_state(), check=False)):
+            return state, None
+        return state, Change(revision, encoded, revision, result.events, ((),) * len(result.events))
 
     def _is_state(self, result: object) -> bool:
         if self.is_event_sourced or result is None:
@@ -1008,7 +1102,7 @@ class ActorInbox:
 
     Parameters:
         cell: the actor.
-        codec: decodes messages.
+        decode: decodes a message.
         read: reads the actor's messages, at most as many as its argument says; see `StateStore.messages`.
         on_newer: see `DurableActor`.
 
@@ -1021,14 +1115,14 @@ class ActorInbox:
     def __init__(
         self,
         cell: ActorCell[Any],
-        codec: StateCodec,
+        decode: Callable[[bytes], Any],
         read: Callable[[int], Awaitable[list[StoredMessage]]],
         on_newer: Callable[[int, CastyError], None],
     ) -> None:
         self.current: StoredItem | None = None
         self.timers: dict[str, None] = {}
         self._cell = cell
-        self._codec = codec
+        self._decode_message = decode
         self._read = read
         self._on_newer = on_newer
         self._unhandled: dict[int, StoredItem] = {}  # in the mailbox or the stash, or unreadable here; by position
@@ -1084,7 +1178,7 @@ class ActorInbox:
     def _decode(self, stored: StoredMessage) -> StoredItem:
         """A message that cannot be decoded fails when its turn comes."""
         try:
-            message: Any = self._codec.decode(stored.message)
+            message: Any = self._decode_message(stored.message)
         except CastyError as error:
             message = error
         item = self._unhandled[stored.position] = StoredItem(self._begin, stored, message)

@@ -200,6 +200,9 @@ UNCHANGED: Final = -1
 LAST_POSITION: Final = 2**63 - 1
 """No stored message has a higher position."""
 
+NO_MESSAGES: Final = -1
+"""The ``erases_until`` that keeps all waiting messages, because no stored message has such a low position."""
+
 
 class StateCommit(msgspec.Struct, frozen=True):
     """The changes of one actor that are stored together.

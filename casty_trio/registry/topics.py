@@ -38,6 +38,7 @@ from casty_trio.errors import (
     UnknownActorError,
     UsageError,
 )
+from casty_trio.held_calls import leaving_methods_at_once
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.behavior import behavior_message_types
 from casty_trio.model.events import ClusterClientUnreachable, ClusterClientUp, Event
@@ -294,8 +295,9 @@ class TopicService(PubSub):
     def publish(self, topic: Topic[Any] | str, message: Any) -> int:
         name = _topic_key(topic)
         recipients, copies = self._prepare(name, message)
-        self._deliver_to(recipients, message)
-        self.followed.publish(name, message)
+        with leaving_methods_at_once():
+            self._deliver_to(recipients, message)
+            self.followed.publish(name, message)
         return copies
 
     def _prepare(self, topic: str, message: Any) -> tuple[list[Recipient], int]:
@@ -364,9 +366,10 @@ class TopicService(PubSub):
         pending = self._pending[number] = PendingConfirmation()
         try:
             self._send_to_nodes(number, pending, message, remote)
-            pending.delivered += sum(self._tell(ref, self.cluster.node.check.copy(message)) for ref in local)
-            pending.delivered += self.followed.has_clients(name)
-            pending.missing.update(self.followed.publish(name, message, number))
+            with leaving_methods_at_once():
+                pending.delivered += sum(self._tell(ref, self.cluster.node.check.copy(message)) for ref in local)
+                pending.delivered += self.followed.has_clients(name)
+                pending.missing.update(self.followed.publish(name, message, number))
             await cancel_shielded_checkpoint()
             with anyio.move_on_after(timeout):
                 if pending.missing:

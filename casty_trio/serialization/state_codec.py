@@ -146,7 +146,7 @@ class StateCodec:
     def _encode_body(self, value: object) -> tuple[str, bytes]:
         if not self._foreign:
             self.check_declared(value)
-        return self.codec.encode(value, self._write, stored=not self._foreign)
+        return self.codec.encode(value, self.write_lasting_ref, stored=not self._foreign)
 
     def _row(self, name: str, body: bytes) -> bytes:
         return encode((name, 1 + len(self._upcasters(name)), msgspec.Raw(body)))
@@ -201,7 +201,8 @@ class StateCodec:
             return stored
         return cast("Hashable", item) if item == item else stored  # NaN is not equal to itself
 
-    def _write(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
+    def write_lasting_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
+        """Encode a ref that outlives its node, and raise a `ValueError` for any other."""
         written = self._write_ref(ref)
         if written is None:
             raise ValueError(

@@ -79,12 +79,17 @@ def message(name: str, *, upcasters: Sequence[Upcaster] = ()) -> Callable[[C], C
         other = _named.get(name)
         if other is not None and _place(other) != _place(cls):
             raise UnsupportedTypeError(f"{_place(cls)} and {_place(other)} have the same wire name {name!r}: rename one")
-        setattr(cls, _ATTRIBUTE, name)
+        set_wire_name(cls, name)
         setattr(cls, _UPCASTERS, tuple(upcasters))
         _named[name] = cls
         return cls
 
     return give
+
+
+def set_wire_name(cls: type, name: str) -> None:
+    """Give a class a name. Unlike with `message`, only codecs that have registered the class know it."""
+    setattr(cls, _ATTRIBUTE, name)
 
 
 def upcasters_of(cls: type) -> tuple[Upcaster, ...]:

@@ -12,7 +12,7 @@ The states of one entity:
 | state | `EntityChildren.targets` | next state |
 | --- | --- | --- |
 | absent | no entry | A message starts the entity. If entities are remembered, messages wait until its id is stored |
-| running | ref of the `HostedEntity` | stopping if it is passivated or its shard leaves; absent if its actor ends by itself |
+| running | ref of the `HostedEntity` | stopping if it is passivated or its shard leaves; absent if its actor ends itself |
 | stopping | `PausedEntity` with the actor | running if it is used again or its next actor starts; otherwise absent |
 """
 

@@ -1,0 +1,74 @@
+"""Encodes an `ApplicationError` as a reply, and creates it again for the caller.
+
+A reply can only name classes that the caller's program has defined as subclasses of `ApplicationError`. Their constructors
+are not called, because each may have other parameters.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from contextlib import suppress
+from typing import Any
+
+from casty_trio.entities.messages import Raised
+from casty_trio.errors import ApplicationError, DecodeError, UnsupportedTypeError
+from casty_trio.model.message_types import UNRESOLVABLE, class_annotation
+from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.serialization.type_inspection import subclasses
+from casty_trio.serialization.type_names import wire_name
+from casty_trio.serialization.value_codec import ValueCodec
+
+
+class ErrorCodec:
+    """Encodes the application errors of one node or client. An attribute is encoded by its annotation, if it has one."""
+
+    def __init__(self, codec: StateCodec) -> None:
+        self._codec = codec
+        self._any = ValueCodec(codec, "casty_trio", "ApplicationError", "field", Any)
+        self._fields: dict[tuple[type, str], ValueCodec] = {}
+        self._classes: dict[str, type[ApplicationError]] = {}
+
+    def encode(self, error: ApplicationError) -> Raised:
+        """Encode an error.
+
+        Raises:
+            EncodeError: one of its attributes cannot be sent.
+        """
+        cls = type(error)
+        classes = tuple(wire_name(each) for each in cls.__mro__ if issubclass(each, ApplicationError))
+        fields = fields_of(error)
+        encoded = {name: self._field(cls, name).encode(value, check=True) for name, value in fields.items()}
+        return Raised(classes, str(error), self._any.encode(error.args), encoded)
+
+    def decode(self, raised: Raised) -> ApplicationError:
+        """Create the error of a reply. If this program lacks its class, the result has the nearest base class."""
+        cls = next(filter(None, map(self._class_named, raised.classes)), ApplicationError)
+        error = cls.__new__(cls)
+        for name, value in raised.fields.items():
+            if not name.startswith("__"):
+                with suppress(DecodeError, AttributeError):  # from another version of the class
+                    object.__setattr__(error, name, self._field(cls, name).decode(value))
+        object.__setattr__(error, "args", (raised.text,))
+        with suppress(DecodeError, TypeError):
+            object.__setattr__(error, "args", tuple(self._any.decode(raised.args)))
+        return error
+
+    def _class_named(self, name: str) -> type[ApplicationError] | None:
+        if name not in self._classes:
+            self._classes = {wire_name(each): each for each in (ApplicationError, *subclasses(ApplicationError))}
+        return self._classes.get(name)
+
+    def _field(self, cls: type, name: str) -> ValueCodec:
+        if (cls, name) not in self._fields:
+            try:
+                annotation = class_annotation(cls, name)
+                self._fields[cls, name] = ValueCodec(self._codec, cls.__module__, cls.__qualname__, name, annotation)
+            except (*UNRESOLVABLE, UnsupportedTypeError):
+                return self._any
+        return self._fields[cls, name]
+
+
+def fields_of(error: ApplicationError) -> dict[str, Any]:
+    """The attributes of an error by name, also those in the slots of a data class."""
+    names = [*vars(error), *(field.name for field in (dataclasses.fields(error) if dataclasses.is_dataclass(error) else ()))]
+    return {name: getattr(error, name) for name in names if not name.startswith("__")}

@@ -1,0 +1,189 @@
+"""``self.ctx`` of an entity."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+from typing import Any, ParamSpec, TypeVar
+
+from casty_trio.entities.entity import Entity
+from casty_trio.entities.gateway import EntityGateway
+from casty_trio.entities.messages import Call
+from casty_trio.entities.proxy import RemoteMethod, new_proxy
+from casty_trio.entities.transaction import transaction_of
+from casty_trio.env import Env
+from casty_trio.errors import InvalidCallError, UsageError
+from casty_trio.held_calls import start_holding, stop_holding
+from casty_trio.model.context import ActorContext, System
+from casty_trio.validation import check_seconds, refuse
+
+E = TypeVar("E", bound=Entity[Any])
+P = ParamSpec("P")
+
+
+class EntityContext:
+    """The id of an entity, and its access to other entities, timers and events; the value of ``self.ctx``.
+
+    `tell`, `schedule`, `unschedule`, `emit` and `delete` take effect with the commit of the running method, or not at all.
+    They raise a `UsageError` outside a method.
+    """
+
+    __slots__ = ("_actor", "_env", "_gateway", "_instance")
+
+    def __init__(self, instance: Entity[Any], actor: ActorContext[Call], gateway: EntityGateway, env: Env) -> None:
+        self._instance = instance
+        self._actor = actor
+        self._gateway = gateway
+        self._env = env
+
+    @property
+    def id(self) -> str:
+        """The id of this entity."""
+        return self._actor.entity.entity_id
+
+    @property
+    def call_id(self) -> str:
+        """Identifies the running call. It is the same if the method runs again: pass it to other services as their key.
+
+        Examples:
+            >>> await self.payments.charge(amount, idempotency_key=self.ctx.call_id)
+        """
+        return transaction_of(self._instance, "self.ctx.call_id").call_id
+
+    @property
+    def system(self) -> System:
+        """The node on which the entity runs, for example for ``system.pubsub.publish``."""
+        return self._actor.system
+
+    @property
+    def log(self) -> logging.LoggerAdapter[logging.Logger]:
+        """A logger that adds the type and the id of the entity."""
+        return self._actor.log
+
+    def entity(self, cls: type[E], id: str, /, *, timeout: float | None = None, idempotency_key: str | None = None) -> E:  # noqa: A002 - the usual name
+        """Return a proxy for another entity; see `ClusteredActorSystem.entity`.
+
+        An awaited call is a transaction of its own, which stays if this method raises afterwards. If this method runs again,
+        the call gets its first result.
+
+        Examples:
+            >>> await self.ctx.entity(Stock, "tea").reserve(3)
+        """
+        proxy: E = new_proxy(self._gateway, cls, id, timeout, idempotency_key)
+        return proxy
+
+    def tell(self, method: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Call a method after the commit, exactly once, without waiting for it. Tells to one entity keep their order.
+
+        Parameters:
+            method: a public method of a proxy, or of ``self``.
+
+        Raises:
+            InvalidCallError: the arguments do not fit the method.
+            UnknownActorError: no node serves the type.
+
+        Examples:
+            >>> self.ctx.tell(self.ctx.entity(Account, "bob").deposit, 30)
+        """
+        remote = self._remote_method("tell", method)
+        call, ref = self._new_call(remote, args, kwargs), remote.target.ref()
+        with self._holding("self.ctx.tell"):
+            ref.tell(call)
+
+    def schedule(
+        self,
+        name: str,
+        when: float | timedelta | datetime,
+        method: Callable[P, Awaitable[object]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> None:
+        """Call a method of this entity later, exactly once. The timer is stored, and starts the entity if necessary.
+
+        Parameters:
+            name: the name of the timer. It replaces an earlier timer with this name.
+            when: the seconds or the time after the commit, or a point in time with a time zone. One in the past is due now.
+            method: a public method of ``self``.
+
+        Raises:
+            InvalidCallError: the arguments do not fit the method.
+            SettingsError: ``when`` is negative, or has no time zone.
+
+        Examples:
+            >>> self.ctx.schedule("reminder", timedelta(hours=1), self.remind, "Your cart is waiting")
+        """
+        remote = self._remote_method("schedule", method)
+        if (remote.target.type.name, remote.target.id) != (self._actor.entity.shard_type, self.id):
+            raise UsageError(f"a timer calls a method of its own entity, not {remote!r}: schedule one that uses ctx.tell")
+        call, delay = self._new_call(remote, args, kwargs), self._seconds_until(when)
+        with self._holding("self.ctx.schedule"):
+            self._actor.timers.once(name, delay, call)
+
+    def unschedule(self, name: str) -> None:
+        """Cancel a timer, if there is one with this name."""
+        with self._holding("self.ctx.unschedule"):
+            self._actor.timers.cancel(name)
+
+    def emit(self, event: object) -> None:
+        """Append an event to those of this entity. ``history``, ``follow`` and projections read them.
+
+        Raises:
+            EncodeError: the event cannot be stored.
+
+        Examples:
+            >>> self.ctx.emit(Deposited(amount))
+        """
+        transaction, codec = transaction_of(self._instance, "self.ctx.emit"), self._gateway.codec
+        codec.declare(type(event))  # only readers decode events, and they name the classes
+        transaction.events.append(codec.encode(event))
+
+    def delete(self) -> None:
+        """Remove the state, the events and the timers of this entity when the method returns.
+
+        A later call finds the initial state. Tells of this method are still sent, and tells for this entity still arrive.
+        """
+        transaction_of(self._instance, "self.ctx.delete").deletes = True
+
+    def _remote_method(self, member: str, method: object) -> RemoteMethod:
+        """Check the method that `tell` or `schedule` has got."""
+        if inspect.ismethod(method) and method.__self__ is self._instance:
+            own = new_proxy(self._gateway, type(self._instance), self.id, None, None)
+            if method.__name__.startswith("_"):
+                raise InvalidCallError(f"self.ctx.{member} needs a public method: remove the _ from {method.__name__}")
+            method = getattr(own, method.__name__)
+        if inspect.iscoroutine(method):
+            method.close()
+            raise UsageError(f"self.ctx.{member} takes the method and its arguments, as in (account.deposit, 30): no call")
+        if not isinstance(method, RemoteMethod):
+            refuse(f"the method of self.ctx.{member}", method, "a method of self, or of self.ctx.entity(...)")
+        if method.target.gateway is not self._gateway:
+            raise UsageError(f"self.ctx.{member} reaches only this cluster: get the proxy from self.ctx.entity(...)")
+        if method.target.key is not None:
+            raise UsageError(f"self.ctx.{member} takes effect once anyway: leave idempotency_key= out")
+        return method
+
+    def _new_call(self, remote: RemoteMethod, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
+        arguments = remote.method.encode_arguments(remote.method.bind(args, kwargs), check=True)
+        return Call(remote.method.name, arguments, id=self._env.token(16).hex())
+
+    def _seconds_until(self, when: float | timedelta | datetime) -> float:
+        if isinstance(when, datetime):
+            if when.utcoffset() is None:
+                refuse("when", when, "a datetime with a time zone, such as datetime.now(UTC)")
+            return max(0.0, when.timestamp() - self._env.wall_time())
+        seconds = when.total_seconds() if isinstance(when, timedelta) else when
+        check_seconds("when", seconds, finite=True)
+        return seconds
+
+    @contextmanager
+    def _holding(self, member: str) -> Generator[None]:
+        """Add the sends of the block to the transaction, from whichever task of the method they come."""
+        start_holding(transaction_of(self._instance, member).held)
+        try:
+            yield
+        finally:
+            stop_holding()

@@ -1,0 +1,192 @@
+"""Reads the state class and the methods of an entity class, and encodes their arguments and results for one system."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from types import NoneType
+from typing import Any, Final, TypeVar, get_args, get_origin
+
+import msgspec
+
+from casty_trio.entities.entity import Entity, EntityOptions, options_of
+from casty_trio.errors import DecodeError, EncodeError, InvalidCallError, UnsupportedTypeError, UsageError
+from casty_trio.model.failures import describe_error, escaped
+from casty_trio.model.message_types import resolved_annotation, signature_of
+from casty_trio.serialization.encoding_errors import name_of
+from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.serialization.type_inspection import runtime_class
+from casty_trio.serialization.value_codec import ValueCodec
+
+VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
+
+
+class Method:
+    """One public method of an entity class.
+
+    Attributes:
+        name: its name.
+        title: the names of the class and the method, for errors.
+        result: encodes its result.
+
+    Raises:
+        UsageError: the method is not async, or has parameters without a name.
+        UnsupportedTypeError: an annotation is missing, or its values cannot be sent.
+    """
+
+    def __init__(self, cls: type, name: str, function: Any, codec: StateCodec) -> None:
+        self.name: str = name
+        self.title: str = f"{cls.__name__}.{name}"
+        if not inspect.iscoroutinefunction(function) and not inspect.iscoroutinefunction(inspect.unwrap(function)):
+            raise UsageError(
+                f"{self.title} is public, so it has to be an 'async def' that returns its result: add 'async', or begin its "
+                "name with an underscore if callers must not use it"
+            )
+        signature = signature_of(function)
+        parameters = list(signature.parameters.values())[1:]
+        if any(parameter.kind in VARIADIC for parameter in parameters):
+            raise UsageError(f"{self.title}: arguments travel by name, so a method cannot have *args, **kwargs or /")
+        self._signature = signature.replace(parameters=parameters)
+        self._positional = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
+        self._required = frozenset(each.name for each in parameters if each.default is each.empty)
+        self._parameters = {each.name: self._codec_of(cls, function, each.name, codec) for each in parameters}
+        self.result: ValueCodec = self._codec_of(cls, function, "return", codec)
+
+    def _codec_of(self, cls: type, function: Any, name: str, codec: StateCodec) -> ValueCodec:
+        found = resolved_annotation(function, name)
+        if not found:
+            part = "the result (write '-> None' if there is none)" if name == "return" else f"the parameter {name!r}"
+            raise UnsupportedTypeError(
+                f"{self.title} needs an annotation for {part}, because it defines how the value is sent; if it has one, "
+                "import its types at run time, not only under TYPE_CHECKING"
+            )
+        target = runtime_class(found[0])
+        if isinstance(target, type) and issubclass(target, Entity):
+            raise UnsupportedTypeError(f"{self.title}: an entity cannot be sent; send its id, and use self.ctx.entity(...)")
+        return ValueCodec(codec, cls.__module__, f"{cls.__qualname__}.{self.name}", name, found[0])
+
+    def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Give each argument of a caller its name.
+
+        Raises:
+            InvalidCallError: the arguments do not fit the parameters.
+        """
+        values = dict(zip(self._positional, args, strict=False), **kwargs)
+        if len(values) < len(args) + len(kwargs):
+            raise InvalidCallError(f"{self} has got too many arguments, or one of them twice")
+        self._check_names(values)
+        return values
+
+    def encode_arguments(self, values: Mapping[str, Any], *, check: bool = False) -> dict[str, bytes]:
+        """Encode the result of `bind`. With ``check``, also check the types, which otherwise the entity does.
+
+        Raises:
+            InvalidCallError: a value does not fit its annotation.
+        """
+        try:
+            return {name: self._parameters[name].encode(value, check=check) for name, value in values.items()}
+        except EncodeError as error:
+            raise InvalidCallError(f"{self} has got a wrong argument: {error}") from error
+
+    def decode_arguments(self, arguments: Mapping[str, bytes], *, stored: bool) -> dict[str, Any]:
+        """Decode the arguments of a `Call`. ``stored`` is that of `Codec.decode`.
+
+        Raises:
+            InvalidCallError: an argument is missing or unknown, or does not fit its annotation.
+        """
+        self._check_names(arguments)
+        try:
+            return {name: self._parameters[name].decode(value, stored=stored) for name, value in arguments.items()}
+        except DecodeError as error:
+            raise InvalidCallError(f"{self} has got a wrong argument: {error}") from error
+
+    def knows(self, names: Mapping[str, object]) -> bool:
+        """Whether the method has a parameter for each name."""
+        return names.keys() <= self._parameters.keys()
+
+    def _check_names(self, given: Mapping[str, object]) -> None:
+        if not self.knows(given):
+            raise InvalidCallError(f"{self} has no parameter '{escaped(min(given.keys() - self._parameters.keys()))}'")
+        if not given.keys() >= self._required:
+            raise InvalidCallError(f"{self} needs the argument {min(self._required - given.keys())!r}")
+
+    def __str__(self) -> str:
+        return f"{self.title}({', '.join(self._parameters)})"
+
+
+class EntityType:
+    """An entity class, as one node or client uses it.
+
+    Attributes:
+        cls: the class.
+        options: its keywords.
+        name: the name of the sharded type.
+        methods: the public methods by name.
+        state_type: the argument of ``Entity[...]``.
+
+    Raises:
+        UsageError: the class cannot be served; the text says why.
+    """
+
+    def __init__(self, cls: type[Entity[Any]], codec: StateCodec) -> None:
+        self.cls: type[Entity[Any]] = cls
+        self.options: EntityOptions = options_of(cls)
+        self.name: str = self.options.name
+        self.state_type: Any = _state_type(cls)
+        self.methods: dict[str, Method] = {name: Method(cls, name, each, codec) for name, each in _public_functions(cls)}
+
+    def method(self, name: str) -> Method:
+        """Return a public method.
+
+        Raises:
+            InvalidCallError: there is none with this name.
+        """
+        method = self.methods.get(name)
+        if method is None:
+            known = ", ".join(self.methods) or "none"
+            raise InvalidCallError(f"{self.name} has no public method '{escaped(name)}': its methods are {known}")
+        return method
+
+    def initial_state(self) -> Any:
+        """Create the state of an entity that has stored nothing.
+
+        Raises:
+            UsageError: the state class needs arguments.
+        """
+        create: Callable[[], Any] = runtime_class(self.state_type)
+        try:
+            return create()
+        except (TypeError, ValueError, msgspec.ValidationError) as error:
+            raise UsageError(
+                f"{self.cls.__name__} begins with the state {name_of(self.state_type)}(), so give each field a default: "
+                f"{describe_error(error)}"
+            ) from error
+
+
+def _state_type(cls: type) -> Any:
+    found = _find_state_type(cls)
+    if isinstance(found, TypeVar):
+        name = cls.__name__
+        raise UsageError(f"{name} does not name the class of its state: write 'class {name}(Entity[State])' or Entity[None]")
+    return NoneType if found is None else found
+
+
+def _find_state_type(cls: Any) -> Any:
+    """The argument of ``Entity[...]`` among the bases of a class; a type variable if the class leaves it open."""
+    for base in vars(cls).get("__orig_bases__", cls.__bases__):
+        origin = get_origin(base) or base
+        if isinstance(origin, type) and issubclass(origin, Entity):
+            variables: tuple[Any, ...] = getattr(origin, "__parameters__", ())  # pyright: ignore[reportUnknownArgumentType] # any state
+            found = variables[0] if origin is Entity else _find_state_type(origin)
+            return dict(zip(variables, get_args(base), strict=False)).get(found, found)
+    raise AssertionError(cls)
+
+
+def _public_functions(cls: type) -> Iterator[tuple[str, Any]]:
+    """The functions that callers may use. Properties, static methods and class methods are not among them."""
+    for name in dir(cls):
+        member = inspect.getattr_static(cls, name)
+        if name in ("state", "ctx") and member is not vars(Entity).get(name):
+            raise UsageError(f"{cls.__name__}.{name} hides self.{name} of every entity: choose another name")
+        if not name.startswith("_") and inspect.isfunction(member):
+            yield name, member

@@ -1,0 +1,206 @@
+"""The durable behaviour that runs the methods of one entity.
+
+`DurableActor` handles a `Call` in two parts. It awaits `EntityHost.run`, which runs the method and collects its effects in a
+`Transaction`. Then it calls `EntityHost.finish` as the handler of any durable actor, which turns the transaction into the
+change that is stored. So commits, repeated asks, stored messages and timers work as they do for behaviours.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import anyio
+
+from casty_trio.actors.actor_task import running_task
+from casty_trio.actors.keyed_asks import AskKey
+from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.entities.context import EntityContext
+from casty_trio.entities.entity import Entity
+from casty_trio.entities.entity_type import EntityType, Method
+from casty_trio.entities.gateway import EntityGateway
+from casty_trio.entities.messages import Call, Refused, Reply, Returned
+from casty_trio.entities.transaction import Transaction, current_transaction
+from casty_trio.errors import (
+    ApplicationError,
+    EncodeError,
+    HandlerTimeoutError,
+    InvalidCallError,
+    UnknownTypeNameError,
+    UsageError,
+)
+from casty_trio.failure_guards import as_failure
+from casty_trio.held_calls import HeldMethodCalls, drop_calls, held_calls, method_calls
+from casty_trio.model.behavior import SAME, Behaviors, DurableMethods, MethodResult, Sharded
+from casty_trio.model.context import ActorContext, Behavior
+from casty_trio.model.failures import describe_error
+from casty_trio.model.restart_strategies import Directive, OneForOneStrategy
+
+CONTINUE: Final = OneForOneStrategy(decider=lambda failure: Directive.resume)
+"""A method that fails has changed nothing, so its entity continues."""
+
+
+class EntityHost:
+    """Runs the methods of one entity on this node.
+
+    Parameters:
+        entity_type: its class.
+        construct: calls the constructor of the program with the new object.
+        actor: the context of its actor.
+        gateway: encodes errors, and reaches other entities.
+        runtime: the actors of the node.
+    """
+
+    def __init__(
+        self,
+        entity_type: EntityType,
+        construct: Callable[[Entity[Any]], None],
+        actor: ActorContext[Call],
+        gateway: EntityGateway,
+        runtime: ActorRuntime,
+    ) -> None:
+        self._type = entity_type
+        self._actor = actor
+        self._gateway = gateway
+        self._runtime = runtime
+        self._instance = entity_type.cls.__new__(entity_type.cls)
+        self._instance.ctx = EntityContext(self._instance, actor, gateway, runtime.env)
+        construct(self._instance)
+        self._outcome: tuple[Reply, Transaction | None] | Exception | None = None  # from `run` to `finish`
+
+    def check_known(self, message: object) -> None:
+        """See `MethodRunner`."""
+        if isinstance(message, Call):
+            method = self._type.methods.get(message.method)
+            if method is None or not method.knows(message.arguments):
+                raise UnknownTypeNameError(
+                    f"{self._type.name} has no method {message.method}({', '.join(message.arguments)}) on this node: update "
+                    "the node, or keep the method and its parameters as long as tells and timers for it are stored"
+                )
+
+    async def run(self, state: Any, message: object, key: AskKey | None, position: int) -> str:
+        """See `MethodRunner`."""
+        try:
+            if not isinstance(message, Call):
+                raise UsageError(f"{self._type.name} is an entity with methods: call them through system.entity(...)")
+            try:
+                method = self._type.method(message.method)
+                arguments = method.decode_arguments(message.arguments, stored=position > 0)
+            except InvalidCallError as error:
+                self._outcome = Refused(str(error)), None
+                return str(error) if message.reply_to is None else ""
+            call_id = self._actor.ask_id or message.id or self._runtime.env.token(16).hex()
+            has_key, position = key is not None and key.keep > 0, position if key is None else key.message
+            transaction = Transaction(self._instance, state, call_id, has_key=has_key, position=position)
+            return await self._run_transaction(method, arguments, transaction, has_caller=message.reply_to is not None)
+        except BaseException as error:
+            self._outcome = as_failure(error)
+            if self._outcome is None:  # the actor is cancelled
+                raise
+            return ""
+
+    async def _run_transaction(
+        self, method: Method, arguments: dict[str, Any], transaction: Transaction, *, has_caller: bool
+    ) -> str:
+        try:
+            result = await self._await_method(method, arguments, transaction)
+            transaction.check_awaited()
+            if transaction.deletes and transaction.events:
+                raise UsageError(f"{method.title} emits an event and deletes all events: use self.ctx.tell instead")
+            self._outcome = Returned(_encode_result(method, result)), transaction
+        except BaseException as error:
+            drop_calls(transaction.held)
+            answer = _application_error(error)
+            if answer is None:
+                raise
+            if not has_caller:
+                return f"{method.title} has raised {describe_error(answer)}"
+            self._outcome = self._gateway.errors.encode(answer), None
+        return ""
+
+    async def _await_method(self, method: Method, arguments: dict[str, Any], transaction: Transaction) -> object:
+        """Await a method within its time limit, and hold back what it sends."""
+        task, timeout = running_task(), self._type.options.timeout
+        transaction_before = current_transaction.set(transaction)
+        calls = HeldMethodCalls(transaction.held, lambda: transaction.is_open and running_task() is task)
+        calls_before = method_calls.set(calls)
+        with anyio.CancelScope() as scope:
+            limit = self._runtime.call_later(timeout, scope.cancel)
+            try:
+                return await getattr(self._instance, method.name)(**arguments)
+            finally:
+                transaction.is_open = False
+                limit.close()
+                method_calls.reset(calls_before)
+                current_transaction.reset(transaction_before)
+        raise HandlerTimeoutError(
+            f"{method.title} took more than {timeout:g} s, and was cancelled: if it needs more time, raise timeout= in the "
+            "keywords of its class"
+        )
+
+    def finish(self, ctx: ActorContext[Call], state: Any, message: Any) -> Behavior[Call]:
+        """The handler of the durable actor: send what the method has sent, and return its change.
+
+        Raises:
+            Exception: the failure of the method.
+        """
+        outcome, self._outcome = self._outcome, None
+        assert outcome is not None  # `run` has come first
+        if isinstance(outcome, Exception):
+            raise outcome
+        reply, transaction = outcome
+        calls = held_calls()
+        assert calls is not None  # the handler of a durable actor runs
+        calls += () if transaction is None else transaction.held
+        if message.reply_to is not None:
+            message.reply_to.tell(reply)
+        if transaction is None:
+            return MethodResult(state, is_discarded=True)
+        if not (transaction.has_used_state or transaction.events or transaction.deletes):
+            return SAME
+        return MethodResult(transaction.state, tuple(transaction.events), deletes=transaction.deletes)
+
+
+def _encode_result(method: Method, result: object) -> bytes:
+    try:
+        return method.result.encode(result, check=True)
+    except EncodeError as error:
+        raise EncodeError(f"the result of {method.title} does not fit its annotation: {error}") from error
+
+
+def _application_error(error: BaseException) -> ApplicationError | None:
+    """The answer in an exception. A task group in the method wraps it, and its tasks may have raised several."""
+    if isinstance(error, BaseExceptionGroup):
+        group: BaseExceptionGroup[BaseException] = error  # pyright: ignore[reportUnknownVariableType] # any exceptions
+        answers = [_application_error(each) for each in group.exceptions]
+        return None if None in answers else answers[0]
+    return error if isinstance(error, ApplicationError) else None
+
+
+def sharded_behavior(
+    entity_type: EntityType, construct: Callable[[Entity[Any]], None], gateway: EntityGateway, runtime: ActorRuntime
+) -> Sharded[Call]:
+    """Return the sharded type for an entity class; `EntityHost` describes the parameters.
+
+    Raises:
+        UsageError: the initial state cannot be created or stored.
+    """
+    initial_state, options = entity_type.initial_state(), entity_type.options
+    gateway.codec.declare(entity_type.state_type)
+    gateway.codec.encode(initial_state)
+
+    def start(actor: ActorContext[Call]) -> Behavior[Call]:
+        host = EntityHost(entity_type, construct, actor, gateway, runtime)
+        return DurableMethods(initial_state, host.finish, runner=host, state_type=entity_type.state_type)
+
+    def new_entity(entity_id: str) -> Behavior[Call]:
+        return Behaviors.supervise(Behaviors.setup(start), CONTINUE)
+
+    return Behaviors.sharded(
+        new_entity,
+        num_shards=options.num_shards,
+        role=options.role,
+        passivation=options.passivation,
+        mailbox=options.mailbox,
+        event_retention=options.event_retention,
+    )

@@ -1,0 +1,65 @@
+"""The message of all entities with methods, and its replies.
+
+Arguments and results are encoded by the annotations of the method, each as a MessagePack value of its own. So nodes forward
+and store a call without the classes of the program, and the entity gets a copy also on the same node.
+"""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+import msgspec
+
+from casty_trio.model.ref import ActorRef
+from casty_trio.serialization.type_names import message
+
+
+@message("casty_trio.Returned")
+class Returned(msgspec.Struct, frozen=True):
+    """The result of a method."""
+
+    value: bytes
+
+
+@message("casty_trio.Raised")
+class Raised(msgspec.Struct, frozen=True):
+    """The `ApplicationError` of a method.
+
+    Attributes:
+        classes: the wire names of its class and of the base classes. The caller uses the first one that it knows.
+        text: its text, for a caller that cannot decode the rest.
+        args: its encoded ``args``.
+        fields: its encoded attributes.
+    """
+
+    classes: tuple[str, ...]
+    text: str
+    args: bytes
+    fields: dict[str, bytes]
+
+
+@message("casty_trio.Refused")
+class Refused(msgspec.Struct, frozen=True):
+    """The method has not run, because the entity does not have it, or the arguments do not fit."""
+
+    reason: str
+
+
+Reply: TypeAlias = Returned | Raised | Refused
+
+
+@message("casty_trio.Call")
+class Call(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A call of a method.
+
+    Attributes:
+        method: the name of the method.
+        arguments: the encoded arguments by name, without those that the caller has left out.
+        reply_to: the caller; None for a tell or a timer.
+        id: the random ``call_id`` of a tell or a timer. An ask has its own id.
+    """
+
+    method: str
+    arguments: dict[str, bytes]
+    reply_to: ActorRef[Reply] | None = None
+    id: str = ""

@@ -1,0 +1,179 @@
+"""The side of the caller: `EntityProxy` turns the call of a method into an ask with a `Call`."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine
+from typing import Any, Final
+
+import msgspec
+
+from casty_trio.actors.keyed_asks import KEY_LIFETIME, AskKey, KeyedMessage, fingerprint
+from casty_trio.entities.entity_type import EntityType, Method
+from casty_trio.entities.gateway import EntityGateway
+from casty_trio.entities.messages import Call, Raised, Refused, Returned
+from casty_trio.entities.transaction import current_transaction
+from casty_trio.errors import DecodeError, InvalidCallError, ReplyDecodeError, UnknownActorError, UsageError
+from casty_trio.model.entity import check_entity_message
+from casty_trio.model.failures import UnstorableIdError
+from casty_trio.model.ref import ActorRef
+from casty_trio.persistence.store import check_key
+from casty_trio.validation import check_seconds, check_text, refuse
+
+WAITING_TIME: Final = 5.0
+"""Seconds for which a caller waits by default, in addition to the time limit of the method."""
+
+
+class EntityTarget(msgspec.Struct, frozen=True):
+    """The entity behind a proxy, and the options of its calls.
+
+    Attributes:
+        timeout: seconds for which a caller waits.
+        key: the idempotency key; None without one.
+    """
+
+    gateway: EntityGateway
+    type: EntityType
+    id: str
+    timeout: float
+    key: str | None
+
+    def ref(self) -> ActorRef[Any]:
+        """The ref of the entity's actor.
+
+        Raises:
+            UnknownActorError: the cluster does not have the type.
+        """
+        try:
+            return self.gateway.entity_ref(self.type.name, self.id)
+        except UnknownActorError:
+            raise self.not_served() from None
+
+    def not_served(self) -> UnknownActorError:
+        """The error for a type that the cluster does not have."""
+        name = self.type.cls.__name__
+        return UnknownActorError(f"no node serves the entity type {self.type.name!r}: call system.serve({name}) on a node")
+
+
+class RemoteMethod:
+    """A method of a proxy. Call and await it, or pass it to ``ctx.tell``."""
+
+    __slots__ = ("method", "target")
+
+    def __init__(self, target: EntityTarget, method: Method) -> None:
+        self.target: EntityTarget = target
+        self.method: Method = method
+
+    def __repr__(self) -> str:
+        return f"<method {self.method.name} of {self.target.type.name}/{self.target.id}>"
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        """Copy the arguments now. The call is sent when the result is awaited."""
+        method, target = self.method, self.target
+        values = method.bind(args, kwargs)
+        arguments = method.encode_arguments(values)
+        outer = current_transaction.get()
+        if outer is not None and not outer.is_open:
+            outer = None
+        key = None
+        if target.key is not None:
+            key = user_key(method.name, target.key, values)
+        elif outer is not None:
+            key = outer.nested_key(target.type.name, target.id, method.name, fingerprint(values))
+        call = self._call(arguments, key)
+        call.__qualname__ = method.title  # for Python's warning about a call that was never awaited
+        if outer is not None:
+            outer.add_nested(call)
+        return call
+
+    async def _call(self, arguments: dict[str, bytes], key: AskKey | None) -> Any:
+        method, target = self.method, self.target
+
+        def new_message(reply_to: ActorRef[Any]) -> object:
+            call = Call(method.name, arguments, reply_to)
+            return call if key is None else KeyedMessage(key, call)
+
+        try:
+            reply = await target.gateway.ask(target.ref(), new_message, target.timeout, False)
+        except UnknownActorError:
+            raise target.not_served() from None
+        match reply:
+            case Returned(value):
+                try:
+                    return method.result.decode(value)
+                except DecodeError as error:
+                    raise ReplyDecodeError(f"{method.title} has run, but its result cannot be read: {error}") from error
+            case Raised():
+                raise target.gateway.errors.decode(reply)
+            case Refused(reason):
+                raise InvalidCallError(reason)
+            case _:
+                raise ReplyDecodeError(f"{target.type.name!r} is a sharded behaviour, and no entity with methods")
+
+
+def user_key(method: str, key: str, values: dict[str, Any]) -> AskKey:
+    """The key of a call with ``idempotency_key=``. No key of a nested call has this form."""
+    return AskKey(f"{method}/{key}", fingerprint(values), KEY_LIFETIME, 0)
+
+
+class EntityProxy:
+    """Stands for one entity. It has the public methods of the class, and nothing else."""
+
+    __slots__ = ("_casty_target",)
+    _casty_target: EntityTarget
+
+    def __init__(self, target: EntityTarget) -> None:
+        object.__setattr__(self, "_casty_target", target)
+
+    def __getattr__(self, name: str) -> RemoteMethod:
+        if name.startswith("_"):  # libraries look for such names
+            raise AttributeError(f"a proxy has only the public methods of its entity, and not {name!r}")
+        target = self._casty_target
+        method = target.type.methods.get(name)
+        if method is None:
+            raise _no_method(target.type, name)
+        return RemoteMethod(target, method)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        raise _no_method(self._casty_target.type, name)
+
+    def __dir__(self) -> list[str]:
+        return list(self._casty_target.type.methods)
+
+    def __repr__(self) -> str:
+        return f"<proxy of {self._casty_target.type.name}/{self._casty_target.id}>"
+
+
+class NoSuchMethodError(UsageError, AttributeError):
+    """A proxy was used for something else than the call of a public method."""
+
+
+def _no_method(entity_type: EntityType, name: str) -> NoSuchMethodError:
+    cls, known = entity_type.cls.__name__, ", ".join(entity_type.methods)
+    if name == "state":
+        return NoSuchMethodError(f"a proxy has no state, which stays on the entity's node: give {cls} a method for it")
+    return NoSuchMethodError(f"a proxy of {cls} can only call the methods {known}, and has no {name!r}")
+
+
+def new_proxy(gateway: EntityGateway, cls: Any, entity_id: str, timeout: float | None, key: str | None) -> Any:
+    """See `EntityAccess.entity`."""
+    entity_type = gateway.type_of(cls)
+    check_entity_message(entity_type.name, entity_id)
+    check_key(entity_type.name, "the id", entity_id, UnstorableIdError)
+    if timeout is None:
+        timeout = entity_type.options.timeout + WAITING_TIME
+    else:
+        check_seconds("timeout", timeout)
+    if key is not None:
+        check_text("idempotency_key", key)
+    return EntityProxy(EntityTarget(gateway, entity_type, entity_id, timeout, key))
+
+
+def target_of(proxy: object) -> EntityTarget:
+    """The entity behind a proxy.
+
+    Raises:
+        SettingsError: it is no proxy.
+    """
+    if not isinstance(proxy, EntityProxy):
+        refuse("the entity", proxy, "the result of system.entity(...)")
+    return proxy._casty_target  # pyright: ignore[reportPrivateUsage] # all public names of a proxy belong to the program

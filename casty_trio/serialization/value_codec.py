@@ -1,0 +1,70 @@
+"""Encodes single values by an annotation, such as the arguments and the result of a method."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Any, Final
+
+import msgspec
+
+from casty_trio.errors import DecodeError, EncodeError
+from casty_trio.serialization.state_codec import StateCodec, encode
+from casty_trio.serialization.type_names import set_wire_name
+
+_numbers: Final = count()
+
+
+class ValueCodec:
+    """Encodes the values of one annotation as plain MessagePack, without the name of their class.
+
+    `Codec` works on classes. So the value is put into a class with one field, and the bytes of the field are cut out.
+
+    Parameters:
+        codec: the codec of the system. Values may contain only refs that outlive their nodes.
+        module: the module of the owner, for errors.
+        owner: the function or class to which the value belongs, for errors.
+        field: the name of the value, for errors.
+        annotation: the type of the value.
+
+    Raises:
+        UnsupportedTypeError: values of this type cannot be sent.
+    """
+
+    __slots__ = ("_codec", "_field", "_holder", "_name", "_prefix")
+
+    def __init__(self, codec: StateCodec, module: str, owner: str, field: str, annotation: Any) -> None:
+        self._codec = codec
+        self._field = field
+        self._holder = msgspec.defstruct(owner, [(field, annotation)], module=module)
+        self._name = f"{owner}.{field}#{next(_numbers)}"  # it is never sent, and several classes may have one name
+        self._prefix = encode({field: None})[:-1]
+        set_wire_name(self._holder, self._name)
+        codec.codec.register(self._holder)
+
+    def encode(self, value: object, *, check: bool = False) -> bytes:
+        """Encode a value. With ``check``, it is also checked that it fits the annotation, and comes back the same.
+
+        Raises:
+            EncodeError: the value cannot be encoded, or fails the check.
+        """
+        codec, held = self._codec, self._holder(value)
+        encoded = codec.codec.encode(held, codec.write_lasting_ref)[1][len(self._prefix) :]
+        if check:
+            try:
+                copy = self._holder(self.decode(encoded))
+            except DecodeError as error:
+                raise EncodeError(str(error)) from error
+            codec.codec.check_copy(held, self._name, copy)
+        return encoded
+
+    def decode(self, encoded: bytes, *, stored: bool = False) -> Any:
+        """Decode a value. ``stored`` is that of `Codec.decode`.
+
+        Raises:
+            DecodeError: the value does not fit the annotation.
+        """
+        try:
+            held = self._codec.codec.decode(self._name, self._prefix + encoded, self._codec.read_ref, stored=stored)
+        except DecodeError as error:
+            raise type(error)(str(error).removeprefix(f"{self._name}: ")) from error.__cause__
+        return getattr(held, self._field)
