@@ -6,6 +6,7 @@ A store is a subclass of `StateStore`. `casty_trio.testing.check_state_store` ch
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.persistence.postgres_store import PostgresStore
 from casty_trio.persistence.sqlite_store import MemoryStore, SqliteStore
+from casty_trio.persistence.state_index import StatePage, StateQuery, UnindexedState
 from casty_trio.persistence.store import (
     CoveredEvent,
     Deletion,
@@ -31,9 +32,12 @@ __all__ = [
     "SqliteStore",
     "StateClaim",
     "StateCommit",
+    "StatePage",
+    "StateQuery",
     "StateStore",
     "StateSummary",
     "StoredEvent",
     "StoredMessage",
     "StoredState",
+    "UnindexedState",
 ]

@@ -21,6 +21,7 @@ from casty_trio.model.member_table import MemberChange
 from casty_trio.persistence.age import AGE_COUNTER
 from casty_trio.persistence.layout import check_layout
 from casty_trio.persistence.message_order import in_order
+from casty_trio.persistence.state_index import IndexValues, UnindexedState, entries, field_list
 from casty_trio.persistence.store import (
     FIRST_DUE,
     KEEP_FIRST_DUE,
@@ -31,6 +32,7 @@ from casty_trio.persistence.store import (
     REMOVE_DELETIONS,
     REMOVED_REVISION,
     RETRY_DELAY,
+    UNCHANGED,
     CoveredEvent,
     DatabaseConnection,
     SqlStore,
@@ -59,10 +61,13 @@ CREATE TABLE IF NOT EXISTS casty_entity (
     kind text, id text, cluster bigint NOT NULL, term bigint NOT NULL, number bigint NOT NULL, claim bigint NOT NULL,
     revision bigint NOT NULL DEFAULT 0, last_commit bigint NOT NULL DEFAULT 0,
     state bytea, state_revision bigint NOT NULL DEFAULT 0, interrupted boolean NOT NULL DEFAULT false,
-    origin bigint NOT NULL DEFAULT 0, empty_since bigint,
+    origin bigint NOT NULL DEFAULT 0, empty_since bigint, index_fields text,
     PRIMARY KEY (kind, id)
 ) WITH (fillfactor = 70);
 CREATE INDEX IF NOT EXISTS casty_entity_empty ON casty_entity (empty_since) WHERE empty_since IS NOT NULL;
+CREATE INDEX IF NOT EXISTS casty_entity_fields ON casty_entity (kind, index_fields, id) WHERE index_fields IS NOT NULL;
+CREATE TABLE IF NOT EXISTS casty_index (kind text, id text, field text, entry bytea NOT NULL, PRIMARY KEY (kind, id, field));
+CREATE INDEX IF NOT EXISTS casty_index_entry ON casty_index (entry);
 CREATE TABLE IF NOT EXISTS casty_removed (id integer PRIMARY KEY, revision bigint NOT NULL);
 CREATE TABLE IF NOT EXISTS casty_deletion (
     position bigserial PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL, at bigint NOT NULL
@@ -198,7 +203,7 @@ WITH answered AS MATERIALIZED (
 `CHANGE_ONE_ROW` or `CHANGE_ROWS`, which returns the actors that are ``accepted``. Further parts store something only for
 these actors."""
 
-ROW_COLUMNS: Final = "n, kind, id, claim, revision, number, state, state_revision, last_commit, member"
+ROW_COLUMNS: Final = "n, kind, id, claim, revision, number, state, state_revision, last_commit, member, index_fields"
 
 MAY_COMMIT: Final = f"""
 (e.kind, e.id, e.claim) = (w.kind, w.id, w.claim) AND w.last_commit IN (-1, e.last_commit) AND {IS_NOT_DOWN}
@@ -211,6 +216,7 @@ UPDATE casty_entity e
 SET revision = w.revision, last_commit = w.number,
     state = CASE w.state_revision WHEN -1 THEN e.state ELSE w.state END,
     state_revision = CASE w.state_revision WHEN -1 THEN e.state_revision ELSE w.state_revision END,
+    index_fields = CASE w.state_revision WHEN -1 THEN e.index_fields ELSE w.index_fields END,
     empty_since = CASE
         WHEN w.state IS NULL AND (w.state_revision = w.revision OR (w.revision = e.revision AND e.empty_since IS NOT NULL))
         THEN {AGE_COUNTER}
@@ -221,7 +227,7 @@ CHANGE_ROWS: Final = f"""
 , locked AS MATERIALIZED (
     SELECT w.*
     FROM unnest(?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bytea[], ?::bigint[], ?::bigint[],
-        ?::bigint[]) AS w({ROW_COLUMNS})
+        ?::bigint[], ?::text[]) AS w({ROW_COLUMNS})
     JOIN casty_entity e ON {MAY_COMMIT}
     ORDER BY e.kind, e.id
     FOR UPDATE OF e
@@ -234,8 +240,8 @@ CHANGE_ROWS: Final = f"""
 CHANGE_ONE_ROW: Final = f"""
 , accepted AS (
     {UPDATE_ROW}
-    FROM (VALUES (?::int, ?::text, ?::text, ?::bigint, ?::bigint, ?::bigint, ?::bytea, ?::bigint, ?::bigint, ?::bigint))
-        AS w({ROW_COLUMNS})
+    FROM (VALUES (?::int, ?::text, ?::text, ?::bigint, ?::bigint, ?::bigint, ?::bytea, ?::bigint, ?::bigint, ?::bigint,
+        ?::text)) AS w({ROW_COLUMNS})
     WHERE {MAY_COMMIT} RETURNING w.n, e.kind, e.id
 )
 """
@@ -246,6 +252,41 @@ ADD_ANSWERS: Final = f"""
     INSERT INTO casty_answer (ask, reply, at) SELECT ask, reply, {AGE_COUNTER} FROM answered JOIN accepted USING (n)
 )
 """
+
+SET_ENTRIES: Final = """
+, indexed AS (
+    INSERT INTO casty_index AS i (kind, id, field, entry)
+    SELECT kind, id, field, entry FROM unnest(?::int[], ?::text[], ?::bytea[]) AS w(n, field, entry) JOIN accepted USING (n)
+    ON CONFLICT (kind, id, field) DO UPDATE SET entry = excluded.entry WHERE i.entry <> excluded.entry
+)
+"""
+"""Unlike a query, ``ON CONFLICT`` also sees the entries that `EXTEND_INDEX` has added while the commit waited."""
+
+REMOVE_ENTRIES: Final = """
+, unindexed AS (
+    DELETE FROM casty_index WHERE ctid = ANY(ARRAY(SELECT unnest(ARRAY(
+        SELECT ctid FROM casty_index i WHERE (i.kind, i.id) = (a.kind, a.id) AND field <> ALL(string_to_array(w.fields, ' '))
+    )) FROM unnest(?::int[], ?::text[]) AS w(n, fields) JOIN accepted a USING (n)))
+)
+"""
+"""Deletes the entries of fields that are not indexed any more. It has no join, for the same reason as `CHANGE_MESSAGES`."""
+
+EXTEND_INDEX: Final = f"""
+WITH locked AS MATERIALIZED (
+    SELECT w.n, w.fields, e.kind, e.id
+    FROM unnest(?::int[], ?::text[], ?::bigint[], ?::text[], ?::text[]) AS w(n, id, revision, former, fields), LATERAL (
+        SELECT kind, id, revision, index_fields FROM casty_entity WHERE (kind, id) = (?::text, w.id)
+        LIMIT 1 FOR UPDATE SKIP LOCKED
+    ) AS e
+    WHERE (e.revision, e.index_fields) = (w.revision, w.former)
+), accepted AS (
+    UPDATE casty_entity e SET index_fields = w.fields FROM locked w WHERE (e.kind, e.id) = (w.kind, w.id)
+    RETURNING w.n, e.kind, e.id
+)
+{SET_ENTRIES}
+SELECT count(*) FROM accepted
+"""
+"""Skips the rows that a commit or the same statement of another node has locked."""
 
 ADD_EVENTS: Final = """
 , new AS MATERIALIZED (
@@ -350,6 +391,8 @@ WITH deleted AS (SELECT %(kind)s::text AS kind, %(id)s::text AS id, {LAST_POSITI
 {ERASE}
 , forgotten AS (
     DELETE FROM casty_running WHERE (kind, id) = (%(kind)s || '/running', %(id)s) RETURNING 1
+), unindexed AS (
+    DELETE FROM casty_index WHERE (kind, id) = (%(kind)s, %(id)s)
 ), former AS (
     SELECT claim, revision, empty_since FROM casty_entity WHERE (kind, id) = (%(kind)s, %(id)s)
 ), found AS (
@@ -358,7 +401,7 @@ WITH deleted AS (SELECT %(kind)s::text AS kind, %(id)s::text AS id, {LAST_POSITI
 ), emptied AS (
     UPDATE casty_entity
     SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, state_revision = revision + 1,
-        empty_since = {AGE_COUNTER}
+        index_fields = NULL, empty_since = {AGE_COUNTER}
     WHERE (kind, id) = (%(kind)s, %(id)s) AND EXISTS (TABLE found)
 ), announced AS (
     INSERT INTO casty_deletion (kind, id, revision, at)
@@ -607,7 +650,7 @@ class PostgresStore(SqlStore):
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         changes = [(n, *_row_change(commit)) for n, commit in enumerate(commits)]
         answers = [(n, ask_id, reply) for n, c in enumerate(commits) for ask_id, reply in c.answers]
-        change_rows, values = (CHANGE_ONE_ROW, changes[0]) if len(commits) == 1 else (CHANGE_ROWS, _columns(10, changes))
+        change_rows, values = (CHANGE_ONE_ROW, changes[0]) if len(commits) == 1 else (CHANGE_ROWS, _columns(11, changes))
         statement = LIST_ANSWERS + change_rows + (ADD_ANSWERS if answers else "")
         arguments: list[Any] = [*_columns(3, answers), *values]
         events = [
@@ -638,8 +681,20 @@ class PostgresStore(SqlStore):
         if deleted := [(n, c.erases_until) for n, c in enumerate(commits) if c.erases_until or c.cancels_timers]:
             statement += LIST_DELETED + _literal(ERASE)
             arguments += _columns(2, deleted)
-        accepted = {n for (n,) in await self._execute(statement + "SELECT n FROM accepted", *arguments)}
+        change_index, index_arguments = _index_change(commits)
+        accepted = {
+            n
+            for (n,) in await self._execute(f"{statement}{change_index}SELECT n FROM accepted", *arguments, *index_arguments)
+        }
         return [n in accepted for n in range(len(commits))]
+
+    async def extend_index(self, kind: str, additions: Sequence[tuple[UnindexedState, IndexValues]]) -> None:
+        rows = [
+            (n, row.entity_id, row.revision, field_list(row.fields), field_list([*row.fields, *dict(values)]))
+            for n, (row, values) in enumerate(additions)
+        ]
+        added = [(n, *each) for n, (row, values) in enumerate(additions) for each in entries(kind, row.entity_id, values)]
+        await self._execute(EXTEND_INDEX, *_columns(5, rows), kind, *_columns(3, added))
 
     async def release(self, claims: Sequence[StateClaim]) -> None:
         await self._execute(RELEASE, *_columns(3, [(claim.kind, claim.entity_id, claim.number) for claim in claims]))
@@ -703,4 +758,13 @@ def _row_change(commit: StateCommit) -> tuple[Any, ...]:
     """The values of a commit for `ROW_COLUMNS`, from ``kind`` on."""
     claim = commit.claim
     state = commit.revision, commit.number, commit.state, commit.state_revision, commit.last_commit
-    return claim.kind, claim.entity_id, claim.number, *state, claim.member
+    return claim.kind, claim.entity_id, claim.number, *state, claim.member, commit.index_fields
+
+
+def _index_change(commits: Sequence[StateCommit]) -> tuple[LiteralString, list[list[Any]]]:
+    """The part of a commit's statement that changes ``casty_index``, and its arguments. Most commits need none."""
+    changed = [(n, c) for n, c in enumerate(commits) if c.state_revision != UNCHANGED and (c.index or c.state is None)]
+    if not changed:
+        return "", []
+    added = [(n, *each) for n, c in changed for each in entries(c.claim.kind, c.claim.entity_id, c.index)]
+    return SET_ENTRIES + REMOVE_ENTRIES, _columns(3, added) + _columns(2, [(n, c.index_fields or "") for n, c in changed])

@@ -29,6 +29,7 @@ from casty_trio.persistence.age import AGE_COUNTER
 from casty_trio.persistence.layout import check_layout, refuse_unknown_layout
 from casty_trio.persistence.message_order import in_order
 from casty_trio.persistence.sqlite_guard import FileGuard
+from casty_trio.persistence.state_index import IndexValues, UnindexedState, entries, field_list
 from casty_trio.persistence.store import (
     FIRST_DUE,
     KEEP_FIRST_DUE,
@@ -96,10 +97,15 @@ TABLES: Final = (
         kind TEXT, id TEXT, cluster INTEGER NOT NULL, term INTEGER NOT NULL, number INTEGER NOT NULL, claim INTEGER NOT NULL,
         revision INTEGER NOT NULL DEFAULT 0, last_commit INTEGER NOT NULL DEFAULT 0,
         state BLOB, state_revision INTEGER NOT NULL DEFAULT 0, interrupted INTEGER NOT NULL DEFAULT 0,
-        origin INTEGER NOT NULL DEFAULT 0, empty_since INTEGER,
+        origin INTEGER NOT NULL DEFAULT 0, empty_since INTEGER, index_fields TEXT,
         PRIMARY KEY (kind, id)
     ) WITHOUT ROWID""",
     "CREATE INDEX IF NOT EXISTS casty_entity_empty ON casty_entity (empty_since) WHERE empty_since IS NOT NULL",
+    "CREATE INDEX IF NOT EXISTS casty_entity_fields ON casty_entity (kind, index_fields, id) WHERE index_fields IS NOT NULL",
+    """CREATE TABLE IF NOT EXISTS casty_index (
+        kind TEXT, id TEXT, field TEXT, entry BLOB NOT NULL, PRIMARY KEY (kind, id, field)
+    ) WITHOUT ROWID""",
+    "CREATE INDEX IF NOT EXISTS casty_index_entry ON casty_index (entry)",
     "CREATE TABLE IF NOT EXISTS casty_removed (id INTEGER PRIMARY KEY, revision INTEGER NOT NULL)",
     """CREATE TABLE IF NOT EXISTS casty_deletion (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL,
@@ -180,6 +186,10 @@ WHERE kind = :kind AND id = :id AND revision <= (SELECT state_revision FROM cast
 ORDER BY revision LIMIT :limit
 """
 
+SET_ENTRY: Final = """
+INSERT INTO casty_index VALUES (?, ?, ?, ?) ON CONFLICT DO UPDATE SET entry = excluded.entry WHERE entry <> excluded.entry
+"""
+
 
 class SqliteTables(SqlStore):
     """Reads and writes the tables of a database, for both stores."""
@@ -234,6 +244,9 @@ class SqliteTables(SqlStore):
         forget = f"DELETE FROM casty_answer WHERE ask IN ({old}) RETURNING 1"
         while len(await self._execute(forget, age, MOST_FORGOTTEN)) == MOST_FORGOTTEN:
             pass
+
+    async def extend_index(self, kind: str, additions: Sequence[tuple[UnindexedState, IndexValues]]) -> None:
+        await self._transaction(lambda database: _extend_index(database, kind, additions))
 
     async def delete(self, kind: str, entity_id: str) -> bool:
         was_found = await self._transaction(lambda database: _delete(database, kind, entity_id))
@@ -612,18 +625,46 @@ def _parts(items: list[T]) -> list[list[T]]:
     return [items[start : start + MOST_VALUES] for start in range(0, len(items), MOST_VALUES)]
 
 
-def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
+def _change_row(database: sqlite3.Connection, commit: StateCommit) -> bool:
+    """Change the row of an actor and its index. Returns whether the commit is accepted."""
     claim = commit.claim
     key = (claim.kind, claim.entity_id)
     is_empty = "? AND (? OR (revision = ? AND empty_since IS NOT NULL))"
     changes = f"revision = ?, last_commit = ?, empty_since = CASE WHEN {is_empty} THEN {AGE_COUNTER} END"
     sets_state = commit.state_revision == commit.revision
     values: list[object] = [commit.revision, commit.number, commit.state is None, sets_state, commit.revision]
-    if commit.state_revision != UNCHANGED:
-        changes += ", state = ?, state_revision = ?"
-        values += [commit.state, commit.state_revision]
-    update = f"UPDATE casty_entity SET {changes} WHERE kind = ? AND id = ? AND claim = ? AND ? IN (-1, last_commit)"
-    if not database.execute(update, (*values, *key, claim.number, commit.last_commit)).rowcount:
+    is_owner = "kind = ? AND id = ? AND claim = ? AND ? IN (-1, last_commit)"
+    owner = *key, claim.number, commit.last_commit
+    if commit.state_revision == UNCHANGED:
+        return bool(database.execute(f"UPDATE casty_entity SET {changes} WHERE {is_owner}", (*values, *owner)).rowcount)
+    update = f"UPDATE casty_entity SET {changes}, state = ?, state_revision = ?"
+    values += [commit.state, commit.state_revision]
+    fields = commit.index_fields
+    # SQLite writes an index again if a statement sets its column, even to the same value.
+    if not database.execute(f"{update} WHERE {is_owner} AND index_fields IS ?", (*values, *owner, fields)).rowcount:
+        if not database.execute(f"{update}, index_fields = ? WHERE {is_owner}", (*values, fields, *owner)).rowcount:
+            return False
+        database.execute("DELETE FROM casty_index WHERE kind = ? AND id = ?", key)
+    if commit.index:
+        _set_entries(database, key, commit.index)
+    return True
+
+
+def _set_entries(database: sqlite3.Connection, key: tuple[str, str], values: IndexValues) -> None:
+    database.executemany(SET_ENTRY, [(*key, *entry) for entry in entries(*key, values)])
+
+
+def _extend_index(database: sqlite3.Connection, kind: str, additions: Sequence[tuple[UnindexedState, IndexValues]]) -> None:
+    update = "UPDATE casty_entity SET index_fields = ? WHERE kind = ? AND id = ? AND revision = ? AND index_fields = ?"
+    for row, values in additions:
+        fields = field_list([*row.fields, *dict(values)])
+        if database.execute(update, (fields, kind, row.entity_id, row.revision, field_list(row.fields))).rowcount:
+            _set_entries(database, (kind, row.entity_id), values)
+
+
+def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
+    key = (commit.claim.kind, commit.claim.entity_id)
+    if not _change_row(database, commit):
         return False
     if commit.erases_until:
         _erase(database, key, commit.erases_until)
@@ -691,10 +732,11 @@ def _delete(database: sqlite3.Connection, kind: str, entity_id: str) -> bool:
     if not (was_erased or was_remembered or has_state):
         return False
     database.execute(
-        "UPDATE casty_entity SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, "
+        "UPDATE casty_entity SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, index_fields = NULL, "
         f"state_revision = revision + 1, empty_since = {AGE_COUNTER} WHERE kind = ? AND id = ?",
         key,
     )
+    database.execute("DELETE FROM casty_index WHERE kind = ? AND id = ?", key)
     if claim or was_remembered:
         insert = f"INSERT INTO casty_deletion (kind, id, revision, at) VALUES (?, ?, ?, {AGE_COUNTER})"
         database.execute(insert, (*key, revision))

@@ -4,6 +4,7 @@
 
 - one row for each actor,
 - one row for each event of an event-sourced actor,
+- one row for each indexed field of a state,
 - one row for each message that waits for an actor: from another durable actor, or from its own timer.
 
 A *claim* keeps out former owners, such as a node that was paused. Each load of an actor writes a new random number into its
@@ -36,6 +37,15 @@ from casty_trio.env import RealEnv, default_env, start_thread
 from casty_trio.errors import UsageError
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberStore, MemberTable
 from casty_trio.persistence.age import AGE_COUNTER
+from casty_trio.persistence.state_index import (
+    IndexValues,
+    StatePage,
+    StateQuery,
+    UnindexedState,
+    field_list,
+    find_states,
+    find_unindexed,
+)
 
 T = TypeVar("T")
 
@@ -234,6 +244,8 @@ class StateCommit(msgspec.Struct, frozen=True):
             the timers, the messages that are set aside, and the other messages up to this position. Earlier answers stay,
             so that their asks are not handled again. Of a long history, the commit may delete only the first 1 000 events:
             `StateStore.remove_empty` then deletes the others.
+        index: names and values of the fields by which `StateStore.find` finds ``state``. They replace all former ones,
+            unless ``state_revision`` is -1. A name contains no white space, and a value has at most 16 bytes.
     """
 
     claim: StateClaim
@@ -254,6 +266,14 @@ class StateCommit(msgspec.Struct, frozen=True):
     last_commit: int = -1
     cancels_timers: bool = False
     erases_until: int = 0
+    index: IndexValues = ()
+
+    @property
+    def index_fields(self) -> str | None:
+        """The sorted names in ``index``, with spaces between them; None if the commit has no state."""
+        if self.state is None:
+            return None
+        return field_list(field for field, _ in self.index) if self.index else ""
 
 
 class StoredEvent(msgspec.Struct, frozen=True):
@@ -534,12 +554,35 @@ class StateStore(MemberStore):
         """Return the row of an actor without claiming it; None if there is none."""
 
     @abstractmethod
+    async def find(self, query: StateQuery) -> StatePage | None:
+        """Return the next actors that have a state and match a query, in the order of the UTF-8 of their ids.
+
+        The result is None if the index of any state of this kind lacks a field of the query. The store checks this in the
+        same snapshot from which it reads the page. The call must not read all actors of the kind.
+        """
+
+    @abstractmethod
+    async def unindexed(self, kind: str, fields: Sequence[str], after: str, limit: int) -> list[UnindexedState]:
+        """Return the next actors after an id that have a state whose index lacks one of the fields, in the order of `find`.
+
+        If the states are large, it may return fewer than ``limit``. Nodes call this method every few seconds, so it must not
+        read the other actors.
+        """
+
+    @abstractmethod
+    async def extend_index(self, kind: str, additions: Sequence[tuple[UnindexedState, IndexValues]]) -> None:
+        """Add fields with their values to the indexes of some actors. Their other fields and their claims stay.
+
+        The store skips an actor whose revision or fields have changed since `unindexed`. It may skip one that is locked.
+        """
+
+    @abstractmethod
     async def delete(self, kind: str, entity_id: str) -> bool:
         """Delete everything about an actor. Returns whether there was anything.
 
-        This deletes its state, its id in `running`, and all that `StateCommit.erases_until` names, with all messages. It
-        raises the revision by one, and sets ``state_revision`` to it and ``last_commit`` to 0. The claim ends. If there
-        was nothing, the row and its claim stay as they are.
+        This deletes its state and index, its id in `running`, and all that `StateCommit.erases_until` names, with all
+        messages. It raises the revision by one, and sets ``state_revision`` to it and ``last_commit`` to 0. The claim ends.
+        If there was nothing, the row and its claim stay as they are.
 
         If the row was claimed or the id was in `running`, the store adds a `Deletion`. The owner finds it within a second,
         and forgets the state.
@@ -827,6 +870,12 @@ class SqlStore(StateStore):
         )
         rows = await self._execute(query, kind, entity_id)
         return StoredState(*rows[0]) if rows else None
+
+    async def find(self, query: StateQuery) -> StatePage | None:
+        return await find_states(self._execute, query)
+
+    async def unindexed(self, kind: str, fields: Sequence[str], after: str, limit: int) -> list[UnindexedState]:
+        return await find_unindexed(self._execute, kind, fields, after, limit)
 
     async def deletions(self, limit: int) -> list[Deletion]:
         query = "SELECT position, kind, id, revision FROM casty_deletion ORDER BY position DESC LIMIT ?"

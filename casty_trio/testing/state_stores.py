@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from casty_trio.model.entity import shard_of
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
+from casty_trio.persistence.state_index import StatePage, StateQuery, UnindexedState
 from casty_trio.persistence.store import (
     LAST_POSITION,
     MOST_ATTEMPTS,
@@ -271,6 +272,86 @@ async def _check_notices(one: StateStore, other: StateStore) -> None:
     _expect(found, [("noticed", "remembered", 0), ("noticed", "running", 2)], rule)
     await one.confirm_deletion(newest[0].position)
     _expect(await other.deletions(1), newest[1:], "confirm_deletion() removes one notice")
+
+
+def _indexed(claim: StateClaim, revision: int, **values: bytes) -> StateCommit:
+    return replace(_state(claim, revision, b"%d" % revision), index=tuple(values.items()))
+
+
+async def _find(store: StateStore, kind: str, prefix: str = "", **values: bytes) -> list[str] | None:
+    """The ids on all pages of a search; None if an index is incomplete."""
+    query, ids = StateQuery(kind, tuple(values.items()), prefix, limit=3), list[str]()
+    while (page := await store.find(query)) is not None:
+        ids += [entity_id for entity_id, _ in page.states]
+        if page.after is None:
+            return ids
+        _require(page.after > query.after, "each page of find() ends after the one before")
+        query = replace(query, after=page.after)
+    return None
+
+
+async def _check_index(one: StateStore, other: StateStore) -> None:
+    ann, bob, eve, unused = (_claim(name, 1, kind="indexed") for name in ("ann", "bob", "eve", "unused"))
+    foreign = _claim("ann", 1, kind="indexed too")
+    await one.claim([ann, bob, eve, unused, foreign])
+    await _commit(one, *(_indexed(claim, 1, status=b"\0", owner=b"x") for claim in (ann, bob, eve, foreign)))
+    _expect(await _find(other, "indexed"), ["ann", "bob", "eve"], "find() returns the actors of one kind that have a state")
+    _expect(await _find(other, "indexed", owner=b"\0"), [], "find() compares a value with that of its own field")
+    await _commit(one, _indexed(ann, 2, status=b"paid", owner=b"x"), StateCommit(bob, 1, 2))
+    _require(await one.commit([_indexed(replace(eve, number=2), 2, status=b"paid")]) == [False], "a commit needs its claim")
+    found = await other.find(StateQuery("indexed", (("status", b"paid"),)))
+    _expect(found, StatePage((("ann", b"2"),)), "an accepted commit changes the index together with the state")
+    _expect(await _find(other, "indexed", status=b"\0"), ["bob", "eve"], "only a commit with a state replaces the index")
+    await _commit(one, _state(bob, 2, None))
+    await one.delete("indexed", "eve")
+    _expect(await _find(other, "indexed", owner=b"x"), ["ann"], "a deleted state is not in the index")
+    _expect(await _find(other, "indexed"), ["ann"], "find() skips deleted states")
+
+
+async def _check_pages(one: StateStore, other: StateStore) -> None:
+    inside = ["a%", "a%/", "a%B", "a%a", "a%é", "a%\uffff", "a%\U0010ffff", "a%\U0010ffffz", "a%" + "\U0010ffff" * 249]
+    claims = [_claim(entity_id, 1, kind="paged") for entity_id in (*reversed(inside), "A%", "a", "a&", "ab")]
+    await one.claim(claims)
+    await _commit(one, *(_indexed(claim, 10, status=b"") for claim in claims))
+    for values in ({}, {"status": b""}):
+        _expect(await _find(other, "paged", "a%", **values), inside, "find() returns the ids with a prefix in their order")
+        query = StateQuery("paged", tuple(values.items()), "a%")
+        for limited, count in ((replace(query, limit=4), 4), (replace(query, most_bytes=1), 1)):
+            expected = StatePage(tuple((entity_id, b"10") for entity_id in inside[:count]), inside[count - 1])
+            _expect(await other.find(limited), expected, "a page of find() ends at its limits, and has at least one state")
+
+
+async def _check_several_fields(one: StateStore, other: StateStore) -> None:
+    claims, both = [_claim(f"{number:03}", 1, kind="fields") for number in range(140)], [0, 119, 120, 139]
+    await one.claim(claims)
+    values = [(claim, b"%d" % (n % 2 or n in both), b"%d" % (not n % 2 or n in both)) for n, claim in enumerate(claims)]
+    await _commit(one, *(_indexed(claim, 1, odd=odd, even=even) for claim, odd, even in values))
+    found = await _find(other, "fields", odd=b"1", even=b"1")
+    _expect(found, [claims[number].entity_id for number in both], "find() returns the actors that have all values")
+
+
+async def _check_unindexed(one: StateStore, other: StateStore) -> None:
+    ann, bob, eve = (_claim(name, 1, kind="unindexed") for name in ("ann", "bob", "eve"))
+    await one.claim([ann, bob, eve])
+    await _commit(one, *(_indexed(claim, 1, status=b"old") for claim in (ann, bob, eve)))
+    await _commit(one, _indexed(ann, 2, owner=b"x"), _indexed(bob, 2))
+    _expect(await _find(other, "unindexed", status=b"old"), None, "find() returns None while an index lacks the field")
+    _expect(await _find(other, "unindexed"), ["ann", "bob", "eve"], "find() needs no index for a search without fields")
+    rows = await other.unindexed("unindexed", ["status"], "", 10)
+    expected = [UnindexedState("ann", 2, ("owner",), b"2"), UnindexedState("bob", 2, (), b"2")]
+    _expect(rows, expected, "unindexed() returns the states whose index lacks a field")
+    _expect(await other.unindexed("unindexed", ["owner", "status"], "ann", 1), rows[1:], "unindexed() continues after an id")
+    await _commit(one, _indexed(bob, 3))
+    await other.extend_index("unindexed", [(row, (("status", b"new"),)) for row in rows])
+    rows = await other.unindexed("unindexed", ["status"], "", 10)
+    _expect(rows, [UnindexedState("bob", 3, (), b"3")], "extend_index() skips a state that has changed")
+    await other.extend_index("unindexed", [(rows[0], (("status", b"new"),))])
+    _expect(await _find(other, "unindexed", status=b"new"), ["ann", "bob"], "extend_index() adds values")
+    _expect(await _find(other, "unindexed", status=b"old"), ["eve"], "extend_index() replaces values of former states")
+    lacking = [row.entity_id for row in await other.unindexed("unindexed", ["owner"], "", 10)]
+    _expect(lacking, ["bob", "eve"], "extend_index() keeps the other fields")
+    await _commit(one, _indexed(bob, 4))
+    _expect(await _find(other, "unindexed", status=b"new"), None, "a commit replaces the fields of extend_index()")
 
 
 async def _check_removal(one: StateStore, other: StateStore) -> None:
@@ -734,6 +815,10 @@ CHECKS: Final = (
     _check_erasure,
     _check_long_histories,
     _check_notices,
+    _check_index,
+    _check_pages,
+    _check_several_fields,
+    _check_unindexed,
     _check_removal,
 )
 

@@ -26,7 +26,7 @@ from casty_trio.persistence.bulk_access import open_bulk_access
 from casty_trio.persistence.copying import CLAIM_COLUMNS, NOT_COPIED, Progress, copied_tables, copy_store
 from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.store import MOST_ATTEMPTS, MOST_ERASED, MOST_FAILURES
-from casty_trio.stores import StateClaim, StateCommit, StateStore, StoredMessage
+from casty_trio.stores import StateClaim, StateCommit, StateQuery, StateStore, StoredMessage
 from tests.persistence.postgres import new_database
 
 pytestmark = pytest.mark.anyio
@@ -74,7 +74,7 @@ def claim_of(entity_id: str) -> StateClaim:
 
 
 async def add_carts(store: StateStore, ids: list[str], state: bytes = b"\0\xff\\") -> None:
-    """Store a state, an event, a timer, a waiting message and a reply for each id."""
+    """Store a state, its index, an event, a timer, a waiting message and a reply for each id."""
     claims = [claim_of(each) for each in ids]
     await store.claim(claims)
     commits = [
@@ -91,6 +91,7 @@ async def add_carts(store: StateStore, ids: list[str], state: bytes = b"\0\xff\\
                 StoredMessage("cart", claim.entity_id, b"close", "timer", 3_600.5),
                 StoredMessage("cart", claim.entity_id, b"add"),
             ),
+            index=(("status", b"open"),),
             answers=((f"ask of {claim.entity_id}", b"yes"),),
         )
         for claim in claims
@@ -147,7 +148,10 @@ def test_store_reads_the_copy_like_the_source(source: str, target: str) -> None:
         assert set_aside.failures == MOST_FAILURES
         actors = [await store.read("cart", each) for each in ("ann", ODD_ID, "deleted")]
         others = await store.answer("ask of ann"), await store.running("cart/running", [0], 1), await store.advance_age(0, 0)
-        return [actors, await store.events("sales", 0, 10), waiting, set_aside, others]
+        found = await store.find(StateQuery("cart", (("status", b"open"),)))
+        assert found is not None
+        assert len(found.states) == 2
+        return [actors, found, await store.events("sales", 0, 10), waiting, set_aside, others]
 
     copy(source, target)
     assert use(target, read) == use(source, read)

@@ -13,6 +13,7 @@ from unittest.mock import patch
 import anyio
 import psycopg
 import pytest
+from psycopg.sql import SQL
 from trio.testing import MockClock
 
 from casty_trio import MemoryStore, PostgresStore, SqliteStore
@@ -20,8 +21,9 @@ from casty_trio.errors import SettingsError, StoreLayoutError
 from casty_trio.persistence import sqlite_store, store as store_module
 from casty_trio.persistence.postgres_store import DELETE
 from casty_trio.persistence.sqlite_store import Database
+from casty_trio.persistence.state_index import entries
 from casty_trio.persistence.store import SqlStore, StoredEvent, StoredMessage
-from casty_trio.stores import StateClaim, StateCommit, StoredState
+from casty_trio.stores import StateClaim, StateCommit, StateQuery, StoredState, UnindexedState
 from casty_trio.testing import check_state_store
 from tests.event_loops import run
 from tests.persistence.postgres import new_database
@@ -494,7 +496,8 @@ async def test_postgres_store_does_not_create_its_tables_again() -> None:
     async with postgres_store() as (store, connection):
         connection.execute(
             "DROP TABLE casty_writer, casty_cluster, casty_member, casty_store, casty_entity, casty_event, casty_tag, "
-            "casty_message, casty_answer, casty_age, casty_running, casty_head, casty_removed, casty_deletion, casty_erasure"
+            "casty_message, casty_answer, casty_age, casty_running, casty_head, casty_removed, casty_deletion, "
+            "casty_erasure, casty_index"
         )
         with pytest.raises(StoreLayoutError, match="tables are missing or empty"):
             await store.open()
@@ -507,7 +510,7 @@ async def test_postgres_store_can_be_used_after_its_tables_were_emptied() -> Non
     commit = StateCommit(claim, 1, 1, events=(b"1",), tags=((),))
     async with postgres_store() as (store, connection):
         connection.execute(
-            "TRUNCATE casty_store, casty_entity, casty_event, casty_tag, "
+            "TRUNCATE casty_store, casty_entity, casty_event, casty_tag, casty_index, "
             "casty_message, casty_answer, casty_age, casty_running, casty_head, casty_removed, casty_deletion, casty_erasure"
         )
         await store.claim([claim])
@@ -591,12 +594,19 @@ def committing(**change: Any) -> Callable[[PostgresStore, list[StateClaim]], Awa
     return lambda store, claims: store.commit([StateCommit(claim, 1, **change) for claim in claims])
 
 
+OPEN = (("status", b"open"),)
+
 CALLS: dict[str, Callable[[PostgresStore, list[StateClaim]], Awaitable[object]]] = {
     "state": committing(state=b"", state_revision=1),
     "handled": committing(handled=(1,)),
     "failed": committing(failed=(1,)),
     "cancelled": committing(cancelled=("timer",)),
     "stopped": committing(stopped=("ann",)),
+    "index": committing(state=b"1", state_revision=0, index=OPEN),
+    "find": lambda store, claims: store.find(StateQuery("account", OPEN, limit=5)),
+    "find by prefix": lambda store, claims: store.find(StateQuery("account", prefix="1", limit=5)),
+    "unindexed": lambda store, claims: store.unindexed("account", ["status"], "", 5),
+    "extend_index": lambda store, claims: store.extend_index("account", [(UnindexedState("7", 0, (), b""), OPEN)]),
     "claim": PostgresStore.claim,
     "messages": lambda store, claims: store.messages([(claim.kind, claim.entity_id) for claim in claims], 10),
     "take_messages": lambda store, claims: store.take_messages("account", "ann", 10),
@@ -605,6 +615,8 @@ CALLS: dict[str, Callable[[PostgresStore, list[StateClaim]], Awaitable[object]]]
 
 MANY_ROWS = """
 INSERT INTO casty_entity SELECT 'account', n::text, 0, 0, 0, 1 FROM generate_series(1, 3000) n;
+UPDATE casty_entity SET state = '', index_fields = '' WHERE id < 'a';
+INSERT INTO casty_index SELECT kind, id, 'status', {term} || id::bytea FROM casty_entity WHERE id < 'a';
 INSERT INTO casty_running SELECT 'account', n::text, n FROM generate_series(1, 3000) n;
 INSERT INTO casty_message (kind, id, message, name, due)
 SELECT 'account', n::text, '', 'timer', now() + n % 2 * interval '1 day' FROM generate_series(1, 3000) n;
@@ -624,7 +636,7 @@ async def test_postgres_reads_few_rows_of_tables_that_were_empty_before(call: st
         connection.execute("VACUUM ANALYZE")
         await store.claim(claims)
         await CALLS[call](store, claims)
-        connection.execute(MANY_ROWS)
+        connection.execute(SQL(MANY_ROWS).format(term=entries("account", "", OPEN)[0][1]))
         await store._connection.run(
             lambda own: own.driver.execute("BEGIN")
         )  # the server resets the counters after a transaction
