@@ -70,5 +70,8 @@ class ErrorCodec:
 
 def fields_of(error: ApplicationError) -> dict[str, Any]:
     """The attributes of an error by name, also those in the slots of a data class."""
-    names = [*vars(error), *(field.name for field in (dataclasses.fields(error) if dataclasses.is_dataclass(error) else ()))]
+    cls: Any = type(error)
+    names = (
+        [*vars(error), *(field.name for field in dataclasses.fields(cls))] if dataclasses.is_dataclass(cls) else vars(error)
+    )
     return {name: getattr(error, name) for name in names if not name.startswith("__")}

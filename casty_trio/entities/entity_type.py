@@ -173,7 +173,8 @@ def _state_type(cls: type) -> Any:
 
 def _find_state_type(cls: Any) -> Any:
     """The argument of ``Entity[...]`` among the bases of a class; a type variable if the class leaves it open."""
-    for base in vars(cls).get("__orig_bases__", cls.__bases__):
+    bases: tuple[Any, ...] = cls.__dict__.get("__orig_bases__", cls.__bases__)
+    for base in bases:
         origin = get_origin(base) or base
         if isinstance(origin, type) and issubclass(origin, Entity):
             variables: tuple[Any, ...] = getattr(origin, "__parameters__", ())  # pyright: ignore[reportUnknownArgumentType] # any state

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -79,11 +79,11 @@ class RemoteMethod:
             key = user_key(method.name, target.key, values)
         elif outer is not None:
             key = outer.nested_key(target.type.name, target.id, method.name, fingerprint(values))
-        call = self._call(arguments, key)
+        call: Any = self._call(arguments, key)
         call.__qualname__ = method.title  # for Python's warning about a call that was never awaited
         if outer is not None:
             outer.add_nested(call)
-        return call
+        return cast("Coroutine[Any, Any, Any]", call)
 
     async def _call(self, arguments: dict[str, bytes], key: AskKey | None) -> Any:
         method, target = self.method, self.target

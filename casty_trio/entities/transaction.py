@@ -57,7 +57,7 @@ class Transaction:
         self._has_key = has_key
         self._position = position
         self._counts: dict[tuple[str, str, str], int] = {}
-        self._nested: list[Coroutine[Any, Any, Any]] = []
+        self._nested: list[Any] = []  # coroutines
 
     def nested_key(self, type_name: str, entity_id: str, method: str, fingerprint: bytes) -> AskKey:
         """The key of the next awaited call of another entity. A second run of this method gets the same keys.
