@@ -188,6 +188,7 @@ class ActorSystem(System):
         *,
         timeout: float = ASK_TIMEOUT,
         watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> Coroutine[Any, Any, Any]:
         """Send a message that contains a reply ref, and wait for the reply.
 
@@ -201,12 +202,15 @@ class ActorSystem(System):
             timeout: time limit in seconds; ``math.inf`` for no limit.
             watch: whether to raise `ActorStoppedError` also if the actor has handled the message and then stops without a
                 reply. Leave it off if the actor may pass the reply ref on. An entity also stops when it moves.
+            idempotency_key: only for durable actors. For a day, another ask of this actor with this key and a message of
+                the same class gets the first reply, and changes nothing.
 
         Raises:
+            KeyReusedError: the key was used before, and a field of the message differs.
             AskTimeoutError: there was no reply in time.
             ActorStoppedError: the actor has stopped before it has handled the message.
             ActorFailedError: the actor failed on this message. The cause is the exception of the actor.
-            RequestRefusedError: the actor does not handle the message.
+            RequestRefusedError: the actor does not handle the message, or there is a key and the actor is not durable.
             MailboxFullError: the bounded mailbox of the actor is full.
             BroadcastAskError: some members have not replied. The error contains the replies of the others. It is a
                 `BroadcastAskTimeoutError` if the missing replies are only late.
@@ -218,7 +222,7 @@ class ActorSystem(System):
         Examples:
             >>> total = await system.ask(counter, Get)
         """
-        return self._runtime.ask(ref, msg_factory, timeout, watch)
+        return self._runtime.ask(ref, msg_factory, timeout, watch, idempotency_key)
 
     async def stop(self, ref: ActorRef[Any], *, grace: float | None = None) -> None:
         """Stop an actor, and wait for its end. It finishes its current message, and its children stop before it.

@@ -21,7 +21,6 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import ActorTask, running_task
-from casty_trio.actors.keyed_asks import AskKey
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk
 from casty_trio.env import running_thread
 from casty_trio.errors import AskError, AskTimeoutError, ReplyNotSentError
@@ -31,6 +30,7 @@ from casty_trio.held_calls import (
 )
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.deadlines import DeadlineHeap, Expiring, ScheduledCall
+from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import describe_recipient
 
 if TYPE_CHECKING:

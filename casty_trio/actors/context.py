@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.keyed_asks import keyed_ask_id
 from casty_trio.actors.local_refs import AdapterRef, LocalRef
 from casty_trio.actors.mailbox import PipedResult
 from casty_trio.actors.mailbox_channel import mailbox_for
@@ -125,7 +126,8 @@ class Context(ActorContext[M]):
         slot = self._cell.present.slot
         if slot is None:
             return ""
-        ask_id = slot.ask_id
+        durable = self._cell.extras.durable
+        ask_id = slot.ask_id if slot.key is None or durable is None else keyed_ask_id(durable.key, slot.key)
         if ask_id is None:  # the ask has not left this node
             ask_id = slot.address.uid, slot.address.uid, slot.address.incarnation
         return format_ask_id(ask_id)
@@ -183,8 +185,9 @@ class Context(ActorContext[M]):
         *,
         timeout: float = ASK_TIMEOUT,
         watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> Any:
-        return self._cell.runtime.ask(ref, msg_factory, timeout, watch)
+        return self._cell.runtime.ask(ref, msg_factory, timeout, watch, idempotency_key)
 
     def _watchable(self, ref: ActorRef[Any]) -> WatchableRef[Any]:
         instance = instance_of(ref)

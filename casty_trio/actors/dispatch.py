@@ -7,6 +7,7 @@ program gets. It calls no handler: `ActorCell` does that.
 | --- | --- |
 | a plain message | the message |
 | `AskedMessage` | its message; `SKIPPED` if the asker has given up |
+| `KeyedMessage` in an `AskedMessage` | its message; `SKIPPED` unless the actor is durable |
 | `AdaptedMessage` | the result of the adapter's function |
 | `Timer`, `PipedResult`, `StoredItem` | its message; `SKIPPED` for a cancelled timer or an outdated stored message |
 | `WatchedActorEnded` | a `WatchNotice`; `SKIPPED` if the watch has ended |
@@ -36,10 +37,11 @@ from casty_trio.actors.mailbox import (
 from casty_trio.actors.mailbox_channel import ENDED_ASK, MailboxChannel
 from casty_trio.actors.refs import AdaptedMessage, AskedMessage, MailboxRef, ReplySlot
 from casty_trio.actors.timers import Timer
-from casty_trio.errors import ActorFailedError, ActorStoppedError, AskError, OutcomeUnknownError
+from casty_trio.errors import ActorFailedError, ActorStoppedError, AskError, OutcomeUnknownError, RequestRefusedError
 from casty_trio.model import events
 from casty_trio.model.behavior import STOPPED, Instruction, TaskBehavior
 from casty_trio.model.failures import describe_error, unhandled_error
+from casty_trio.model.keyed_message import KeyedMessage
 from casty_trio.serialization.refs import EncodedMessage
 
 if TYPE_CHECKING:
@@ -75,10 +77,18 @@ class WatchNotice(msgspec.Struct):
 
 SKIPPED: Final = NoMessage(None)
 
-ENVELOPES: frozenset[type[object]] = UNCOUNTED | {AskedMessage, AdaptedMessage, EncodedMessage, MessagesWaiting}
+ENVELOPES: frozenset[type[object]] = UNCOUNTED | {
+    AskedMessage,
+    AdaptedMessage,
+    EncodedMessage,
+    KeyedMessage,
+    MessagesWaiting,
+}
 """The types of all items that are no plain messages."""
 
 LEFT: Final = "left in the mailbox when the actor stopped"
+
+NOT_DURABLE: Final = "it is not durable, so it cannot remember an idempotency key: ask without one, or use Behaviors.durable"
 
 ENDS_CHILDREN: Final = "the actor waits for the end of its children, so it cannot answer them"
 """The reason why an ask of a child fails while its parent stops or restarts."""
@@ -132,6 +142,12 @@ class Dispatcher:
         present.slot, slot.held_by = slot, present
         if slot.watched:
             self._extras.watches.add_ask(slot)
+        if type(message) is KeyedMessage:
+            slot.key, message = message.key, message.message
+        if slot.key is not None and self._extras.durable is None:
+            slot.fail(RequestRefusedError(f"{self._ref.path}: {NOT_DURABLE}"))
+            self._ref.discard(message, NOT_DURABLE)
+            return SKIPPED
         if slot.repeated and self._extras.durable is None:
             reason = "it may have handled the message before the connection was lost"
             slot.fail(OutcomeUnknownError(f"{self._ref.path}: {reason}"))
@@ -148,6 +164,9 @@ class Dispatcher:
             case None | WakeUp() | Timer(closed=True):
                 return SKIPPED
             case StoredItem() if not item.begin(item):
+                return SKIPPED
+            case KeyedMessage():  # its ask has ended on the way, and without the key it might take effect twice
+                self._ref.discard(item, ENDED_ASK)
                 return SKIPPED
             case StopAfterQueue(message=None):
                 return NoMessage(STOPPED)

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 class DurableActorView(Protocol):
     """The part of `DurableActor` that its cell uses."""
 
+    key: tuple[str, str]
+
     @property
     def is_storing(self) -> bool: ...
     def has_timer(self, name: str) -> bool: ...
@@ -97,6 +99,7 @@ class RuntimeView(Protocol):
         msg_factory: Callable[[ActorRef[Any]], Any],
         timeout: float = ASK_TIMEOUT,
         watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> Coroutine[Any, Any, Any]: ...
     def begin_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]: ...
     def run_task_behavior(self, cell: Any, behavior: TaskBehavior[Any]) -> Awaitable[Instruction | None]: ...

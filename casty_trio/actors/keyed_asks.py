@@ -1,4 +1,4 @@
-"""Asks with an idempotency key: the key, its envelope, and the fingerprint of the arguments.
+"""Asks with an idempotency key: their ids, and the fingerprint of their arguments.
 
 The asker sends a `KeyedMessage`. `Dispatcher` opens it, and leaves the key in `ReplySlot.key`. `DurableActor` stores the
 reply under the key, and answers later asks with this key from the store.
@@ -7,8 +7,9 @@ reply under the key, and answers later asks with this key from the store.
 from __future__ import annotations
 
 import dataclasses
+import struct
 from collections import deque
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
@@ -18,39 +19,47 @@ from typing import Any, Final, cast
 import attrs
 import msgspec
 
-from casty_trio.actors.refs import ReplySlot
+from casty_trio.actors.refs import AskId, ReplySlot
 from casty_trio.errors import EncodeError
+from casty_trio.model.entity import ShardEnvelope
+from casty_trio.model.keyed_message import AskKey, KeyedMessage
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.pydantic_models import is_model
+from casty_trio.serialization.type_names import wire_name
+from casty_trio.validation import check_text
+
+__all__ = ["KEY_LIFETIME", "AskKey", "KeyedMessage", "fingerprint", "keyed_ask_id", "with_key"]
 
 KEY_LIFETIME: Final = 24 * 60 * 60
 """Seconds for which the reply to an ask with an idempotency key is kept."""
 
-MOST_LEVELS: Final = 100
+MOST_LEVELS: Final = 200
 """The deepest nesting of a value that has a fingerprint."""
 
 
-class AskKey(msgspec.Struct, frozen=True, array_like=True):
-    """The idempotency key of an ask.
+def with_key(msg_factory: Callable[[ActorRef[Any]], Any], idempotency_key: str, reply_to: ActorRef[Any]) -> object:
+    """Create the message of ``ask(..., idempotency_key=)``. Keys count for each class of messages.
 
-    Attributes:
-        text: identifies the ask among those of one actor. It contains the method, or the class of the message.
-        fingerprint: the `fingerprint` of the arguments.
-        keep: seconds for which the reply is kept in addition to the usual ten minutes; at most `KEY_LIFETIME` count.
-        message: position of a stored message, or 0. The reply is also kept as long as this message is in the store.
+    Raises:
+        SettingsError: the key is no text, or empty.
+        EncodeError: see `fingerprint`.
     """
+    check_text("idempotency_key", idempotency_key)
 
-    text: str
-    fingerprint: bytes
-    keep: int = 0
-    message: int = 0
+    def wrap(content: object) -> KeyedMessage:
+        text = f"ask {wire_name(type(content))} {idempotency_key}"
+        return KeyedMessage(AskKey(text, fingerprint(content), KEY_LIFETIME), content)
+
+    message = msg_factory(reply_to)
+    if isinstance(message, ShardEnvelope):
+        return ShardEnvelope(message.entity_id, wrap(cast("ShardEnvelope[object]", message).message))
+    return wrap(message)
 
 
-class KeyedMessage(msgspec.Struct, frozen=True):
-    """The message of an ask, with its idempotency key."""
-
-    key: AskKey
-    message: Any
+def keyed_ask_id(actor: tuple[str, str], key: AskKey) -> AskId:
+    """The id of all asks with one key of one actor, which is given by the kind and id of its state."""
+    first, second, third = struct.unpack(">3Q", _digest((*actor, key.text), MOST_LEVELS)[:24])
+    return first, second, third
 
 
 def fingerprint(value: object) -> bytes:
@@ -111,7 +120,7 @@ def _text_of(value: object) -> str:
         case Decimal() if value.is_finite():
             return f"m{value.normalize()}"
         case datetime() if value.utcoffset() is not None:
-            return f"t{value.astimezone(UTC).isoformat()}"
+            return f"t{value - datetime.min.replace(tzinfo=UTC)}"
         case ReplySlot():
             return "r"
         case ActorRef():

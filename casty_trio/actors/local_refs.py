@@ -31,6 +31,7 @@ from casty_trio.event_loop import delay_ctrl_c
 from casty_trio.held_calls import HeldCall
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.events import MailboxHighWater
+from casty_trio.model.keyed_message import KeyedMessage
 from casty_trio.model.ref import ActorRef
 
 if TYPE_CHECKING:
@@ -245,7 +246,10 @@ class AdapterRef(WatchableRef[M]):
         return cell.runtime.address_of(f"{cell.path}{ADAPTER}", self._incarnation)
 
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
-        self._ref.deliver(AdaptedMessage(self._adapt, message), slot)
+        content: object = message
+        if slot is not None and isinstance(content, KeyedMessage):  # an adapted message stays on this node, with this slot
+            slot.key, content = content.key, content.message
+        self._ref.deliver(AdaptedMessage(self._adapt, content), slot)
 
     async def send(self, message: M) -> None:
         await self._ref.send(AdaptedMessage(self._adapt, message))

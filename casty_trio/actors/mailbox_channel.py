@@ -13,13 +13,14 @@ import math
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from casty_trio.actors.mailbox import UNCOUNTED, MessagesWaiting
 from casty_trio.actors.message_size import MessageLoad
 from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.errors import ActorStoppedError, AskError, MailboxFullError
 from casty_trio.event_loop import Parking, current_time, delay_ctrl_c, postpone_cancel_if, running_loop
+from casty_trio.model.keyed_message import without_key
 
 if TYPE_CHECKING:
     from casty_trio.model.context import Mailbox
@@ -291,7 +292,7 @@ class MailboxChannel(Generic[M]):
         """Keep the message of an ask in its position, but without the ask."""
         for index, item in enumerate[object](self._items):
             if type(item) is AskedMessage and item.slot is slot:
-                self._items[index] = cast("M", item.message)
+                self._items[index] = without_key(item.message)
                 return
 
     def drop_ended_asks(self) -> None:

@@ -16,7 +16,7 @@ from casty_trio.model.ref import ActorRef
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import RuntimeView
-    from casty_trio.actors.keyed_asks import AskKey
+    from casty_trio.model.keyed_message import AskKey
 
 M = TypeVar("M", contravariant=True)
 

@@ -24,6 +24,7 @@ from casty_trio.actors.context import new_cell
 from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetters
 from casty_trio.actors.gate import HandlerGate
 from casty_trio.actors.interfaces import PersistenceView
+from casty_trio.actors.keyed_asks import with_key
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.policy import ORDINARY, ActorPolicy
 from casty_trio.actors.refs import AskableRef, ReplySlot
@@ -348,13 +349,16 @@ class ActorRuntime:
         msg_factory: Callable[[ActorRef[Any]], Any],
         timeout: float = ASK_TIMEOUT,
         watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> Any:
         """Send a message with a reply ref, and wait for the reply; see `ActorSystem.ask`."""
+        if idempotency_key is not None and callable(msg_factory):
+            msg_factory = partial(with_key, msg_factory, idempotency_key)
         deliver = getattr(ref, "deliver", None)  # faster than `isinstance(ref, AskableRef)`
         if deliver is None:
             if isinstance(ref, BroadcastRef):
                 return await ref.ask_each(msg_factory, timeout=timeout, watch=watch)
-            self._check_plain_ref(ref, watch)
+            self._check_plain_ref(ref, watch, idempotency_key)
         if self._closed or running_thread() != self.thread or not self.loop.is_running:
             self.check_running()
             self.check_loop()
@@ -389,12 +393,14 @@ class ActorRuntime:
             await turn.begin_next()
         return slot.result()
 
-    def _check_plain_ref(self, ref: ActorRef[Any], watch: bool) -> None:
+    def _check_plain_ref(self, ref: ActorRef[Any], watch: bool, idempotency_key: str | None) -> None:
         """Check the arguments of an ask to a ref that has only `tell`, such as the reply ref of another ask."""
         if not isinstance(ref, ActorRef):
             raise UsageError(f"{ref!r:.200} is not an actor of the system {self.name}")
         if watch:
             raise UsageError(f"{ref!r} is the reply ref of an ask: no actor stands behind it that could be watched")
+        if idempotency_key is not None:
+            raise UsageError(f"{ref!r} is no durable actor, so it cannot remember an idempotency key")
 
     def number_ask(self, slot: ReplySlot) -> int:
         """Give an ask a number under which its reply ref is found while it waits.

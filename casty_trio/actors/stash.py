@@ -11,6 +11,7 @@ from casty_trio.actors.message_size import estimate_size
 from casty_trio.actors.refs import AskedMessage, MailboxRef, ReplySlot
 from casty_trio.errors import StashFullError
 from casty_trio.model import context
+from casty_trio.model.keyed_message import KeyedMessage, without_key
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import RuntimeView
@@ -69,7 +70,8 @@ class ActorStash(context.Stash[M]):
             if slot.watched:
                 self._ref.remove_watcher(slot)  # the next actor of an entity may handle the message
                 slot.carrier = None
-            self._items.append(AskedMessage(message, slot))
+            # If the actor moves, the message gets another slot.
+            self._items.append(AskedMessage(message if slot.key is None else KeyedMessage(slot.key, message), slot))
         self._mailbox.sent += 1  # the actor sends it to itself, because it will handle it again
         self._ref.check_queue()  # `tell` checks only at some values of ``sent``, which this one may have skipped
 
@@ -120,6 +122,6 @@ class ActorStash(context.Stash[M]):
         self._asked = 0
         for place, item in enumerate(self._items):
             if type(item) is AskedMessage and item.slot is slot:
-                self._items[place] = item.message
+                self._items[place] = without_key(item.message)
                 return
         self._mailbox.detach(slot)  # the same handler may have called `unstash_all`

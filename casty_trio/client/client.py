@@ -324,7 +324,13 @@ class ClusterClient(EntityAccess, Asker):
 
     @typed_as(Asker.ask)
     def ask(
-        self, ref: ActorRef[M], msg_factory: Callable[[ActorRef[R]], M], *, timeout: float = ASK_TIMEOUT, watch: bool = False
+        self,
+        ref: ActorRef[M],
+        msg_factory: Callable[[ActorRef[R]], M],
+        *,
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> Coroutine[Any, Any, R]:
         """Send a message that carries a reply ref, and wait for the reply.
 
@@ -334,8 +340,10 @@ class ClusterClient(EntityAccess, Asker):
             timeout: the seconds to wait; with ``math.inf``, the ask waits until it is cancelled.
             watch: also end with `ActorStoppedError` if the actor handles the message and then stops without a reply; see
                 `ActorSystem.ask`.
+            idempotency_key: lets a durable actor recognize an ask that you repeat within a day; see `ActorSystem.ask`.
 
         Raises:
+            KeyReusedError: the key was used before, and a field of the message differs.
             AskTimeoutError: no reply came in time. If the client had no connection and has not sent the message, it is a
                 `NotConnectedError`.
             ActorStoppedError: the actor stopped before it replied, or an actor of this client had already stopped.
@@ -359,7 +367,7 @@ class ClusterClient(EntityAccess, Asker):
         Examples:
             >>> total = await client.ask(client.entity_ref("cart", "user-1"), GetTotal)
         """
-        return self._parts.runtime.ask(ref, msg_factory, timeout, watch)
+        return self._parts.runtime.ask(ref, msg_factory, timeout, watch, idempotency_key)
 
     entity_ask = ask
     """Another name of `ask`."""

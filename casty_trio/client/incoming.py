@@ -10,12 +10,12 @@ import math
 from contextlib import suppress
 from typing import Any
 
-from casty_trio.actors.keyed_asks import AskKey
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, WatchableRef
 from casty_trio.client.runtime import ClientRuntime, log
 from casty_trio.errors import AskError, DecodeError, LinkClosedError, LinkFullError, MailboxFullError, RequestRefusedError
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.failures import describe_error, escaped, no_actor_error
+from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.refs import RefReader
 from casty_trio.transport import messages

@@ -182,14 +182,19 @@ class ClientRuntime:
         return self.actors.call_later(delay, call)
 
     def ask(
-        self, ref: ActorRef[Any], msg_factory: Callable[[Any], Any], timeout: float, watch: bool
+        self,
+        ref: ActorRef[Any],
+        msg_factory: Callable[[Any], Any],
+        timeout: float,
+        watch: bool,
+        idempotency_key: str | None = None,
     ) -> Coroutine[Any, Any, Any]:
         """See `ClusterClient.ask`. Another thread may create the coroutine, so the thread is checked when it runs."""
         if not self.is_open:
             raise self._closed_error()
         if getattr(ref, "runtime", None) is not self and not self.is_local(ref):
             raise UsageError(f"{ref!r} is not a ref of this client")
-        return self.actors.ask(ref, msg_factory, timeout, watch)
+        return self.actors.ask(ref, msg_factory, timeout, watch, idempotency_key)
 
     def is_local(self, ref: object) -> bool:
         """Whether a ref belongs to the actors of this client: that of an actor, an adapter, an ask or the receptionist."""

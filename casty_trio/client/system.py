@@ -61,9 +61,15 @@ class ClientSystem(EntityAccess, System):
 
     @typed_as(System.ask)
     def ask(
-        self, ref: ActorRef[Any], msg_factory: Callable[..., Any], *, timeout: float = ASK_TIMEOUT, watch: bool = False
+        self,
+        ref: ActorRef[Any],
+        msg_factory: Callable[..., Any],
+        *,
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> Any:
-        return self._runtime.ask(ref, msg_factory, timeout, watch)
+        return self._runtime.ask(ref, msg_factory, timeout, watch, idempotency_key)
 
     async def stop(self, ref: ActorRef[Any], *, grace: float | None = None) -> None:
         self._runtime.check_thread()

@@ -195,21 +195,40 @@ class Asker(ABC):
         *,
         timeout: float = ASK_TIMEOUT,
         watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> tuple[R, ...]: ...
     @overload
     @abstractmethod
     async def ask(
-        self, ref: ActorRef[M], msg_factory: Callable[[ActorRef[R]], M], *, timeout: float = ASK_TIMEOUT, watch: bool = False
+        self,
+        ref: ActorRef[M],
+        msg_factory: Callable[[ActorRef[R]], M],
+        *,
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> R: ...
     @overload
     @abstractmethod
     async def ask(
-        self, ref: ActorRef[M], msg_factory: BoundFactory[R, M], *, timeout: float = ASK_TIMEOUT, watch: bool = False
+        self,
+        ref: ActorRef[M],
+        msg_factory: BoundFactory[R, M],
+        *,
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> R: ...
 
     @abstractmethod
     async def ask(
-        self, ref: ActorRef[M], msg_factory: Callable[[ActorRef[R]], M], *, timeout: float = ASK_TIMEOUT, watch: bool = False
+        self,
+        ref: ActorRef[M],
+        msg_factory: Callable[[ActorRef[R]], M],
+        *,
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> Any:
         """Send a message that contains a reply ref, and wait for the reply; see `ActorSystem.ask`.
 
@@ -224,22 +243,41 @@ class Asker(ABC):
         *,
         timeout: float = ASK_TIMEOUT,
         watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> tuple[R, ...] | None: ...
     @overload
     async def ask_or_none(
-        self, ref: ActorRef[M], msg_factory: Callable[[ActorRef[R]], M], *, timeout: float = ASK_TIMEOUT, watch: bool = False
+        self,
+        ref: ActorRef[M],
+        msg_factory: Callable[[ActorRef[R]], M],
+        *,
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> R | None: ...
     @overload
     async def ask_or_none(
-        self, ref: ActorRef[M], msg_factory: BoundFactory[R, M], *, timeout: float = ASK_TIMEOUT, watch: bool = False
+        self,
+        ref: ActorRef[M],
+        msg_factory: BoundFactory[R, M],
+        *,
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> R | None: ...
 
     async def ask_or_none(
-        self, ref: ActorRef[M], msg_factory: Callable[[ActorRef[R]], M], *, timeout: float = ASK_TIMEOUT, watch: bool = False
+        self,
+        ref: ActorRef[M],
+        msg_factory: Callable[[ActorRef[R]], M],
+        *,
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> Any:
         """Ask an actor, and return None if there is no reply in time. Other errors are raised, as by `ask`."""
         try:
-            return await self.ask(ref, msg_factory, timeout=timeout, watch=watch)
+            return await self.ask(ref, msg_factory, timeout=timeout, watch=watch, idempotency_key=idempotency_key)
         except AskTimeoutError:
             return None
 
@@ -490,6 +528,7 @@ class ActorContext(Asker, Generic[M]):
 
         An ask of a durable entity keeps its id when it is repeated after a crash. Pass the id on to other services, so that
         they can recognize a request that they have got before. For messages from `ActorRef.tell`, use an id of your own.
+        The id of an ask with an idempotency key follows from the actor and the key.
         """
 
     @abstractmethod

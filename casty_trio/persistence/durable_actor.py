@@ -38,6 +38,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 import msgspec
 from msgspec.structs import replace
 
+from casty_trio.actors.keyed_asks import keyed_ask_id
 from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, StoredItem, UnclearMessage
 from casty_trio.actors.refs import AskedMessage, format_ask_id, repeat_or_fail
 from casty_trio.actors.signals import StoredMessageFailure
@@ -47,7 +48,6 @@ from casty_trio.errors import (
     DecodeError,
     EncodeError,
     PoisonMessageError,
-    ReplyNotSentError,
     StaleOwnerError,
     StateVersionError,
     UnknownTypeNameError,
@@ -79,6 +79,7 @@ from casty_trio.model.behavior import (
 )
 from casty_trio.model.context import Behavior
 from casty_trio.model.failures import unhandled_error
+from casty_trio.persistence.answers import encode_reply, keyed_answer, repeat_reply
 from casty_trio.persistence.attempts import Attempt, Attempts, current_attempt
 from casty_trio.persistence.cleanup import kept_seconds
 from casty_trio.persistence.snapshot_cache import encode_snapshot, is_outdated, origin_of
@@ -89,6 +90,7 @@ from casty_trio.persistence.store import (
     UNCHANGED,
     StateClaim,
     StateCommit,
+    StoredAnswer,
     StoredMessage,
     StoredState,
     check_key,
@@ -143,7 +145,7 @@ class Change(msgspec.Struct, eq=False):
         timers: the timers that were set, each with its message, or cancelled (None).
         handled: positions of stored messages that were handled.
         failed: positions of stored messages whose handler has failed.
-        answers: ids of asks of other nodes and clients, with their replies.
+        answers: the replies to asks of other nodes and clients, and to asks with an idempotency key.
         held: calls that wait until the change is stored, such as replies.
         asks: the asks whose handlers have seen this state. They fail if the change is lost.
         told: the messages from the mailbox, other than asks, whose handlers have seen this state.
@@ -161,7 +163,7 @@ class Change(msgspec.Struct, eq=False):
     timers: dict[str, StoredMessage | None] = {}
     handled: list[int] = []
     failed: list[int] = []
-    answers: list[tuple[str, bytes]] = []
+    answers: list[StoredAnswer] = []
     held: list[Any] = []
     asks: list[Any] = []
     told: list[Any] = []
@@ -269,11 +271,11 @@ class DurableActor:
         if item is not None and self.inbox.is_repeated(item):
             return self._repeat_stored(ctx, item)
         slot: ReplySlot | None = self.cell.present.slot
-        ask_id = None if slot is None else slot.ask_id
+        ask_id = None if slot is None else slot.ask_id if slot.key is None else keyed_ask_id(self.key, slot.key)
         if slot is not None and ask_id is not None:
             if slot.repeated:
                 self.cell.extras.stash.drop_repeated(slot)
-            if slot.repeated or (self._answering and format_ask_id(ask_id) in self._answering):
+            if slot.repeated or slot.key is not None or (self._answering and format_ask_id(ask_id) in self._answering):
                 return self._answer_again(ctx, message, slot, ask_id)
         return self._handle(ctx, message, slot, ask_id)
 
@@ -337,13 +339,12 @@ class DurableActor:
             return None
         if self._loss is not None:
             slot.fail(self._loss)
-        elif reply is None:
-            return await self._repeat_ask(ctx, message, slot, ask_id)
+        elif reply is not None:
+            repeat_reply(self.cell.path, slot, reply, self._codec)
+        elif slot.key is not None and not slot.repeated:
+            return self._handle(ctx, message, slot, ask_id)
         else:
-            try:
-                slot.tell(self._codec.decode(reply))  # raises if the reply is empty, because it could not be stored
-            except (DecodeError, StateVersionError):
-                slot.fail(ReplyNotSentError(f"{self.cell.path} has handled the message, but its reply was lost"))
+            return await self._repeat_ask(ctx, message, slot, ask_id)
         return None
 
     async def _repeat_ask(self, ctx: Any, message: Any, slot: ReplySlot, ask_id: AskId) -> Result:
@@ -531,6 +532,7 @@ class DurableActor:
 
     def _add_to_change(self, change: Change | None, calls: list[HeldCall]) -> Change | None:
         """Add the messages and timers of a handler to its change. Recipients then get only `MESSAGES_WAITING`."""
+        change = self._add_keyed_answer(change, calls)
         if change is not None and change.deletes_state:  # cancel the earlier timers, but not those of this handler
             calls[:0] = [HeldTimer(self.cell.extras.timers.cancel, name) for name in self.inbox.timers]
         for place, call in enumerate(calls):
@@ -606,18 +608,22 @@ class DurableActor:
                 return
             self.cell.extras.stash.detach(slot)
             slot.held_by = self.cell.present
-        if change is not None and ask_id is not None:
+        if change is not None and ask_id is not None and slot.key is None:
             stored_id = format_ask_id(ask_id)
             self._answering.add(stored_id)
-            change.answers.append((stored_id, self._encode_reply(calls, slot)))
+            change.answers.append(StoredAnswer(stored_id, encode_reply(held_reply(slot, calls), self._codec)))
 
-    def _encode_reply(self, calls: list[HeldCall], slot: ReplySlot) -> bytes:
-        """Encode the reply among the calls of a handler; empty if there is none, or if it cannot be stored."""
+    def _add_keyed_answer(self, change: Change | None, calls: list[HeldCall]) -> Change | None:
+        """Store the answer to an ask with a key, also without a change of state. If that raises, the handler has failed."""
+        slot = self.cell.present.slot
+        if slot is None or slot.key is None or not (change or calls):
+            return change
         reply = held_reply(slot, calls)
-        if reply is not None:
-            with suppress(EncodeError):
-                return self._codec.encode(reply.args[0], check=False)  # `_answer_again` reports what cannot be read
-        return b""
+        if reply is None and slot.held_by is self.cell.ref:  # the message waits in the stash
+            return change
+        change = change or Change(self.changes.revision)
+        change.answers.append(keyed_answer(self.key, slot.key, reply, self._codec))
+        return change
 
     def renew_snapshot(self) -> None:
         """Store the present state as a snapshot, in place of an outdated one."""
@@ -660,8 +666,8 @@ class DurableActor:
         for change in changes:
             if change.held:
                 self._context.run(self._make_calls, change.held)
-            for ask_id, _ in change.answers:
-                self._answering.discard(ask_id)
+            for answer in change.answers:
+                self._answering.discard(answer.ask_id)
         if self._waiting:
             self._waiting.unpark_all()
 

@@ -29,6 +29,7 @@ from casty_trio.persistence.store import (
     MOST_ERASED,
     MOST_FAILURES,
     MOST_FORGOTTEN,
+    OLD_ANSWERS,
     REMOVE_DELETIONS,
     REMOVED_REVISION,
     RETRY_DELAY,
@@ -91,7 +92,9 @@ CREATE INDEX IF NOT EXISTS casty_message_waiting ON casty_message (due, position
 CREATE INDEX IF NOT EXISTS casty_message_timer_due ON casty_message (due, position) WHERE name <> '';
 CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, coalesce(first_due, due), position)
     WHERE name <> '';
-CREATE TABLE IF NOT EXISTS casty_answer (ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL);
+CREATE TABLE IF NOT EXISTS casty_answer (
+    ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL, message bigint NOT NULL DEFAULT 0
+);
 CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at);
 CREATE TABLE IF NOT EXISTS casty_age (id integer PRIMARY KEY, seconds bigint NOT NULL);
 CREATE TABLE IF NOT EXISTS casty_cluster (
@@ -196,7 +199,7 @@ UPDATE casty_entity e SET claim = 0 FROM ended w WHERE (e.kind, e.id) = (w.kind,
 
 LIST_ANSWERS: Final = """
 WITH answered AS MATERIALIZED (
-    SELECT * FROM unnest(?::int[], ?::text[], ?::bytea[]) AS a(n, ask, reply)
+    SELECT * FROM unnest(?::int[], ?::text[], ?::bytea[], ?::bigint[], ?::bigint[]) AS a(n, ask, reply, keep, message)
 )
 """
 """The first part of the statement of a commit. ``n`` is the place of an actor in the batch. The second part is
@@ -249,7 +252,8 @@ CHANGE_ONE_ROW: Final = f"""
 
 ADD_ANSWERS: Final = f"""
 , stored_answers AS (
-    INSERT INTO casty_answer (ask, reply, at) SELECT ask, reply, {AGE_COUNTER} FROM answered JOIN accepted USING (n)
+    INSERT INTO casty_answer (ask, reply, at, message)
+    SELECT ask, reply, {AGE_COUNTER} + keep, message FROM answered JOIN accepted USING (n)
 )
 """
 
@@ -462,9 +466,7 @@ SELECT count(*) FROM removed
 
 FORGET: Final = f"""
 WITH removed AS (
-    DELETE FROM casty_answer
-    WHERE ask = ANY(ARRAY(SELECT ask FROM casty_answer WHERE at < {AGE_COUNTER} - ?::bigint ORDER BY at LIMIT ?))
-    RETURNING 1
+    DELETE FROM casty_answer WHERE ask = ANY(ARRAY({OLD_ANSWERS})) RETURNING 1
 )
 SELECT count(*) FROM removed
 """
@@ -649,10 +651,10 @@ class PostgresStore(SqlStore):
 
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         changes = [(n, *_row_change(commit)) for n, commit in enumerate(commits)]
-        answers = [(n, ask_id, reply) for n, c in enumerate(commits) for ask_id, reply in c.answers]
+        answers = [(n, a.ask_id, a.reply, a.keep, a.message) for n, c in enumerate(commits) for a in c.answers]
         change_rows, values = (CHANGE_ONE_ROW, changes[0]) if len(commits) == 1 else (CHANGE_ROWS, _columns(11, changes))
         statement = LIST_ANSWERS + change_rows + (ADD_ANSWERS if answers else "")
-        arguments: list[Any] = [*_columns(3, answers), *values]
+        arguments: list[Any] = [*_columns(5, answers), *values]
         events = [
             (n, c.revision - len(c.events) + place, c.at, event, tags)
             for n, c in enumerate(commits)

@@ -525,7 +525,7 @@ class PersistenceService:
             commit = actor.changes.next_commit(at, number)
             commits.append(commit)
             size += len(commit.state or b"") + sum(map(len, commit.events))
-            size += sum(len(message.message) for message in commit.messages) + sum(len(reply) for _, reply in commit.answers)
+            size += sum(len(each.message) for each in commit.messages) + sum(len(each.reply) for each in commit.answers)
             if size >= BATCH_BYTES:
                 break
         return commits

@@ -19,6 +19,7 @@ from typing import IO, Any, Final, LiteralString, TypeVar
 
 from anyio import current_time
 from anyio.lowlevel import checkpoint, current_token
+from msgspec.structs import astuple
 
 from casty_trio.connection_strings import may_contain_password, safe_repr
 from casty_trio.env import RealEnv
@@ -37,6 +38,7 @@ from casty_trio.persistence.store import (
     MOST_ERASED,
     MOST_FAILURES,
     MOST_FORGOTTEN,
+    OLD_ANSWERS,
     REMOVE_DELETIONS,
     REMOVED_REVISION,
     RETRY_DELAY,
@@ -46,6 +48,7 @@ from casty_trio.persistence.store import (
     SqlStore,
     StateClaim,
     StateCommit,
+    StoredAnswer,
     StoredMessage,
     StoredState,
     claimed_state,
@@ -131,7 +134,9 @@ TABLES: Final = (
     "CREATE INDEX IF NOT EXISTS casty_message_due ON casty_message (due) WHERE name = ''",
     "CREATE INDEX IF NOT EXISTS casty_message_timer_due ON casty_message (due) WHERE name <> ''",
     f"CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, {FIRST_DUE}) WHERE name <> ''",
-    "CREATE TABLE IF NOT EXISTS casty_answer (ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL) WITHOUT ROWID",
+    """CREATE TABLE IF NOT EXISTS casty_answer (
+        ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL, message INTEGER NOT NULL DEFAULT 0
+    ) WITHOUT ROWID""",
     "CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at)",
     "CREATE TABLE IF NOT EXISTS casty_age (id INTEGER PRIMARY KEY, seconds INTEGER NOT NULL)",
     """CREATE TABLE IF NOT EXISTS casty_cluster (
@@ -240,8 +245,7 @@ class SqliteTables(SqlStore):
         return in_order(await self._read(select), limit)
 
     async def forget_answers(self, age: float) -> None:
-        old = f"SELECT ask FROM casty_answer WHERE at < {AGE_COUNTER} - ? LIMIT ?"
-        forget = f"DELETE FROM casty_answer WHERE ask IN ({old}) RETURNING 1"
+        forget = f"DELETE FROM casty_answer WHERE ask IN ({OLD_ANSWERS}) RETURNING 1"
         while len(await self._execute(forget, age, MOST_FORGOTTEN)) == MOST_FORGOTTEN:
             pass
 
@@ -604,20 +608,23 @@ def _release(database: sqlite3.Connection, claims: Sequence[StateClaim]) -> None
 def _commit_all(database: sqlite3.Connection, commits: Sequence[StateCommit]) -> list[bool]:
     """Store the changes that are accepted. This takes few statements, because each has to wait for Python's lock again."""
     down = {member for member in {commit.claim.member for commit in commits} if _is_down(database, member)}
-    asks = [ask_id for commit in commits for ask_id, _ in commit.answers]
+    asks = [answer.ask_id for commit in commits for answer in commit.answers]
     answered: set[str] = set()
     for part in _parts(asks):
         query = f"SELECT ask FROM casty_answer WHERE ask IN ({', '.join('?' * len(part))})"
         answered.update(ask_id for (ask_id,) in database.execute(query, part))
     accepted: list[bool] = []
-    answers: dict[str, bytes] = {}
+    answers: list[StoredAnswer] = []
     for commit in commits:
-        is_repeated = any(ask_id in answered or ask_id in answers for ask_id, _ in commit.answers)
+        is_repeated = any(answer.ask_id in answered for answer in commit.answers)
         accepted.append(commit.claim.member not in down and not is_repeated and _commit(database, commit))
-        answers.update(commit.answers if accepted[-1] else ())
-    for rows in _parts([*answers.items()]):
-        values = f"SELECT *, {AGE_COUNTER} FROM (VALUES {', '.join(['(?, ?)'] * len(rows))})"
-        database.execute(f"INSERT INTO casty_answer {values}", [value for answer in rows for value in answer])
+        if accepted[-1]:
+            answers += commit.answers
+            answered.update(answer.ask_id for answer in commit.answers)
+    for rows in _parts(answers):
+        marks = ", ".join(["(?, ?, ?, ?)"] * len(rows))
+        values = f"SELECT column1, column2, {AGE_COUNTER} + column3, column4 FROM (VALUES {marks})"
+        database.execute(f"INSERT INTO casty_answer {values}", [value for answer in rows for value in astuple(answer)])
     return accepted
 
 

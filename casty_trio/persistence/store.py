@@ -204,6 +204,22 @@ class DueMessage(msgspec.Struct, frozen=True):
     position: int
 
 
+class StoredAnswer(msgspec.Struct, frozen=True):
+    """The reply to an ask that has taken effect. It keeps the ask from being handled again.
+
+    Attributes:
+        ask_id: id of the ask.
+        reply: the encoded reply; empty if it is not known.
+        keep: seconds of the age counter after the commit at which the answer begins to age.
+        message: position of a stored message, or 0. The answer stays as long as this message, also if that is set aside.
+    """
+
+    ask_id: str
+    reply: bytes
+    keep: int = 0
+    message: int = 0
+
+
 UNCHANGED: Final = -1
 """The ``state_revision`` of a commit that leaves the stored state as it is. It may contain events, messages or timers."""
 
@@ -232,8 +248,7 @@ class StateCommit(msgspec.Struct, frozen=True):
             database may use positions again after it has lost some messages.
         failed: positions of messages whose handler has failed. They count one failure more, and are due again after one
             second. After five failures, a message is set aside.
-        answers: ids of asks with their encoded replies; empty if a reply is not known. The commit is refused if the store
-            already has an answer to one of them.
+        answers: replies to asks. The commit is refused if the store already has an answer to one of these asks.
         cancelled: names of timers that were cancelled or set. Their messages are deleted before ``messages`` are added.
         started: ids of entities that `StateStore.running` returns from now on; only in commits of a shard, with revision 0.
         stopped: ids of entities that it does not return any more.
@@ -260,7 +275,7 @@ class StateCommit(msgspec.Struct, frozen=True):
     handled: tuple[int, ...] = ()
     failed: tuple[int, ...] = ()
     cancelled: tuple[str, ...] = ()
-    answers: tuple[tuple[str, bytes], ...] = ()
+    answers: tuple[StoredAnswer, ...] = ()
     started: tuple[str, ...] = ()
     stopped: tuple[str, ...] = ()
     last_commit: int = -1
@@ -460,7 +475,10 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def forget_answers(self, age: float) -> None:
-        """Delete the answers, and the attempts of asks, that are more than ``age`` seconds old by the age counter."""
+        """Delete the answers, and the attempts of asks, that are more than ``age`` seconds old by the age counter.
+
+        See `StoredAnswer` for answers that stay longer. There may be millions of them, so do not read them all.
+        """
 
     @abstractmethod
     async def advance_age(self, seen: int, seconds: int) -> int:
@@ -690,6 +708,13 @@ ON CONFLICT (id) DO UPDATE SET revision = excluded.revision WHERE r.revision < e
 SELECT 1 WHERE {IS_MOVED}
 """
 """The row of the actor counts as removed, so its revisions do not repeat if a program uses its id again."""
+
+OLD_ANSWERS: Final = f"""
+SELECT ask FROM casty_answer a WHERE at < {AGE_COUNTER} - CAST(? AS bigint)
+AND (a.message = 0 OR (SELECT 1 FROM casty_message m WHERE m.position = a.message) IS NULL)
+ORDER BY at LIMIT ?
+"""
+"""``at`` includes `StoredAnswer.keep`, so the index skips the answers that have not expired."""
 
 MOST_FORGOTTEN: Final = 10_000
 """Old answers that one statement deletes. Millions of them would exceed its time limit."""

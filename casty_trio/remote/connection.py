@@ -21,7 +21,6 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.ask import budget_of, fail_unsent
-from casty_trio.actors.keyed_asks import AskKey
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk, WatchableRef, Watcher
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.errors import (
@@ -42,6 +41,7 @@ from casty_trio.errors import (
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.events import LinkLost
+from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import ActorRef
 from casty_trio.remote.admission import AdmissionControl
 from casty_trio.remote.watches import RemoteWatches, Target

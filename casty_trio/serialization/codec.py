@@ -25,11 +25,13 @@ from casty_trio.errors import (
     UnsupportedTypeError,
 )
 from casty_trio.model.failures import describe_error, ends_program, escaped
+from casty_trio.model.keyed_message import AskKey, KeyedMessage, without_key
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.snapshots import as_builtin
 from casty_trio.serialization.cattrs_hooks import CattrsHooks, custom_type_test
 from casty_trio.serialization.encoding_errors import MESSAGE_TYPE, name_of, unsupported_type
 from casty_trio.serialization.fingerprints import fingerprint
+from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
 from casty_trio.serialization.pydantic_models import generic_origin, is_from_pydantic
 from casty_trio.serialization.refs import EncodedMessage, RefReader, RefWriter
 from casty_trio.serialization.type_inspection import (
@@ -54,6 +56,13 @@ HANDLER_EXAMPLE: Final = (
 
 TEXT_LIMIT: Final = 500
 """Maximum length of the part of a `DecodeError` that is the error text of a hook or a class of the program."""
+
+KEYED: Final = "$keyed:"
+"""The wire name of a `KeyedMessage` is this prefix and the name of its message. Its body is the key and the message."""
+
+_decode_keyed: Final[StrictDecoder[tuple[AskKey, msgspec.Raw]]] = strict_decoder(
+    tuple[AskKey, msgspec.Raw], "an idempotency key", DecodeError
+)
 
 _INVALID_VALUE: Final = re.compile(r"(?<=Invalid )((?:enum )?value) (?:.*(?= - at `[^`]*`$)|.*)")
 """Finds the value of a field in the error texts of msgspec."""
@@ -225,6 +234,9 @@ class Codec:
         if entry is None:
             if isinstance(message, EncodedMessage):
                 return message.name, message.encode(write_ref)
+            if isinstance(message, KeyedMessage):
+                name, body = self.encode(message.message, write_ref)
+                return KEYED + name, _encode_keyed(message.key, body)
             if (builtin := as_builtin(message)) is not message:
                 return self.encode(builtin, write_ref, stored=stored)
             entry = self._learn(type(message))
@@ -257,6 +269,9 @@ class Codec:
             UnknownTypeNameError: no type with this name is registered.
             DecodeError: the body does not match the type, or is too deep. There are no other exceptions.
         """
+        if name.startswith(KEYED) and not name.startswith(KEYED, len(KEYED)):
+            key, inner = _decode_keyed(body)
+            return KeyedMessage(key, self.decode(name.removeprefix(KEYED), bytes(inner), read_ref))
         before, self._read_ref = self._read_ref, read_ref
         hooks = self._hooks
         hooks.checks_models = not stored
@@ -288,7 +303,8 @@ class Codec:
         Raises:
             EncodeError: the copy differs from the value.
         """
-        check_copy(value, copy, trust_equality=not self._by_name[name].may_use_hooks)
+        entry = self._by_name[name.removeprefix(KEYED)]
+        check_copy(without_key(value), without_key(copy), trust_equality=not entry.may_use_hooks)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -478,6 +494,13 @@ class Codec:
             "import its module, and name it with @message, in the annotation of its handler or sharded factory, or in "
             "messages=[...] of a node or client; or update this node, if others run a newer version"
         )
+
+
+def _encode_keyed(key: AskKey, body: bytes) -> bytes:
+    try:
+        return encode_message((key, msgspec.Raw(body)))
+    except UnicodeEncodeError as error:
+        raise EncodeError(f"the idempotency key cannot be encoded: {error}") from error
 
 
 def _refuse_refs(*_: Any) -> Any:

@@ -48,6 +48,7 @@ from casty_trio.model.behavior import Daemons, Sharded
 from casty_trio.model.entity import EntityStore, ShardEnvelope, check_entity_message, daemon_id
 from casty_trio.model.events import HandOffAdvanced, ShardHomeChanged
 from casty_trio.model.failures import describe_error
+from casty_trio.model.keyed_message import KeyedMessage
 from casty_trio.model.ref import ActorRef, DaemonsRef
 from casty_trio.model.statistics import RegionState, ShardingStatistics
 from casty_trio.sharding.coordinator import describe_config
@@ -280,6 +281,9 @@ class Region:
         """
         if isinstance(message, ShardEnvelope):
             return message.entity_id, cast("ShardEnvelope[object]", message).message
+        if isinstance(message, KeyedMessage):
+            key, (recipient, content) = message.key, self.open_envelope(message.message)
+            return recipient, KeyedMessage(key, content)
         path, behavior, kind = self.cell.path, self.entities.behavior, type(message).__name__
         if behavior.extract_entity_id is None:
             expected = "messages by .worker(index)" if isinstance(behavior, Daemons) else "ShardEnvelope(entity_id, message)"

@@ -739,7 +739,13 @@ class KitSystem(context.System):
         return self._actor.spawn("", behavior, name, mailbox)
 
     async def ask(
-        self, ref: ActorRef[Any], msg_factory: Callable[..., Any], *, timeout: float = ASK_TIMEOUT, watch: bool = False
+        self,
+        ref: ActorRef[Any],
+        msg_factory: Callable[..., Any],
+        *,
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> Any:
         return await self._actor.ask(ref, msg_factory, timeout)
 
@@ -886,7 +892,13 @@ class KitContext(context.ActorContext[M]):
         self._actor.record_later(effects.PipedToSelf(name, mapper, on_failure))
 
     async def ask(
-        self, ref: ActorRef[Any], msg_factory: Callable[..., Any], *, timeout: float = ASK_TIMEOUT, watch: bool = False
+        self,
+        ref: ActorRef[Any],
+        msg_factory: Callable[..., Any],
+        *,
+        timeout: float = ASK_TIMEOUT,
+        watch: bool = False,
+        idempotency_key: str | None = None,
     ) -> Any:
         return await self._actor.ask(ref, msg_factory, timeout)
 

@@ -23,6 +23,7 @@ from casty_trio.persistence.store import (
     StateCommit,
     StateStore,
     StateSummary,
+    StoredAnswer,
     StoredEvent,
     StoredMessage,
     StoredState,
@@ -197,7 +198,9 @@ async def _store_past(store: StateStore, claim: StateClaim) -> list[int]:
     key, name = (claim.kind, claim.entity_id), claim.entity_id
     messages = *(StoredMessage(*key, text) for text in (b"1", b"2", b"aside")), StoredMessage(*key, b"timer", "soon", 1e6)
     await store.claim([claim])
-    commit = StateCommit(claim, 1, 1, b"1", 1, (b"event",), ((name,),), messages=messages, answers=((name, b"reply"),))
+    commit = StateCommit(
+        claim, 1, 1, b"1", 1, (b"event",), ((name,),), messages=messages, answers=(StoredAnswer(name, b"reply"),)
+    )
     await _commit(store, commit)
     first, second, aside = (each.position for each in await store.messages([key], 10) if not each.name)
     await store.record_attempts(claim, aside, MOST_ATTEMPTS + 1)
@@ -488,16 +491,41 @@ async def _check_messages(one: StateStore, other: StateStore) -> None:
 async def _check_answers(one: StateStore, other: StateStore) -> None:
     ann, bob = _claim("ann", 1, kind="asked"), _claim("bob", 2, kind="asked")
     await one.claim([ann, bob])
-    _require(await one.commit([StateCommit(ann, 1, 1, answers=(("a.0.1", b"yes"), ("a.0.2", b"")))]) == [True], "answers")
+    _require(
+        await one.commit([StateCommit(ann, 1, 1, answers=(StoredAnswer("a.0.1", b"yes"), StoredAnswer("a.0.2", b"")))])
+        == [True],
+        "answers",
+    )
     found = [await other.answer(ask_id) for ask_id in ("a.0.1", "a.0.2", "a.0.3")]
     _expect(found, [b"yes", b"", None], "answer() returns the reply to an ask")
-    again = [StateCommit(bob, 1, 2, b"s", 1, answers=(("a.0.3", b"3"), ("a.0.2", b"2"))), StateCommit(ann, 2, 2)]
+    again = [
+        StateCommit(bob, 1, 2, b"s", 1, answers=(StoredAnswer("a.0.3", b"3"), StoredAnswer("a.0.2", b"2"))),
+        StateCommit(ann, 2, 2),
+    ]
     _require(await other.commit(again) == [False, True], "a commit is refused if one of its asks was answered before")
     _require(await other.answer("a.0.3") is None, "a refused commit stores no answer")
     await one.forget_answers(1e3)
     _require(await other.answer("a.0.1") == b"yes", "forget_answers() keeps later answers")
     await one.forget_answers(-1e3)
     _require(await other.answer("a.0.1") is None, "forget_answers() deletes old answers")
+
+
+async def _check_kept_answers(one: StateStore, other: StateStore) -> None:
+    claim = _claim("ann", 1, kind="keyed")
+    await one.claim([claim])
+    await _commit(one, StateCommit(claim, 1, 1, messages=(StoredMessage("keyed", "ann", b"outer"),)))
+    [outer] = await one.messages([("keyed", "ann")], 1)
+    answers = StoredAnswer("k.0.1", b"day", keep=100), StoredAnswer("k.0.2", b"nested", message=outer.position)
+    await _commit(one, StateCommit(claim, 1, 2, answers=answers))
+    await one.record_attempts(claim, outer.position, MOST_ATTEMPTS + 1)
+    await one.forget_answers(-100)
+    _expect(await other.answer("k.0.1"), b"day", "an answer begins to age after its seconds of keep")
+    await one.forget_answers(-101)
+    _expect(await other.answer("k.0.1"), None, "an answer with seconds of keep expires")
+    _expect(await other.answer("k.0.2"), b"nested", "an answer stays as long as its message, also if that is set aside")
+    await one.resolve(outer.position, retry=False)
+    await one.forget_answers(-1)
+    _expect(await other.answer("k.0.2"), None, "an answer expires when its message is gone")
 
 
 async def _check_age(one: StateStore, other: StateStore) -> None:
@@ -507,7 +535,7 @@ async def _check_age(one: StateStore, other: StateStore) -> None:
     _expect(await other.advance_age(seen, 10), seen + 30, "advance_age() never lowers the counter")
     _expect(await other.advance_age(seen + 100, 10), seen + 30, "advance_age() ignores a value that the counter has not had")
     await one.claim([claim])
-    await _commit(one, StateCommit(claim, 1, 1, answers=(("d.0.1", b"yes"),)))
+    await _commit(one, StateCommit(claim, 1, 1, answers=(StoredAnswer("d.0.1", b"yes"),)))
     await one.record_attempts(claim, "d.0.2", 1)
     await other.advance_age(seen + 30, 20)
     for age, expected in ((20, (b"yes", 1)), (19, (None, 0))):
@@ -521,12 +549,12 @@ async def _check_refusals(one: StateStore, other: StateStore) -> None:
     claim, beside = _claim("refused", 1, kind="refusing"), _claim("beside", 2, kind="refusing")
     key = claim.kind, claim.entity_id
     await one.claim([claim, beside])
-    await _commit(one, replace(_state(claim, 1, b"1"), answers=(("b.0.1", b""),)))
+    await _commit(one, replace(_state(claim, 1, b"1"), answers=(StoredAnswer("b.0.1", b""),)))
     change = StateCommit(claim, 2, 2, b"2", 2, (b"event",), ((),), messages=(StoredMessage(*key, b"letter"),))
     refused = {
         "another claim": replace(change, claim=replace(claim, number=3)),
         "another last_commit": replace(change, last_commit=100),
-        "an answered ask": replace(change, answers=(("b.0.2", b""), ("b.0.1", b""))),
+        "an answered ask": replace(change, answers=(StoredAnswer("b.0.2", b""), StoredAnswer("b.0.1", b""))),
     }
     for reason, commit in refused.items():
         _expect(await one.commit([commit]), [False], f"a single change with {reason} is refused")
@@ -795,6 +823,7 @@ CHECKS: Final = (
     _check_old_events,
     _check_lists,
     _check_answers,
+    _check_kept_answers,
     _check_age,
     _check_messages,
     _check_due_messages,

@@ -26,7 +26,7 @@ from casty_trio.persistence.bulk_access import open_bulk_access
 from casty_trio.persistence.copying import CLAIM_COLUMNS, NOT_COPIED, Progress, copied_tables, copy_store
 from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.store import MOST_ATTEMPTS, MOST_ERASED, MOST_FAILURES
-from casty_trio.stores import StateClaim, StateCommit, StateQuery, StateStore, StoredMessage
+from casty_trio.stores import StateClaim, StateCommit, StateQuery, StateStore, StoredAnswer, StoredMessage
 from tests.persistence.postgres import new_database
 
 pytestmark = pytest.mark.anyio
@@ -92,7 +92,7 @@ async def add_carts(store: StateStore, ids: list[str], state: bytes = b"\0\xff\\
                 StoredMessage("cart", claim.entity_id, b"add"),
             ),
             index=(("status", b"open"),),
-            answers=((f"ask of {claim.entity_id}", b"yes"),),
+            answers=(StoredAnswer(f"ask of {claim.entity_id}", b"yes", 60, 1),),
         )
         for claim in claims
     ]
