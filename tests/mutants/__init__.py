@@ -442,7 +442,7 @@ MUTANTS = [
         "W10",
         "a state is stored although a hook loses data that its class does not compare",
         "serialization/test_exact_copies.py::test_hook_that_loses_data_leads_to_a_refusal",
-        ("Codec.check_copy", "not self._by_name[name].may_use_hooks", "True"),
+        ("Codec.check_copy", "not entry.may_use_hooks", "True"),
     ),
     _mutant(
         "S1",

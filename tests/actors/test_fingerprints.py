@@ -1,0 +1,81 @@
+"""The fingerprint of the arguments of an ask with an idempotency key."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
+from uuid import UUID
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+from casty_trio.actors.keyed_asks import AskKey, KeyedMessage, fingerprint
+from casty_trio.errors import DecodeError, EncodeError
+from casty_trio.serialization.codec import Codec
+
+
+@dataclass
+class DataPoint:
+    x: int
+
+
+@attrs.define
+class AttrsPoint:
+    x: int
+
+
+class StructPoint(msgspec.Struct):
+    x: int
+
+
+class ModelPoint(pydantic.BaseModel):
+    x: int
+
+
+def test_equal_values_have_one_fingerprint() -> None:
+    groups: list[list[object]] = [
+        [{"x": 1}, DataPoint(1), AttrsPoint(1), StructPoint(1), ModelPoint(x=1)],
+        [{"a": 1, "b": 2}, {"b": 2, "a": 1}],
+        [{0, 8}, {8, 0}, frozenset([8, 0])],
+        [[1, 2], (1.0, 2)],
+        [Decimal("1.50"), Decimal("1.5")],
+        [datetime(2020, 1, 1, 1, tzinfo=UTC), datetime(2020, 1, 1, 3, tzinfo=timezone(timedelta(hours=2)))],
+        [object(), object()],
+    ]
+    assert [len({fingerprint(value) for value in group}) for group in groups] == [1] * len(groups)
+
+
+def test_different_values_have_different_fingerprints() -> None:
+    values: list[object] = [None, "None", True, 1, -1, 1.5, "1", b"1", 2**70, Decimal("1.5"), UUID(int=1), date(2020, 1, 1)]
+    values += [[], {}, set(), [[]], [1, 2], [2, 1], [[1], 2], ["ab", ""], ["a", "b"], {1: 2}, {2: 1}, {1, 2}, DataPoint(2)]
+    assert len({fingerprint(value) for value in values}) == len(values)
+
+
+def test_fingerprint_does_not_depend_on_the_process() -> None:
+    """Stores keep fingerprints, so a new version of the library must compute the same ones."""
+    assert fingerprint({"names": {"ann", "bob", "cat"}, "at": DataPoint(1)}).hex() == "b0de1e5a62332ebf65da1b39688f4733"
+
+
+def test_value_that_contains_itself_has_no_fingerprint() -> None:
+    circle: list[object] = []
+    circle.append(circle)
+    with pytest.raises(EncodeError, match="cycle"):
+        fingerprint(circle)
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        KeyedMessage(AskKey("a", b"", message=2**63), 1),
+        KeyedMessage(AskKey("a", b"", keep=-1), 1),
+        KeyedMessage(AskKey("a", bytes(65)), 1),
+        KeyedMessage(AskKey("a", b""), KeyedMessage(AskKey("a", b""), 1)),
+    ],
+)
+def test_key_of_a_peer_is_checked_before_it_reaches_the_store(message: KeyedMessage) -> None:
+    codec = Codec()
+    with pytest.raises(DecodeError):
+        codec.decode(*codec.encode(message, lambda ref: (0, b"")), lambda code, payload: pytest.fail("there is no ref"))
