@@ -6,7 +6,7 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, ParamSpec, TypeVar
 
 from casty_trio.entities.entity import Entity
@@ -62,6 +62,14 @@ class EntityContext:
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
         """A logger that adds the type and the id of the entity."""
         return self._actor.log
+
+    def now(self) -> datetime:
+        """Return the present time in UTC. Unlike `datetime.now`, it follows the time of tests and simulations.
+
+        Examples:
+            >>> self.state.due = self.ctx.now() + timedelta(days=14)
+        """
+        return datetime.fromtimestamp(self._env.wall_time(), UTC)
 
     def entity(self, cls: type[E], id: str, /, *, timeout: float | None = None, idempotency_key: str | None = None) -> E:  # noqa: A002 - the usual name
         """Return a proxy for another entity; see `ClusteredActorSystem.entity`.

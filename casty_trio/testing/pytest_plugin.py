@@ -90,7 +90,7 @@ def entity_system(request: pytest.FixtureRequest, actor_failures: ActorFailures,
     return _open(request, "entity_system", TestSystem(store=actor_store))
 
 
-def _open(request: pytest.FixtureRequest, name: str, system: ActorSystem) -> ActorSystem:
+def _open(request: pytest.FixtureRequest, name: str, system: ActorSystem) -> Any:
     """Let the plugin of the test enter the block of a system."""
     item = request.node
     holder, test = SystemHolder(name, system), item.obj

@@ -7,17 +7,20 @@ as it is. This works on each event loop, with real or virtual time, and a month 
 
 from __future__ import annotations
 
+import asyncio
 import random
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
 
 import anyio
 import cattrs
 from anyio.abc import ByteStream, Listener, SocketAttribute, TaskGroup
-from anyio.lowlevel import checkpoint
+from anyio.lowlevel import checkpoint, current_token
 
+from casty_trio.entities.entity import Entity
 from casty_trio.env import LOOPBACK, Env, RealEnv
 from casty_trio.errors import UnknownActorError, WaitTimeoutError
 from casty_trio.persistence.service import PersistenceService
@@ -29,6 +32,7 @@ from casty_trio.system import ClusteredActorSystem
 from casty_trio.testing.failures import LivelockError
 from casty_trio.validation import check_instance, check_seconds
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 PORT: Final = 25_520
@@ -99,10 +103,29 @@ class TestSystem(ClusteredActorSystem):
         self._clock = self.store._clock  # pyright: ignore[reportPrivateUsage] # only tests may move it
         self._database = self.store._database.connection  # pyright: ignore[reportPrivateUsage] # stores have no such query
         self._settled_at = 0.0
+        self._native_loop: object = None
         env = _OfflineEnv(self._clock)
         super().__init__(
             name, LOOPBACK, PORT, name, messages=messages, converter=converter, settings=settings, env=env, store=self.store
         )
+
+    @asynccontextmanager
+    async def _live(self) -> AsyncGenerator[None]:
+        self._native_loop = current_token().native_token
+        async with super()._live():
+            yield
+
+    def serve(self, cls: Callable[P, Entity[Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """See `ClusteredActorSystem.serve`. A fixture that is a plain function may call it, too."""
+        serve, loop = super().serve, self._native_loop
+
+        async def serve_in_loop() -> None:
+            serve(cls, *args, **kwargs)
+
+        if self._runtime.running and isinstance(loop, asyncio.AbstractEventLoop) and not loop.is_running():
+            loop.run_until_complete(serve_in_loop())  # the plugins of pytest stop the loop between fixtures
+        else:
+            serve(cls, *args, **kwargs)
 
     def now(self) -> datetime:
         """Return the time of the system in UTC. It begins at the real time, and `advance` moves it."""

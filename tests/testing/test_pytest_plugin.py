@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[2]
 
 PROGRAM = """
 import anyio, pytest, pytest_asyncio, sniffio
-from casty_trio import ActorSystem, Behavior, Behaviors, Directive, MemoryStore, OneForOneStrategy
+from casty_trio import ActorSystem, Behaviors, Directive, Entity, MemoryStore, OneForOneStrategy
 from casty_trio.testing import TestProbe, wait_all_tasks_blocked
 
 pytestmark = pytest.mark.{mark}
@@ -78,25 +78,32 @@ async def probe(actor_system):
 async def test_fixture(probe):
     await probe.expect_none(within=0)
 
-def alarm(entity_id: str) -> Behavior[int]:
-    def on_command(ctx, state, number: int):
-        if number:
-            ctx.timers.once("ring", 30 * 86400, 0)
-        return 1 // number
-    return Behaviors.durable_state(initial_state=0, on_command=on_command)
+class Alarm(Entity[int]):
+    async def set(self) -> None:
+        self.ctx.schedule("ring", 30 * 86400, self.ring)
 
-async def set_alarm(system):
-    system.spawn(Behaviors.sharded(alarm), "alarm")
-    system.entity_ref("alarm", "ann").tell(1)
-    await wait_all_tasks_blocked()
+    async def set_now(self) -> None:
+        self.ctx.tell(self.ring)
 
-async def test_early(entity_system, actor_system):
-    await set_alarm(entity_system)
+    async def ring(self) -> None:
+        await anyio.sleep(0.01)
+        1 / 0
+
+@pytest.fixture
+def alarm(entity_system):
+    entity_system.serve(Alarm)
+    return entity_system.entity(Alarm, "ann")
+
+async def test_early(entity_system, actor_system, alarm):
+    await alarm.set()
     await entity_system.advance(29 * 86400)
 
-async def test_timer(entity_system):
-    await set_alarm(entity_system)
+async def test_timer(entity_system, alarm):
+    await alarm.set()
     await entity_system.advance(30 * 86400)
+
+async def test_last_tell(alarm):
+    await alarm.set_now()
 
 class TestDurable:
     @pytest.fixture
@@ -171,6 +178,10 @@ def test_fixture_runs_durable_actors_with_the_store_of_the_test(results: Results
 def test_entity_system_fails_the_test_in_which_a_timer_fails(results: Results) -> None:
     assert results["early"] == "PASSED"
     assert re.match(r"FAILED .*UnexpectedFailureError", results["timer"])
+
+
+def test_entity_system_waits_for_the_last_tell_of_the_test(results: Results) -> None:
+    assert re.match(r"FAILED .*UnexpectedFailureError", results["last_tell"])
 
 
 def test_one_setting_checks_all_tests(tmp_path: Path) -> None:
