@@ -137,7 +137,7 @@ class AskSlot(ReplySlot):
 
     async def send(self, message: Any) -> None:
         await checkpoint()
-        self.tell(message)
+        self._tell_now(message)
 
     def fail(self, error: AskError) -> None:
         if not self.closed:

@@ -83,7 +83,7 @@ class LocalRef(MailboxRef[M]):
         self.cell.runtime.check_loop()
         await checkpoint()
         if self._mailbox.make_room():
-            self.tell(message)
+            self._tell_now(message)
         elif self.cell.task is not None and running_task() is self.cell.task and not waits_in_receive(self.cell):
             raise SelfAskError(f"{self.path} waits for room in its own mailbox: tell() itself, or bound it less tightly")
         else:
@@ -181,7 +181,7 @@ class LocalRef(MailboxRef[M]):
 
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
         if slot is None:
-            self.tell(message)
+            self._tell_now(message)
             return
         cell = self.cell
         if running_thread() != self.thread:  # the ref belongs to a system of another thread
@@ -199,7 +199,7 @@ class LocalRef(MailboxRef[M]):
             self.discard(item, reason)
             return
         try:  # noqa: SIM105 - faster than `suppress`
-            self.tell(item)
+            self._tell_now(item)
         except MailboxFullError:
             pass  # the ask has failed with the same error
 

@@ -216,7 +216,7 @@ class AskableRef(ActorRef[M]):
     async def send(self, message: M) -> None:
         """Send a message. Subclasses override this if their messages may have to wait for room."""
         await checkpoint()
-        self.tell(message)
+        self._tell_now(message)
 
 
 class WatchableRef(AskableRef[M]):

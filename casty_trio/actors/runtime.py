@@ -38,6 +38,7 @@ from casty_trio.actors.watchdog import Watchdog, log_busy_actors
 from casty_trio.env import Env, default_env, entered, running_thread
 from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
 from casty_trio.event_loop import EventLoop, current_time, open_nursery, running_loop
+from casty_trio.held_calls import leaving_methods_at_once, method_calls
 from casty_trio.logs import LossLog, PrefixedLog, RepeatLog, ThrottledLogger, enable_loggers, library_logger
 from casty_trio.model.address import ActorAddress, check_name
 from casty_trio.model.behavior import Durable, Instruction, TaskBehavior
@@ -364,6 +365,9 @@ class ActorRuntime:
             self.check_loop()
         if type(timeout) is not float or not timeout >= 0.0:  # a fast check of the usual values
             check_seconds("timeout", timeout)
+        if method_calls.get() is not None:  # nothing that an ask causes may wait for the commit of the asking method
+            with leaving_methods_at_once():
+                return await self.ask(ref, msg_factory, timeout, watch)
         await self.loop.checkpoint_if_cancelled()  # before the message is sent
         now = self.clock()
         slot = AskSlot(self, ref, timeout, now, watch)

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager
 import anyio
 
 from casty_trio.event_loop import Nursery, open_nursery
+from casty_trio.held_calls import method_calls
 
 
 class ServiceNursery:
@@ -54,6 +55,7 @@ class ServiceNursery:
             self._nursery.start_soon(self._run, run, name=f"{self._system_name} ({name})")
 
     async def _run(self, run: Callable[[], Awaitable[object]]) -> None:
+        method_calls.set(None)  # the method of an entity may have started this task, for example to open a connection
         with anyio.CancelScope(shield=True) as scope:
             if self._is_closed:
                 scope.cancel()

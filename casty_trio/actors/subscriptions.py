@@ -19,6 +19,7 @@ from casty_trio.actors.buffered_iterators import BufferedEvents, BufferedListing
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.refs import AskableRef, ReplySlot, WatchableRef, owner_of, registered_actor, subscriber_of
 from casty_trio.errors import ActorStoppedError, CastyError, SystemClosedError, UsageError
+from casty_trio.held_calls import leaving_methods_at_once
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.context import Behavior
 from casty_trio.model.deadlines import ScheduledCall
@@ -208,7 +209,8 @@ class SystemEventStream(EventStream):
             while self._queue:
                 event, listeners = self._queue.popleft()
                 for listener in listeners:
-                    with suppress(CastyError):  # such as `MailboxFullError`: the event is already counted as lost
+                    # After an error such as `MailboxFullError`, the event is already counted as lost.
+                    with suppress(CastyError), leaving_methods_at_once():
                         listener(event)
         finally:
             self.is_publishing = False

@@ -63,7 +63,8 @@ class Method:
         target = runtime_class(found[0])
         if isinstance(target, type) and issubclass(target, Entity):
             raise UnsupportedTypeError(f"{self.title}: an entity cannot be sent; send its id, and use self.ctx.entity(...)")
-        return ValueCodec(codec, cls.__module__, f"{cls.__qualname__}.{self.name}", name, found[0])
+        field = "result" if name == "return" else name
+        return ValueCodec(codec, cls.__module__, f"{cls.__qualname__}.{self.name}", field, found[0])
 
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Give each argument of a caller its name.
