@@ -17,6 +17,7 @@ from casty_trio.persistence.store import (
     StateSummary,
     StoredAnswer,
     StoredEvent,
+    StoredHistory,
     StoredMessage,
     StoredState,
 )
@@ -39,6 +40,7 @@ __all__ = [
     "StateSummary",
     "StoredAnswer",
     "StoredEvent",
+    "StoredHistory",
     "StoredMessage",
     "StoredState",
     "UnindexedState",

@@ -16,13 +16,12 @@ from anyio.lowlevel import checkpoint
 from casty_trio.errors import DecodeError, StateVersionError, SystemClosedError
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.projection import PersistedEvent
+from casty_trio.persistence.event_classes import UNKNOWN, EventClasses
 from casty_trio.persistence.records import DELETED_EVENTS, decode_record
 from casty_trio.persistence.store import MOST_KEY_BYTES, StateStore, StoredEvent, is_storable
 from casty_trio.persistence.store_calls import EVENT_BATCH, StoreCalls, checked_list
 from casty_trio.serialization.state_codec import StateCodec, decode_row
-from casty_trio.serialization.type_inspection import fields_of, fits_typed_dict, is_data, runtime_class, subclasses
-from casty_trio.serialization.type_names import wire_name
-from casty_trio.validation import is_typed_dict, refuse
+from casty_trio.validation import refuse
 
 T = TypeVar("T")
 
@@ -32,7 +31,6 @@ INTERVAL: Final = 0.25
 NEWER_INTERVAL: Final = 1.0
 """Seconds between two attempts to read an event of a newer version."""
 
-UNKNOWN: Final = "readers skip events stored as %r: none of their classes has this name; see @message if it was renamed"
 NEWER: Final = "readers wait: an event of the class %r is stored in a newer version; update this node"
 MISSED: Final = "a reader after position %d may miss events: the event_retention of %s has deleted some up to position %d"
 
@@ -68,16 +66,9 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
         follow: bool,
         log: ThrottledLogger,
     ) -> None:
-        codec.codec.register(*types)
-        # By wire name. A subclass is registered when the first event of it arrives, because other subclasses may have fields
-        # that cannot be encoded.
-        self._subclasses: dict[str, type] = {
-            wire_name(each): each for cls in types if is_data(cls) for each in subclasses(cls) if is_data(each)
-        }
+        self._classes = EventClasses(codec, types)
         self._calls = calls
         self._codec = codec
-        self._types = tuple(map(runtime_class, types))
-        self._typed_dicts = [] if dict in types else [fields_of(each) for each in types if is_typed_dict(each)]
         self._tag = tag
         self._after = after  # the position of the last event that was returned or skipped
         self._follow = follow
@@ -101,13 +92,10 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
                 continue
             stored = self._found[0]
             name, _, _ = decode_row(stored.event)
-            cls = self._codec.codec.class_named(name)
-            if cls is None and name in self._subclasses:
-                cls = self._subclasses[name]
-                self._codec.codec.register(cls)
-            if cls is None:
+            is_selected = self._classes.selects(name)
+            if is_selected is None:
                 self._log.warning(name, UNKNOWN, name)
-            if cls is None or not issubclass(cls, self._types):
+            if not is_selected:
                 self._take_first()
                 continue
             try:
@@ -121,7 +109,7 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
                 actor = f"{stored.kind}/{stored.entity_id}"
                 raise DecodeError(f"the event of {actor} at position {stored.position} cannot be read: {error}") from error
             self._take_first()
-            if cls is dict and self._typed_dicts and not any(fits_typed_dict(event, each) for each in self._typed_dicts):
+            if not self._classes.fits(event):
                 continue
             return PersistedEvent(event, stored.position, stored.kind, stored.entity_id, stored.revision, stored.at)
 

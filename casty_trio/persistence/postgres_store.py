@@ -74,7 +74,10 @@ CREATE TABLE IF NOT EXISTS casty_deletion (
     position bigserial PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL, at bigint NOT NULL
 );
 CREATE INDEX IF NOT EXISTS casty_deletion_at ON casty_deletion (at);
-CREATE TABLE IF NOT EXISTS casty_erasure (kind text, id text, revision bigint NOT NULL, PRIMARY KEY (kind, id));
+CREATE TABLE IF NOT EXISTS casty_erasure (
+    kind text, id text, revision bigint NOT NULL, has_rest integer NOT NULL, PRIMARY KEY (kind, id)
+);
+CREATE INDEX IF NOT EXISTS casty_erasure_rest ON casty_erasure (kind, id) WHERE has_rest = 1;
 CREATE TABLE IF NOT EXISTS casty_event (
     position bigint PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL,
     at double precision NOT NULL, event bytea NOT NULL,
@@ -380,11 +383,16 @@ ERASE: Final = f"""
     DELETE FROM casty_tag WHERE ctid = ANY(ARRAY(SELECT unnest(ARRAY(
         SELECT ctid FROM casty_tag t WHERE t.position = v.position
     )) FROM erased_events v))
-), left_events AS (
-    INSERT INTO casty_erasure (kind, id, revision)
-    SELECT kind, id, (SELECT max(revision) FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id)) FROM deleted d
-    WHERE d.until > 0 AND (SELECT true FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) LIMIT 1 OFFSET {MOST_ERASED})
-    ON CONFLICT (kind, id) DO UPDATE SET revision = excluded.revision
+), recorded_events AS (
+    INSERT INTO casty_erasure AS x (kind, id, revision, has_rest)
+    SELECT kind, id, last.revision,
+        coalesce((SELECT 1 FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) LIMIT 1 OFFSET {MOST_ERASED}), 0)
+    FROM deleted d, LATERAL (
+        SELECT revision FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) ORDER BY revision DESC LIMIT 1
+    ) AS last
+    WHERE d.until > 0 AND (SELECT count(*) FROM erased_events) >= 0 -- locks the events first, as the retention does
+    ORDER BY kind, id
+    ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision), has_rest = excluded.has_rest
 )
 """
 """It has no joins, for the same reason as `CHANGE_MESSAGES`. It does not see the rows that the same commit adds."""
@@ -428,6 +436,8 @@ WITH old AS MATERIALIZED (
     FROM old WHERE (e.kind, e.id) = (old.kind, old.id) AND old.is_needed
 ), removed AS (
     DELETE FROM casty_entity e USING old WHERE (e.kind, e.id) = (old.kind, old.id) AND NOT old.is_needed RETURNING revision
+), forgotten AS (
+    DELETE FROM casty_erasure x USING old WHERE (x.kind, x.id) = (old.kind, old.id) AND NOT old.is_needed
 ), raised AS (
     INSERT INTO casty_removed AS r (id, revision) SELECT 1, max(revision) FROM removed HAVING count(*) > 0
     ON CONFLICT (id) DO UPDATE SET revision = greatest(r.revision, excluded.revision)
@@ -456,7 +466,10 @@ DELETE_EVENTS: Final = """
 WITH removed AS (
     DELETE FROM casty_event
     WHERE position = ANY(ARRAY(SELECT position FROM casty_event WHERE position = ANY(?::bigint[]) FOR UPDATE SKIP LOCKED))
-    RETURNING position
+    RETURNING position, kind, id, revision
+), recorded AS (
+    INSERT INTO casty_erasure AS x SELECT kind, id, max(revision), 0 FROM removed GROUP BY kind, id ORDER BY kind, id
+    ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision)
 ), untagged AS (
     DELETE FROM casty_tag WHERE position = ANY(ARRAY(SELECT position FROM removed))
 )

@@ -51,6 +51,7 @@ from casty_trio.persistence.attempts import Attempts
 from casty_trio.persistence.cleanup import Cleanup
 from casty_trio.persistence.durable_actor import MOST_MESSAGES, UNCLEAR, Change, ChangeQueue, DurableActor, DurableState, Key
 from casty_trio.persistence.event_reader import EventReader, check_tag
+from casty_trio.persistence.histories import Histories
 from casty_trio.persistence.projections import list_projections, problem_of_reset, projection_actor, reset_projection
 from casty_trio.persistence.retention import EventRetention
 from casty_trio.persistence.snapshot_cache import origin_of
@@ -118,6 +119,7 @@ class PersistenceService:
 
     Attributes:
         attempts: finds poison messages.
+        histories: reads the events of single actors.
     """
 
     def __init__(
@@ -131,6 +133,7 @@ class PersistenceService:
     ) -> None:
         self._nursery = ServiceNursery(runtime.name)
         self.attempts: Attempts = Attempts(runtime, self._nursery, calls)
+        self.histories: Histories = Histories(calls, runtime.all_settings.link.max_message)
         self._store = calls.store
         self._calls = calls
         self._runtime = runtime
@@ -232,6 +235,7 @@ class PersistenceService:
             del self._loading[cell]
         self._actors[key] = cell.extras.durable = actor
         cell.ref.add_watcher(actor)
+        self.histories.wake(key)  # a commit of the former owner may have come late
         if behavior.entity_id is not None:
             self._retention.keep(*key, behavior.event_retention)
         self._runtime.publish(StateRecovered, cell.ref, current_time() - began, events)
@@ -604,6 +608,8 @@ class PersistenceService:
         del self._changed[actor]
         self._stored += len(changes)
         actor.on_stored(changes)
+        if any(change.events or change.erases_until for change in changes):
+            self.histories.wake(actor.key)
         self._update_actor(actor)
 
     def _lose(self, actor: DurableActor) -> None:

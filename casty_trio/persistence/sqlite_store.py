@@ -115,8 +115,9 @@ TABLES: Final = (
         at INTEGER NOT NULL
     )""",
     """CREATE TABLE IF NOT EXISTS casty_erasure (
-        kind TEXT, id TEXT, revision INTEGER NOT NULL, PRIMARY KEY (kind, id)
+        kind TEXT, id TEXT, revision INTEGER NOT NULL, has_rest INTEGER NOT NULL, PRIMARY KEY (kind, id)
     ) WITHOUT ROWID""",
+    "CREATE INDEX IF NOT EXISTS casty_erasure_rest ON casty_erasure (kind, id) WHERE has_rest = 1",
     "CREATE INDEX IF NOT EXISTS casty_deletion_at ON casty_deletion (at)",
     """CREATE TABLE IF NOT EXISTS casty_event (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL,
@@ -195,6 +196,18 @@ SET_ENTRY: Final = """
 INSERT INTO casty_index VALUES (?, ?, ?, ?) ON CONFLICT DO UPDATE SET entry = excluded.entry WHERE entry <> excluded.entry
 """
 
+RECORD_DELETED: Final = """
+INSERT INTO casty_erasure AS x SELECT kind, id, revision, 0 FROM casty_event WHERE position = ?
+ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision)
+"""
+
+RECORD_ERASED: Final = f"""
+INSERT INTO casty_erasure AS x
+SELECT kind, id, revision, EXISTS (SELECT 1 FROM casty_event WHERE kind = :kind AND id = :id LIMIT 1 OFFSET {MOST_ERASED})
+FROM casty_event WHERE kind = :kind AND id = :id ORDER BY revision DESC LIMIT 1
+ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision), has_rest = excluded.has_rest
+"""
+
 
 class SqliteTables(SqlStore):
     """Reads and writes the tables of a database, for both stores."""
@@ -231,6 +244,7 @@ class SqliteTables(SqlStore):
         rows = [(position,) for position in positions]
 
         def delete(database: sqlite3.Connection) -> int:
+            database.executemany(RECORD_DELETED, rows)
             database.executemany("DELETE FROM casty_tag WHERE position = ?", rows)
             return database.executemany("DELETE FROM casty_event WHERE position = ?", rows).rowcount
 
@@ -722,11 +736,10 @@ def _erase(database: sqlite3.Connection, key: tuple[str, str], until: int) -> bo
     before = database.total_changes
     is_erased = "name <> '' OR failures >= ? OR position <= ?"
     database.execute(f"DELETE FROM casty_message WHERE kind = ? AND id = ? AND ({is_erased})", (*key, MOST_FAILURES, until))
+    database.execute(RECORD_ERASED, {"kind": key[0], "id": key[1]})
     events = f"SELECT position FROM casty_event WHERE kind = ? AND id = ? ORDER BY revision LIMIT {MOST_ERASED}"
     database.execute(f"DELETE FROM casty_tag WHERE position IN ({events})", key)
     database.execute(f"DELETE FROM casty_event WHERE position IN ({events})", key)
-    last_event = "SELECT kind, id, revision FROM casty_event WHERE kind = ? AND id = ? ORDER BY revision DESC LIMIT 1"
-    database.execute(f"REPLACE INTO casty_erasure {last_event}", key)
     return database.total_changes > before
 
 
@@ -758,5 +771,6 @@ def _remove_empty(database: sqlite3.Connection, age: int, limit: int) -> int:
     database.executemany(f"UPDATE casty_entity SET empty_since = {AGE_COUNTER} WHERE kind = ? AND id = ?", kept)
     if removed:
         database.executemany("DELETE FROM casty_entity WHERE kind = ? AND id = ?", list(removed))
+        database.executemany("DELETE FROM casty_erasure WHERE kind = ? AND id = ?", list(removed))
         database.execute(f"REPLACE INTO casty_removed VALUES (1, max(?, {REMOVED_REVISION}))", (max(removed.values()),))
     return len(old)

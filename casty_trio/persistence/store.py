@@ -311,6 +311,24 @@ class StoredEvent(msgspec.Struct, frozen=True):
     event: bytes
 
 
+class StoredHistory(msgspec.Struct, frozen=True):
+    """The next events of one actor, and what a reader needs to notice that some are missing. All is read at one moment.
+
+    Attributes:
+        events: the revisions and the encoded events, in order.
+        revision: see `StoredState`. Without a row, the revision at which a new row would start.
+        origin: the revision at which the row has started. A removed row of the actor may have had events up to it.
+        deleted: the highest revision of an event that was deleted or erased since the row has started; 0 for none.
+        is_empty: see `StoredState.is_empty`; also true without a row.
+    """
+
+    events: tuple[tuple[int, bytes], ...]
+    revision: int
+    origin: int
+    deleted: int
+    is_empty: bool
+
+
 class CoveredEvent(msgspec.Struct, frozen=True):
     """An event that its actor does not need to start, without its content. The attributes are those of `StoredEvent`."""
 
@@ -434,6 +452,18 @@ class StateStore(MemberStore):
         """Return the next events of one actor after a revision, at most ``limit``."""
 
     @abstractmethod
+    async def history(self, kind: str, entity_id: str, after: int, limit: int, size: int) -> StoredHistory:
+        """Return the next events of one actor that follow a revision, and that follow `StoredHistory.deleted`.
+
+        Parameters:
+            kind: see `StateClaim`.
+            entity_id: see `StateClaim`.
+            after: the revision of the last event that the caller has; 0 for none.
+            limit: the largest number of events.
+            size: the largest sum of their lengths. The first event may be longer.
+        """
+
+    @abstractmethod
     async def events(self, tag: str | None, after: int, limit: int) -> list[StoredEvent]:
         """Return the next events of all actors after a position, at most ``limit``.
 
@@ -455,7 +485,10 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def delete_events(self, positions: Sequence[int]) -> int:
-        """Delete at most 1 000 events with their tags. Returns how many there were. Positions are not used again."""
+        """Delete at most 1 000 events with their tags. Returns how many there were. Positions are not used again.
+
+        The same transaction raises `StoredHistory.deleted` of their actors.
+        """
 
     @abstractmethod
     async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
@@ -681,14 +714,32 @@ RETURNING 1
 """
 
 MOST_ERASED: Final = 1_000
-"""The events of one actor that one transaction deletes. If there are more, ``casty_erasure`` has their last revision."""
+"""The events of one actor that one transaction deletes. ``casty_erasure`` has `StoredHistory.deleted` for each actor that
+has lost events, and ``has_rest`` while some of them are still there."""
+
+HISTORY: Final = f"""
+SELECT coalesce(e.revision, {REMOVED_REVISION}), coalesce(e.origin, {REMOVED_REVISION}), coalesce(x.revision, 0),
+    e.id IS NULL OR e.empty_since IS NOT NULL, page.revision, (SELECT event FROM casty_event WHERE position = page.position)
+FROM (SELECT 1) AS one
+LEFT JOIN casty_entity e ON e.kind = ? AND e.id = ?
+LEFT JOIN casty_erasure x ON x.kind = ? AND x.id = ?
+LEFT JOIN (
+    SELECT position, revision, size, sum(size) OVER (ORDER BY revision) AS total FROM (
+        SELECT position, revision, length(event) AS size FROM casty_event WHERE kind = ? AND id = ? AND revision > (
+            SELECT coalesce(max(revision), ?) FROM casty_erasure WHERE kind = ? AND id = ? AND revision > ?
+        ) ORDER BY revision LIMIT ?
+    ) AS sizes
+) AS page ON page.total <= ? OR page.total = page.size
+ORDER BY page.revision
+"""
+"""One statement, so that no deletion comes between its parts. It returns one row also if there are no events."""
 
 ERASED_EVENTS: Final = "FROM casty_event WHERE kind = %(kind)s AND id = %(id)s AND revision <= %(until)s"
 
 CONTINUE_ERASURE: Final = f"""
 DELETE FROM casty_tag WHERE position IN (SELECT position {ERASED_EVENTS});
 DELETE {ERASED_EVENTS};
-DELETE FROM casty_erasure WHERE kind = %(kind)s AND id = %(id)s AND revision <= %(until)s
+UPDATE casty_erasure SET has_rest = 0 WHERE kind = %(kind)s AND id = %(id)s AND revision <= %(until)s
 """
 
 IS_MOVED: Final = "NOT EXISTS (SELECT 1 FROM casty_entity WHERE kind = '' AND id = %(actor)s)"
@@ -763,6 +814,13 @@ class SqlStore(StateStore):
             "ORDER BY revision LIMIT ?"
         )
         return [StoredEvent(*row) for row in await self._execute(query, kind, entity_id, after, limit)]
+
+    async def history(self, kind: str, entity_id: str, after: int, limit: int, size: int) -> StoredHistory:
+        key = kind, entity_id
+        rows = await self._execute(HISTORY, *key, *key, *key, after, *key, after, limit, size)
+        revision, origin, deleted, is_empty, *_ = rows[0]
+        events = tuple((number, event) for *_, number, event in rows if number is not None)
+        return StoredHistory(events, revision, origin, deleted, bool(is_empty))
 
     async def events(self, tag: str | None, after: int, limit: int) -> list[StoredEvent]:
         if tag is None:
@@ -911,7 +969,8 @@ class SqlStore(StateStore):
         step = (
             "SELECT revision FROM casty_event WHERE kind = ? AND id = ? AND revision < ? ORDER BY revision LIMIT 1 OFFSET ?"
         )
-        while erasures := await self._execute("SELECT kind, id, revision FROM casty_erasure ORDER BY kind, id LIMIT 1"):
+        unfinished = "SELECT kind, id, revision FROM casty_erasure WHERE has_rest = 1 ORDER BY kind, id LIMIT 1"
+        while erasures := await self._execute(unfinished):
             [(kind, entity_id, last)] = erasures
             [(until,)] = await self._execute(step, kind, entity_id, last, MOST_ERASED - 1) or [(last,)]
             await self._execute_script(CONTINUE_ERASURE, kind=kind, id=entity_id, until=until)

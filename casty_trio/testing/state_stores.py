@@ -25,6 +25,7 @@ from casty_trio.persistence.store import (
     StateSummary,
     StoredAnswer,
     StoredEvent,
+    StoredHistory,
     StoredMessage,
     StoredState,
 )
@@ -254,9 +255,34 @@ async def _check_long_histories(one: StateStore, other: StateStore) -> None:
     await one.delete("long", "deleted")
     _expect(await other.replay("long", "deleted", 0, 1), [], "delete() deletes a long history")
     await _commit(one, StateCommit(erased, count + 2, 2, None, count + 1, (b"new",), (("long",),), erases_until=1))
+    history = await other.history("long", "erased", 0, 2, 100)
+    _expect((history.events, history.deleted), (((count + 2, b"new"),), count), "history() leaves out erased events")
     await one.remove_empty(1_000_000, 1)
     found = [each.event for each in await other.events("long", 0, 2)]
     _expect(found, [b"new"], "remove_empty() deletes the erased events that a commit has left, with their tags")
+
+
+async def _check_history(one: StateStore, other: StateStore) -> None:
+    async def read(after: int = 0, limit: int = 9, size: int = 99) -> StoredHistory:
+        return await other.history("followed", "ann", after, limit, size)
+
+    claim, missing = _claim("ann", 1, kind="followed"), await read()
+    start = missing.origin
+    _expect(missing, StoredHistory((), start, start, 0, True), "history() of an actor without a row is empty")
+    await one.claim([claim])
+    await _commit(one, replace(_state(claim, start + 4, b"state"), events=(b"aa", b"bb", b"cc"), tags=((),) * 3))
+    events = (start + 2, b"aa"), (start + 3, b"bb"), (start + 4, b"cc")
+    _expect(await read(), StoredHistory(events, start + 4, start, 0, False), "history() returns the events and the row")
+    _expect((await read(start + 2, limit=1)).events, events[1:2], "history() continues after a revision, up to the limit")
+    _expect((await read(size=5)).events, events[:2], "history() returns the events that fit into the size")
+    _expect((await read(size=1)).events, events[:1], "history() returns the first event whatever its size is")
+    await one.delete_events([each.position for each in await one.replay("followed", "ann", 0, 2)])
+    _expect(await read(), StoredHistory(events[2:], start + 4, start, start + 3, False), "delete_events() is recorded")
+    await _commit(one, replace(_state(claim, start + 5, None), erases_until=1))
+    _expect(await read(), StoredHistory((), start + 5, start, start + 4, True), "erases_until is recorded")
+    await _commit(one, replace(_state(claim, start + 6, b"state"), events=(b"dd",), tags=((),)))
+    await one.delete("followed", "ann")
+    _expect(await read(), StoredHistory((), start + 7, start, start + 6, True), "delete() is recorded")
 
 
 async def _check_notices(one: StateStore, other: StateStore) -> None:
@@ -842,6 +868,7 @@ CHECKS: Final = (
     _check_concurrent_events,
     _check_message_lists,
     _check_erasure,
+    _check_history,
     _check_long_histories,
     _check_notices,
     _check_index,
