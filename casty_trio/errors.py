@@ -23,6 +23,7 @@ __all__ = [
     "DecodeError",
     "DiscoveryError",
     "EncodeError",
+    "EventsDeletedError",
     "HandlerTimeoutError",
     "HandshakeError",
     "HandshakeTimeoutError",
@@ -283,6 +284,13 @@ class StoreLayoutError(CastyError):
 
 class StateVersionError(CastyError):
     """A newer version of the program has stored a state or an event. This node does not overwrite it; update the node."""
+
+
+class EventsDeletedError(CastyError):
+    """``history`` or ``follow`` cannot continue without a gap, because events after its position were deleted.
+
+    It is also raised for an ``after`` that the entity has not reached. Begin again with ``after=0``.
+    """
 
 
 class DeathPactError(CastyError):

@@ -12,7 +12,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from os import PathLike
 from types import TracebackType, UnionType
-from typing import Any, NoReturn, Self, TypeVar, overload
+from typing import Any, NoReturn, Self, TypeVar, cast, overload
 
 import anyio
 import cattrs
@@ -29,7 +29,9 @@ from casty_trio.client.system import ClientSystem
 from casty_trio.client.topics import FollowedTopics
 from casty_trio.discovery.lookups import Addresses, Lookup
 from casty_trio.entities.access import EntityAccess
+from casty_trio.entities.entity import Entity
 from casty_trio.entities.gateway import EntityGateway
+from casty_trio.entities.proxy import EntityProxy
 from casty_trio.env import Env, default_env
 from casty_trio.errors import (
     ConnectError,
@@ -410,11 +412,17 @@ class ClusterClient(EntityAccess, Asker):
         """Send a message to the actors registered with `register_subscriber` for a topic; in each group, to one."""
         self._path_ref(PUBLISH, receptionist, topic_name(topic)).tell(message)
 
-    @asynccontextmanager
-    async def follow(
-        self, topic: Topic[M], *message_types: type[M], capacity: int = 1024, receptionist: str = RECEPTIONIST
-    ) -> AsyncGenerator[AsyncIterator[M | Lagged]]:
+    @overload
+    def follow(self, entity: Entity[Any], /, *event_types: type[M], after: int = 0) -> AsyncIterator[tuple[int, M]]: ...
+    @overload
+    def follow(
+        self, topic: Topic[M], /, *message_types: type[M], capacity: int = 1024, receptionist: str = RECEPTIONIST
+    ) -> AbstractAsyncContextManager[AsyncIterator[M | Lagged]]: ...
+
+    def follow(self, topic: Topic[M] | Entity[Any], /, *message_types: type[M], **options: Any) -> Any:
         """Iterate over the messages that are published to a topic of the cluster while the block runs.
+
+        With the proxy of an entity in place of the topic, it needs no block, and is `ClusteredActorSystem.follow`.
 
         Each message arrives at most once, and those of one publisher in order. A `Lagged` stands wherever messages may be
         missing: the iteration was too slow, a connection was full or has ended, a node has crashed, or a message could not
@@ -426,8 +434,8 @@ class ClusterClient(EntityAccess, Asker):
         Parameters:
             topic: a topic that the nodes have registered with `ClientReceptionist.register_topic`.
             message_types: the classes of the messages. Classes with a `message` name need not be given.
-            capacity: the number of messages that may wait for this iteration. `Lagged` replaces and counts further ones.
-            receptionist: the name of the receptionist that has registered the topic.
+            options: ``capacity`` is the number of messages that may wait for this iteration; `Lagged` replaces and counts
+                further ones. ``receptionist`` is the name of the receptionist that has registered the topic.
 
         Raises:
             UnknownActorError: the contact has not registered the topic.
@@ -440,6 +448,14 @@ class ClusterClient(EntityAccess, Asker):
             ...     async for price in prices:
             ...         print(await load_prices() if isinstance(price, Lagged) else price)
         """
+        if isinstance(topic, EntityProxy):
+            return super().follow(cast("Entity[Any]", topic), *message_types, **options)
+        return self._follow_topic(cast("Topic[M]", topic), *message_types, **options)
+
+    @asynccontextmanager
+    async def _follow_topic(
+        self, topic: Topic[M], *message_types: type[M], capacity: int = 1024, receptionist: str = RECEPTIONIST
+    ) -> AsyncGenerator[AsyncIterator[M | Lagged]]:
         parts = self._parts
         check_text("receptionist", receptionist)
         parts.runtime.check_usable()

@@ -35,7 +35,7 @@ class ClientSystem(EntityAccess, System):
         self._data = data
         self._runtime = refs.runtime
         self._actors = refs.runtime.actors
-        self.gateway: EntityGateway = EntityGateway(refs.state_codec, refs.runtime.ask, refs.entity_ref)
+        self.gateway: EntityGateway = EntityGateway(self._actors, refs.state_codec, refs.runtime.ask, refs.entity_ref)
 
     @property
     def _entities(self) -> EntityGateway:

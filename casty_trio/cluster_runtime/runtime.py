@@ -90,7 +90,9 @@ class ClusterRuntime:
         self._refs = ClusterRefs(cluster, self.sharding, self._singletons)
         codec = self._refs.state_codec()
         self.data: DataService = self._create_data_services(calls, codec)
-        self.entities: EntityService = EntityService(node.runtime, codec, self.actors.spawn, self.actors.entity_ref)
+        self.entities: EntityService = EntityService(
+            node.runtime, codec, self.actors.spawn, self.actors.entity_ref, self.sharding.queries
+        )
         self.clients: ClientSubscriptions = ClientSubscriptions(
             cluster, self.receptionist, self.topics, self.sharding.topology
         )

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TypeVar
+from collections.abc import AsyncIterator
+from typing import Any, TypeVar
 
+from casty_trio.entities.entity import Entity
 from casty_trio.entities.gateway import EntityGateway
-from casty_trio.entities.proxy import new_proxy
+from casty_trio.entities.history import EntityEvents
+from casty_trio.entities.proxy import new_proxy, target_of
 
 E = TypeVar("E")
+T = TypeVar("T")
 
 
 class EntityAccess(ABC):
@@ -43,3 +47,37 @@ class EntityAccess(ABC):
         """
         proxy: E = new_proxy(self._entities, cls, id, timeout, idempotency_key)
         return proxy
+
+    def history(self, entity: Entity[Any], /, *event_types: type[T], after: int = 0) -> AsyncIterator[tuple[int, T]]:
+        """Iterate over the stored events of an entity, with their numbers. This does not start the entity, or wait for it.
+
+        The iteration ends with the events that were stored at its first step. `follow` has the parameters and the errors.
+
+        Examples:
+            >>> lines = [line async for _, line in system.history(ann, Line)]
+        """
+        return EntityEvents(target_of(entity), event_types, after, follows=False)
+
+    def follow(self, entity: Entity[Any], /, *event_types: type[T], after: int = 0) -> AsyncIterator[tuple[int, T]]:
+        """Iterate over the stored events of an entity and then over its new ones, with their numbers.
+
+        Each event comes once and in order. The numbers rise, and may skip. The iteration waits while nodes or the store are
+        away, and ends when this system stops. You can leave it at any time. After a cancelled step, it loses no event.
+
+        Parameters:
+            entity: a proxy; see `entity`.
+            event_types: the classes of the events, or their base class. Other events are left out.
+            after: the number of the last event that you have. With 0, it begins with the oldest event that exists.
+
+        Raises:
+            EventsDeletedError: from a step, if later events than the last one were deleted before they were read.
+            StateVersionError: from a step, if a newer version of the program has stored the event.
+            DecodeError: from a step, if the event does not match its class.
+            UnknownActorError: from the first step, if no node serves the type.
+            SettingsError: an argument has the wrong type.
+
+        Examples:
+            >>> async for number, line in system.follow(ann, Line, after=17):
+            ...     print(number, line.amount)
+        """
+        return EntityEvents(target_of(entity), event_types, after, follows=True)

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any, ParamSpec, TypeVar
 
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.gateway import EntityGateway
+from casty_trio.entities.history import EntityEvents
 from casty_trio.entities.messages import Call
-from casty_trio.entities.proxy import RemoteMethod, new_proxy
+from casty_trio.entities.proxy import RemoteMethod, new_proxy, target_of
 from casty_trio.entities.transaction import transaction_of
 from casty_trio.env import Env
 from casty_trio.errors import InvalidCallError, UsageError
@@ -22,6 +23,7 @@ from casty_trio.validation import check_seconds, refuse
 
 E = TypeVar("E", bound=Entity[Any])
 P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class EntityContext:
@@ -148,6 +150,15 @@ class EntityContext:
         transaction, codec = transaction_of(self._instance, "self.ctx.emit"), self._gateway.codec
         codec.declare(type(event))  # only readers decode events, and they name the classes
         transaction.events.append(codec.encode(event))
+
+    def history(self, *event_types: type[T], after: int = 0) -> AsyncIterator[tuple[int, T]]:
+        """Iterate over the events that earlier methods of this entity have emitted; see `ClusteredActorSystem.history`.
+
+        Examples:
+            >>> return [line async for _, line in self.ctx.history(Line)]
+        """
+        own = new_proxy(self._gateway, type(self._instance), self.id, None, None)
+        return EntityEvents(target_of(own), event_types, after, follows=False)
 
     def delete(self) -> None:
         """Remove the state, the events and the timers of this entity when the method returns.

@@ -5,12 +5,17 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.entities.application_errors import ErrorCodec
 from casty_trio.entities.entity import Entity, options_of
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.messages import Call
+from casty_trio.logs import ThrottledLogger
 from casty_trio.model.ref import ActorRef
+from casty_trio.persistence.store import StoredHistory
 from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.sharding.queries import QueryHandler, ask_query
+from casty_trio.transport.messages import ShardQuery
 
 Ask = Callable[[ActorRef[Any], Callable[[Any], Any], float, bool], Awaitable[Any]]
 """`ActorRuntime.ask`: takes the ref, the function for the message, the timeout and ``watch``."""
@@ -24,15 +29,39 @@ class EntityGateway:
         ask: asks an entity.
         entity_ref: returns the ref for the name of a type and an id.
         errors: encodes application errors.
+        log: the log of the system.
+        local_queries: the handlers for the types that this node serves, by the name of the type and the class of the query.
     """
 
-    def __init__(self, codec: StateCodec, ask: Ask, entity_ref: Callable[[str, str], ActorRef[Any]]) -> None:
-        codec.declare(Call)
+    def __init__(
+        self, runtime: ActorRuntime, codec: StateCodec, ask: Ask, entity_ref: Callable[[str, str], ActorRef[Any]]
+    ) -> None:
+        codec.declare(Call, StoredHistory)
         self.codec: StateCodec = codec
         self.ask: Ask = ask
         self.entity_ref: Callable[[str, str], ActorRef[Any]] = entity_ref
         self.errors: ErrorCodec = ErrorCodec(codec)
+        self.log: ThrottledLogger = ThrottledLogger(runtime.log, runtime.env.now)
+        self.local_queries: dict[tuple[str, type], QueryHandler] = {}
+        self._runtime = runtime
         self._types: dict[type, EntityType] = {}
+
+    async def query(
+        self, type_name: str, entity_id: str, query: ShardQuery, *, is_known: bool = False, needs_owner: bool = False
+    ) -> Any:
+        """Return the reply of a node that serves a type; see `ask_query`.
+
+        That is this node if possible. Otherwise, or with ``needs_owner``, it is the owner of the entity's shard.
+        """
+        handler = None if needs_owner else self.local_queries.get((type_name, type(query)))
+        if handler is not None:
+            self._runtime.check_running()
+            return await handler(entity_id, query)
+
+        def ask(timeout: float) -> Awaitable[Any]:
+            return self.ask(self.entity_ref(type_name, entity_id), lambda _: query, timeout, False)
+
+        return await ask_query(ask, self._runtime.env.rng, is_known=is_known)
 
     def type_of(self, cls: type[Entity[Any]]) -> EntityType:
         """Check a class when it is first used, and return its methods.

@@ -12,6 +12,7 @@ import msgspec
 
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.type_names import message
+from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
 
 
 @message("casty_trio.Returned")
@@ -63,3 +64,11 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True):
     arguments: dict[str, bytes]
     reply_to: ActorRef[Reply] | None = None
     id: str = ""
+
+
+@message(QUERY_PREFIX + "ReadEvents")
+class ReadEvents(ShardQuery, frozen=True):
+    """Asks for the next events of an entity. The reply is a `StoredHistory`. `Histories.read` describes the fields."""
+
+    after: int
+    seen: int | None = None

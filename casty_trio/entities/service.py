@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from casty_trio.actors.runtime import ActorRuntime
@@ -10,11 +11,15 @@ from casty_trio.entities.entity import Entity
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.host import sharded_behavior
-from casty_trio.errors import NameInUseError, UsageError
+from casty_trio.entities.messages import ReadEvents
+from casty_trio.errors import NameInUseError, RequestRefusedError, UsageError
 from casty_trio.model.context import Behavior
 from casty_trio.model.message_types import signature_of
 from casty_trio.model.ref import ActorRef
+from casty_trio.persistence.store import StoredHistory, is_storable
 from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.sharding.queries import QueryHandler, ShardQueries
+from casty_trio.transport.messages import ShardQuery
 
 
 class EntityService:
@@ -25,6 +30,7 @@ class EntityService:
         codec: encodes states and events.
         spawn: spawns a sharded type under a name.
         entity_ref: returns the ref for the name of a type and an id.
+        queries: answers the queries of other nodes and clients.
 
     Attributes:
         gateway: the way from this node to entities on any node.
@@ -37,11 +43,13 @@ class EntityService:
         codec: StateCodec,
         spawn: Callable[[Behavior[Any], str], object],
         entity_ref: Callable[[str, str], ActorRef[Any]],
+        queries: ShardQueries,
     ) -> None:
-        self.gateway: EntityGateway = EntityGateway(codec, runtime.ask, entity_ref)
+        self.gateway: EntityGateway = EntityGateway(runtime, codec, runtime.ask, entity_ref)
         self.served: dict[str, EntityType] = {}
         self._runtime = runtime
         self._spawn = spawn
+        self._queries = queries
 
     def serve(self, cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """See `ClusteredActorSystem.serve`."""
@@ -61,3 +69,14 @@ class EntityService:
 
         self._spawn(sharded_behavior(entity_type, construct, self.gateway, self._runtime), name)
         self.served[name] = entity_type
+        self._answer(name, ReadEvents, partial(self._read_events, name))
+
+    def _answer(self, name: str, query_class: type[ShardQuery], handler: QueryHandler) -> None:
+        """Answer the queries of one class for a served type, from anywhere."""
+        self.gateway.local_queries[name, query_class] = handler
+        self._queries.add(name, query_class, handler)
+
+    async def _read_events(self, name: str, entity_id: str, query: ReadEvents) -> StoredHistory:
+        if not is_storable(entity_id) or not 0 <= query.after < 2**63:  # the store would fail, and all actors would wait
+            raise RequestRefusedError("the id or the number of an event cannot be stored")
+        return await self._runtime.require_persistence().histories.read(name, entity_id, query.after, query.seen)

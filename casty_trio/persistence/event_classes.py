@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
 from casty_trio.serialization.state_codec import StateCodec
@@ -37,6 +38,11 @@ class EventClasses:
             cls = self._subclasses[name]
             self._codec.register(cls)
         return None if cls is None else issubclass(cls, self._types)
+
+    def may_select(self, name: str) -> bool:
+        """Whether an unknown wire name may stand for a selected class: for a new subclass, or a class that has moved."""
+        is_base = any(cls not in self._types for cls in self._subclasses.values())
+        return is_base or re.split("[:.]", name)[-1] in (cls.__name__ for cls in self._types)
 
     def fits(self, event: Any) -> bool:
         """Whether the reader returns a decoded event. All typed dicts have the same wire name."""

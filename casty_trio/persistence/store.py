@@ -46,6 +46,7 @@ from casty_trio.persistence.state_index import (
     find_states,
     find_unindexed,
 )
+from casty_trio.serialization.type_names import message
 
 T = TypeVar("T")
 
@@ -311,6 +312,7 @@ class StoredEvent(msgspec.Struct, frozen=True):
     event: bytes
 
 
+@message("casty_trio.StoredHistory")
 class StoredHistory(msgspec.Struct, frozen=True):
     """The next events of one actor, and what a reader needs to notice that some are missing. All is read at one moment.
 
