@@ -373,12 +373,12 @@ ERASE: Final = f"""
     DELETE FROM casty_message WHERE position = ANY(ARRAY(SELECT unnest(ARRAY(
         SELECT position FROM casty_message m
         WHERE (m.kind, m.id) = (d.kind, d.id)
-            AND (name <> '' OR position <= d.until OR (d.until > 0 AND failures >= {MOST_FAILURES}))
+            AND (name <> '' OR position <= d.until OR (d.until <> 0 AND failures >= {MOST_FAILURES}))
     )) FROM deleted d)) RETURNING 1
 ), erased_events AS (
     DELETE FROM casty_event WHERE position = ANY(ARRAY(SELECT unnest(ARRAY(
         SELECT position FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) ORDER BY revision LIMIT {MOST_ERASED}
-    )) FROM deleted d WHERE d.until > 0)) RETURNING position
+    )) FROM deleted d WHERE d.until <> 0)) RETURNING position
 ), erased_tags AS ( -- with an array of positions, the hash index would compare each tag with all of them
     DELETE FROM casty_tag WHERE ctid = ANY(ARRAY(SELECT unnest(ARRAY(
         SELECT ctid FROM casty_tag t WHERE t.position = v.position
@@ -390,7 +390,7 @@ ERASE: Final = f"""
     FROM deleted d, LATERAL (
         SELECT revision FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) ORDER BY revision DESC LIMIT 1
     ) AS last
-    WHERE d.until > 0 AND (SELECT count(*) FROM erased_events) >= 0 -- locks the events first, as the retention does
+    WHERE d.until <> 0 AND (SELECT count(*) FROM erased_events) >= 0 -- locks the events first, as the retention does
     ORDER BY kind, id
     ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision), has_rest = excluded.has_rest
 )

@@ -278,7 +278,7 @@ async def _check_history(one: StateStore, other: StateStore) -> None:
     _expect((await read(size=1)).events, events[:1], "history() returns the first event whatever its size is")
     await one.delete_events([each.position for each in await one.replay("followed", "ann", 0, 2)])
     _expect(await read(), StoredHistory(events[2:], start + 4, start, start + 3, False), "delete_events() is recorded")
-    await _commit(one, replace(_state(claim, start + 5, None), erases_until=1))
+    await _commit(one, replace(_state(claim, start + 5, None), erases_until=-1))
     _expect(await read(), StoredHistory((), start + 5, start, start + 4, True), "erases_until is recorded")
     await _commit(one, replace(_state(claim, start + 6, b"state"), events=(b"dd",), tags=((),)))
     await one.delete("followed", "ann")
