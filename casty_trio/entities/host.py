@@ -14,6 +14,7 @@ import anyio
 
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.keyed_asks import AskKey
+from casty_trio.actors.refs import ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.entities.context import EntityContext
 from casty_trio.entities.entity import Entity
@@ -88,6 +89,8 @@ class EntityHost:
                 arguments = method.decode_arguments(message.arguments, stored=position > 0)
             except InvalidCallError as error:
                 self._outcome = Refused(str(error)), None
+                if isinstance(message.reply_to, ReplySlot):
+                    message.reply_to.key = None  # the method has not run, so the key stays unused
                 return str(error) if message.reply_to is None else ""
             call_id = self._actor.ask_id or message.id or self._runtime.env.token(16).hex()
             has_key, position = key is not None and key.keep > 0, position if key is None else key.message

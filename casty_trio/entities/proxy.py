@@ -12,7 +12,7 @@ from casty_trio.entities.entity_type import EntityType, Method
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Call, Raised, Refused, Returned
 from casty_trio.entities.transaction import current_transaction
-from casty_trio.errors import DecodeError, InvalidCallError, ReplyDecodeError, UnknownActorError, UsageError
+from casty_trio.errors import DecodeError, InvalidCallError, KeyReusedError, ReplyDecodeError, UnknownActorError, UsageError
 from casty_trio.model.entity import check_entity_message
 from casty_trio.model.failures import UnstorableIdError
 from casty_trio.model.ref import ActorRef
@@ -21,6 +21,11 @@ from casty_trio.validation import check_seconds, check_text, refuse
 
 WAITING_TIME: Final = 5.0
 """Seconds for which a caller waits by default, in addition to the time limit of the method."""
+
+OTHER_ARGUMENTS: Final = (
+    "was called with other arguments when the calling method ran before, and that call has taken effect: compute the "
+    "arguments from those of the method, its state and self.ctx.call_id, and not from the time or random numbers"
+)
 
 
 class EntityTarget(msgspec.Struct, frozen=True):
@@ -76,7 +81,7 @@ class RemoteMethod:
             outer = None
         key = None
         if target.key is not None:
-            key = user_key(method.name, target.key, values)
+            key = user_key(method.name, target.key, values, 0 if outer is None else outer.position)
         elif outer is not None:
             key = outer.nested_key(target.type.name, target.id, method.name, fingerprint(values))
         call: Any = self._call(arguments, key)
@@ -96,6 +101,10 @@ class RemoteMethod:
             reply = await target.gateway.ask(target.ref(), new_message, target.timeout, False)
         except UnknownActorError:
             raise target.not_served() from None
+        except KeyReusedError as error:
+            if target.key is not None:
+                raise
+            raise KeyReusedError(f"{method.title} {OTHER_ARGUMENTS}") from error
         match reply:
             case Returned(value):
                 try:
@@ -110,9 +119,9 @@ class RemoteMethod:
                 raise ReplyDecodeError(f"{target.type.name!r} is a sharded behaviour, and no entity with methods")
 
 
-def user_key(method: str, key: str, values: dict[str, Any]) -> AskKey:
-    """The key of a call with ``idempotency_key=``. No key of a nested call has this form."""
-    return AskKey(f"{method}/{key}", fingerprint(values), KEY_LIFETIME, 0)
+def user_key(method: str, key: str, values: dict[str, Any], position: int = 0) -> AskKey:
+    """The key of a call with ``idempotency_key=``. No key of a nested call has this form. For ``position``, see `AskKey`."""
+    return AskKey(f"{method}/{key}", fingerprint(values), KEY_LIFETIME, position)
 
 
 class EntityProxy:

@@ -34,7 +34,6 @@ class Transaction:
         "_counts",
         "_has_key",
         "_nested",
-        "_position",
         "call_id",
         "deletes",
         "events",
@@ -42,6 +41,7 @@ class Transaction:
         "held",
         "instance",
         "is_open",
+        "position",
         "state",
     )
 
@@ -55,7 +55,7 @@ class Transaction:
         self.deletes: bool = False
         self.is_open: bool = True
         self._has_key = has_key
-        self._position = position
+        self.position: int = position
         self._counts: dict[tuple[str, str, str], int] = {}
         self._nested: list[Any] = []  # coroutines
 
@@ -67,7 +67,7 @@ class Transaction:
         target = type_name, entity_id, method
         self._counts[target] = count = self._counts.get(target, 0) + 1
         keep = KEY_LIFETIME if self._has_key else 0
-        return AskKey(f"{method}#{count}#{self.call_id}", fingerprint, keep, self._position)
+        return AskKey(f"{method}#{count}#{self.call_id}", fingerprint, keep, self.position)
 
     def add_nested(self, call: Coroutine[Any, Any, Any]) -> None:
         """Note a call of another entity for `check_awaited`."""

@@ -686,6 +686,48 @@ MUTANTS = [
         ("Replica._plan", "dict(self.entries(key, field))", "dict(self.entries(key))"),
     ),
     _mutant(
+        "E2",
+        "a nested call gets a new id when its method runs again",
+        "entities/test_keys.py::test_nested_call_of_a_tell_or_timer_takes_effect_once",
+        ("Transaction.nested_key", "self.call_id", "__import__('uuid').uuid4()"),
+    ),
+    _mutant(
+        "E2-kept",
+        "the result of a nested call expires while its message is set aside",
+        "entities/test_keys.py::test_nested_calls_of_a_message_that_was_set_aside_for_days_take_effect_once",
+        ("keyed_answer", "key.message", "0"),
+    ),
+    _mutant(
+        "E2-day",
+        "the result of a nested call expires before the key of its caller",
+        "entities/test_keys.py::test_nested_call_of_a_keyed_call_takes_effect_once_for_a_day",
+        ("Transaction.nested_key", "self._has_key", "False"),
+    ),
+    _mutant(
+        "E3",
+        "a key is forgotten after ten minutes",
+        "persistence/test_idempotency_keys.py::test_key_is_remembered_for_a_day",
+        ("keyed_answer", "min(key.keep, KEY_LIFETIME)", "0"),
+    ),
+    _mutant(
+        "E3-arguments",
+        "a key with other arguments gets the first reply",
+        "persistence/test_idempotency_keys.py::test_key_with_other_arguments_raises",
+        ("repeat_reply", "fingerprint != slot.key.fingerprint", "False"),
+    ),
+    _mutant(
+        "E3-concurrent",
+        "an ask looks for its answer before earlier changes are stored",
+        "persistence/test_idempotency_keys.py::test_concurrent_asks_with_one_key_take_effect_once",
+        ("DurableActor._answer_again", "await self.wait_stored()", "None"),
+    ),
+    _mutant(
+        "E3-stash",
+        "a stashed message loses its key when its entity moves",
+        "persistence/test_idempotency_keys.py::test_key_moves_with_the_stash",
+        ("ActorStash.add", "slot.key is None", "True"),
+    ),
+    _mutant(
         "V3",
         "a third of the nodes counts as a majority",
         "data/test_shared_data.py::test_majority_read_sees_majority_writes_during_a_partition",
