@@ -304,3 +304,12 @@ def bench(session: nox.Session) -> None:
     """Run two rounds of the benchmarks. `nox -s bench -- --help` lists the options for longer runs."""
     session.install("-e", ".", *group("bench"))
     session.run("python", "-m", "tests.bench", *(session.posargs or ["--quick"]))
+
+
+@nox.session(python=newest(), default=False)
+def peers(session: nox.Session) -> None:
+    """Compare calls of entities with casty, Restate and DBOS. `-- --update-docs` writes the table of the documentation."""
+    session.install("-e", ".", *group("peers"))
+    npm = ["npm", "install", "--ignore-scripts", "--prefix", session.virtualenv.location]
+    session.run_install(*npm, "@restatedev/restate-server@1", external=True, silent=True)
+    session.run("python", "-m", "tests.bench", "--rows", "peers*", "--rounds", "3", *session.posargs)

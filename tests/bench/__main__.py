@@ -1,4 +1,4 @@
-"""Runs the benchmarks of casty_trio, the limits, pykka, xoscar and casty in turns.
+"""Runs the benchmarks of casty_trio, the limits, and other frameworks in turns.
 
 python -m tests.bench --quick                         two rounds, a few minutes at most
 python -m tests.bench --json run.json                 seven rounds
@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tests.bench.catalog import Row, programs_of, select, with_baseline
+from tests.bench.catalog import OPTIONAL_PACKAGES, Row, programs_of, select, with_baseline
 from tests.bench.report import PAGE, as_text, update_page
 from tests.bench.results import Results, collect, load, save, store_run, stored_runs
 from tests.bench.runner import Runner
@@ -35,7 +35,6 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--minutes", type=float, default=math.inf, help="time after which the last round should end")
     parser.add_argument("--baseline", type=Path, metavar="FOLDER", help="another checkout to compare with, on Trio")
     parser.add_argument("--python", default=sys.executable, help="Python that runs the programs (default: this one)")
-    parser.add_argument("--casty-python", help="Python of an environment with casty (default: --python)")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write figures, spreads and ratios into this file")
     parser.add_argument(
         "--update-docs", nargs="*", type=Path, metavar="FILE", help="write these runs, or the new one, into the docs"
@@ -59,7 +58,7 @@ def print_progress(line: str) -> None:
 def measure(rows: Sequence[Row], runner: Runner, rounds: int, seconds: float) -> Results:
     """Run the programs of these rows. Programs whose package is missing are left out."""
     machine = runner.machine()
-    missing = {name for name, version in machine["packages"].items() if version is None}
+    missing = {source for source, package in OPTIONAL_PACKAGES.items() if not machine["packages"][package]}
     measured = runner.rounds([program for program in programs_of(rows) if program.source not in missing], rounds, seconds)
     return Results(
         when=datetime.now(UTC).isoformat(timespec="seconds"),
@@ -84,7 +83,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with tempfile.TemporaryDirectory() as baseline:
         if options.baseline is not None:  # only its package, because the programs have to be the same
             Path(baseline, PACKAGE).symlink_to(options.baseline.resolve() / PACKAGE)
-        runner = Runner(options.python, Path(baseline), print_progress, options.casty_python)
+        runner = Runner(options.python, Path(baseline), print_progress)
         results = measure(options.rows, runner, rounds, 60 * options.minutes)
     print(as_text(results))
     if options.json:

@@ -8,11 +8,13 @@ from typing import Literal, get_args
 from tests.bench.programs.measuring import BRANCHES, CLUSTERS, CROWD, IDLE_NODES, LEAVES, MANY_ENTITIES, NODES
 
 __all__ = [
+    "CALL_ROWS",
     "CLUSTER_ROWS",
     "CROWD_ROWS",
     "DURABLE_ROWS",
     "LOOPS",
     "LOOP_ROWS",
+    "OPTIONAL_PACKAGES",
     "PROGRAMS",
     "ROWS",
     "SOURCES",
@@ -25,12 +27,21 @@ __all__ = [
     "with_baseline",
 ]
 
-Source = Literal["casty_trio", "baseline", "asyncio", "uvloop", "limit", "pykka", "xoscar", "casty"]
+Source = Literal["casty_trio", "baseline", "asyncio", "uvloop", "limit", "pykka", "xoscar", "casty", "restate", "dbos"]
 """``casty_trio`` runs on Trio, and so does ``baseline``, which is another checkout. `LOOPS` run on those event loops."""
 
 Unit = Literal["/s", "KiB", "s", "ms", "B/s"]
 SOURCES: tuple[Source, ...] = get_args(Source)
 LOOPS: tuple[Source, ...] = ("asyncio", "uvloop")
+OPTIONAL_PACKAGES: dict[Source, str] = {
+    "uvloop": "uvloop",
+    "pykka": "pykka",
+    "xoscar": "xoscar",
+    "casty": "casty",
+    "restate": "restate-sdk",
+    "dbos": "dbos",
+}
+"""The programs of these sources run only if the package is installed."""
 
 
 @dataclass(frozen=True)
@@ -110,6 +121,12 @@ CASTY_DURABLE = Program("casty", "casty_durable", ("sqlite",))
 CASTY_DURABLE_POSTGRES = Program("casty", "casty_durable", ("postgres",))
 CASTY_DURABLE_CLIENT = Program("casty", "casty_durable", ("sqlite", "client"))
 CASTY_DURABLE_POSTGRES_CLIENT = Program("casty", "casty_durable", ("postgres", "client"))
+OURS_CALLS = Program("casty_trio", "calls_casty_trio", ("sqlite",))
+OURS_CALLS_POSTGRES = Program("casty_trio", "calls_casty_trio", ("postgres",))
+CASTY_CALLS = Program("casty", "calls_casty", ("sqlite",))
+CASTY_CALLS_POSTGRES = Program("casty", "calls_casty", ("postgres",))
+RESTATE_CALLS = Program("restate", "calls_restate")
+DBOS_CALLS = Program("dbos", "calls_dbos")
 
 # Programs that are compared run one after the other, so that a slow minute of the machine affects both.
 PROGRAMS = (
@@ -150,6 +167,12 @@ PROGRAMS = (
     OURS_DURABLE_POSTGRES_CLIENT,
     CASTY_DURABLE_POSTGRES_CLIENT,
     OURS_DURABLE_READS,
+    OURS_CALLS_POSTGRES,
+    CASTY_CALLS_POSTGRES,
+    DBOS_CALLS,
+    RESTATE_CALLS,
+    OURS_CALLS,
+    CASTY_CALLS,
 )
 
 
@@ -162,6 +185,7 @@ CONTROL = "control_p99_ms"
 BUSY = "busy_ask_per_s"
 ENTITY_GOAL = 0.67
 """A tell to an entity takes at most one and a half times as long as one to an actor that is not sharded."""
+METHOD_GOAL = 0.8
 
 
 def row(name: str, title: str, goal: float | None, **figures: tuple[Program, str]) -> Row:
@@ -347,6 +371,31 @@ DURABLE_ROWS = (
 """Asks whose replies wait until the state of a durable entity is stored, and asks that only read it."""
 
 
+def call_rows(store: str, ours: Program, *peers: Program) -> list[Row]:
+    """Calls of a method from a client. The limit is a hand-written durable behaviour on the same node."""
+    loads = (
+        ("call", "one caller", METHOD_GOAL),
+        ("call_64", "64 callers on 64 entities", METHOD_GOAL),
+        ("busy_call", "64 callers on one entity", None),
+        ("keyed_call", "one caller, with keys", None),
+        ("keyed_call_64", "64 callers on 64 entities, with keys", None),
+    )
+    rows = []
+    for load, title, goal in loads:
+        key = f"{load}_per_s"
+        figures: dict[str, tuple[Program, str]] = {"casty_trio": (ours, key), "limit": (ours, f"behavior_{key}")}
+        figures |= {peer.source: (peer, key) for peer in peers if peer.source != "casty" or "keyed" not in load}
+        rows.append(row(f"peers_{load}_{store.lower()}", f"{title}, {store}", goal, **figures))
+    return rows
+
+
+CALL_ROWS = (
+    *call_rows("PostgreSQL", OURS_CALLS_POSTGRES, CASTY_CALLS_POSTGRES, RESTATE_CALLS, DBOS_CALLS),
+    *call_rows("SQLite", OURS_CALLS, CASTY_CALLS, RESTATE_CALLS),
+)
+"""Calls that change a stored counter, on each framework. Restate has a store of its own, and casty has no keys."""
+
+
 def loop_row(name: str, title: str, ours: Program, key: str, limit: Program | None = None) -> Row:
     """The same program on each event loop, in all of its processes."""
     figures: dict[str, tuple[Program, str]] = {"casty_trio": (ours, key)}
@@ -435,6 +484,7 @@ ROWS = (
     *CLUSTER_ROWS,
     *CROWD_ROWS,
     *DURABLE_ROWS,
+    *CALL_ROWS,
 )
 
 

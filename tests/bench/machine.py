@@ -10,7 +10,7 @@ import sys
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
-PACKAGES = ("casty-trio", "trio", "anyio", "msgspec", "uvloop", "pykka", "xoscar", "casty")
+PACKAGES = ("casty-trio", "trio", "anyio", "msgspec", "uvloop", "pykka", "xoscar", "casty", "restate-sdk", "dbos")
 
 
 def processor() -> str:

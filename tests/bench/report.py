@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from itertools import chain
 from pathlib import Path
 
-from tests.bench.catalog import LOOPS, Source
+from tests.bench.catalog import LOOPS, OPTIONAL_PACKAGES, Source
 from tests.bench.results import Part, Results, RowResult
 from tests.bench.runner import ROOT
 from tests.bench.summary import Ratio, Spread
@@ -37,9 +37,13 @@ DURABLE_BEGIN = "<!-- figures of durable actors: written by python -m tests.benc
 DURABLE_END = "<!-- end of figures of durable actors -->"
 LOOPS_BEGIN = "<!-- figures of event loops: written by python -m tests.bench --update-docs, not by hand -->"
 LOOPS_END = "<!-- end of figures of event loops -->"
+CALLS_BEGIN = "<!-- figures of calls: written by python -m tests.bench --update-docs, not by hand -->"
+CALLS_END = "<!-- end of figures of calls -->"
+PEERS: dict[Source, str] = {"casty": "casty", "restate": "Restate", "dbos": "DBOS"}
 HEADINGS = (
     *("", "casty_trio", "limit", "of the limit", "promised", "to pykka", "to xoscar", "to casty"),
     *("asyncio", "of Trio", "uvloop", "of Trio", "baseline", "of the baseline"),
+    *PEERS.values(),
 )
 NOTHING = "-"
 
@@ -49,6 +53,7 @@ COLUMNS: dict[Part, tuple[int, ...]] = {
     "cluster": (0, 1),
     "crowd": (0, 1),
     "durable": (0, 1, 2, 3, 7),
+    "calls": (0, 1, 2, 3, 4, 14, 15, 16),
 }
 """The columns of the table of each part."""
 
@@ -58,6 +63,7 @@ COMMENTS: dict[Part, tuple[str, str]] = {
     "cluster": (CLUSTER_BEGIN, CLUSTER_END),
     "crowd": (CROWD_BEGIN, CROWD_END),
     "durable": (DURABLE_BEGIN, DURABLE_END),
+    "calls": (CALLS_BEGIN, CALLS_END),
 }
 """The comments before and after the tables of each part."""
 
@@ -78,6 +84,8 @@ def figure(value: float, unit: str) -> str:
 def with_spread(spread: Spread | None, unit: str) -> str:
     if spread is None:
         return NOTHING
+    if unit == "/s" and spread.median < 1000:
+        return f"{spread.median:.0f}/s ({spread.low:.0f}..{spread.high:.0f})"
     low, high = figure(spread.low, unit).removesuffix(" k"), figure(spread.high, unit).removesuffix(" k")
     return f"{figure(spread.median, unit)}{unit if unit == '/s' else ' ' + unit} ({low}..{high})"
 
@@ -112,6 +120,7 @@ def cells(row: RowResult) -> tuple[str, ...]:
         *(cell for loop in LOOPS for cell in (with_spread(row.spread(loop), row.unit), with_rounds(row.of_trio(loop)))),
         with_spread(row.spread("baseline"), row.unit),
         with_rounds(row.ratio("baseline")),
+        *(with_spread(row.spread(peer), row.unit) for peer in PEERS),
     )
 
 
@@ -129,7 +138,7 @@ def describe_run(results: Results) -> str:
 def remarks(results: Results) -> list[str]:
     """Missing figures with their reasons, and rows that miss their promised ratio."""
     packages = results.machine["packages"]
-    lines = [f"{name} is not installed." for name in ("uvloop", "pykka", "xoscar", "casty") if not packages.get(name)]
+    lines = [f"{name} is not installed." for name in OPTIONAL_PACKAGES.values() if not packages.get(name)]
     failed = chain.from_iterable(
         ((source, reason, row.name) for source, reason in row.failures.items()) for row in results.rows
     )

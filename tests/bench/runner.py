@@ -50,24 +50,16 @@ class Runner:
         python: the Python interpreter for the programs.
         baseline: a folder that contains only the package of another checkout, for the programs of that source.
         report_progress: called with a line of text for each program and failure.
-        casty_python: the Python interpreter for the programs on casty, if it is another one.
     """
 
-    def __init__(
-        self, python: str, baseline: Path, report_progress: Callable[[str], None], casty_python: str | None = None
-    ) -> None:
+    def __init__(self, python: str, baseline: Path, report_progress: Callable[[str], None]) -> None:
         self._python = python
-        self._casty_python = casty_python or python
         self._baseline = baseline
         self._report_progress = report_progress
 
     def machine(self) -> dict[str, Any]:
         """The output of `tests.bench.machine`."""
-        machine = self._run(["-m", "tests.bench.machine"], self._python)
-        if self._casty_python != self._python:
-            other = self._run(["-m", "tests.bench.machine"], self._casty_python)
-            machine["packages"]["casty"] = other["packages"]["casty"]
-        return machine
+        return self._run(["-m", "tests.bench.machine"])
 
     def rounds(self, programs: Sequence[Program], count: int, seconds: float = math.inf) -> Measured:
         """Run all programs in turns, ``count`` times each. No further round begins that would end after ``seconds``."""
@@ -84,9 +76,8 @@ class Runner:
 
     def _run_once(self, program: Program, measured: Measured) -> None:
         try:
-            python = self._casty_python if program.source == "casty" else self._python
             command = ["-m", f"tests.bench.programs.{program.module}", *program.arguments]
-            measured.figures[program].append(self._run(command, python, self._variables(program)))
+            measured.figures[program].append(self._run(command, self._variables(program)))
         except ProgramError as error:
             measured.failures[program] = str(error)
             self._report_progress(f"  failed: {error}")
@@ -98,17 +89,17 @@ class Runner:
             variables |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{self._baseline}{os.pathsep}{ROOT}"}
         return variables
 
-    def _run(self, command: list[str], python: str, variables: Mapping[str, str] | None = None) -> dict[str, Any]:
+    def _run(self, command: list[str], variables: Mapping[str, str] | None = None) -> dict[str, Any]:
         # A new session, so that the kill below also ends the processes that the program has started.
         with subprocess.Popen(
-            [python, *command],
+            [self._python, *command],
             cwd=ROOT,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
             start_new_session=True,
-            env={**os.environ, "BENCH_PYTHON": self._python, **(variables or {})},
+            env={**os.environ, **(variables or {})},
         ) as process:
             try:
                 output, errors = process.communicate(timeout=TIMEOUT)

@@ -98,6 +98,13 @@ def test_table_of_event_loops_has_the_ratios_to_trio(results: Results) -> None:
     assert table.endswith("| 1.50 k/s (1.50..1.50) | 0.75 (0.75..0.75..0.75) | - | - |")
 
 
+def test_table_of_calls_has_the_rates_of_the_other_frameworks(results: Results) -> None:
+    row = RowResult("peers_call_sqlite", "call", "/s", 0.8, {"casty_trio": [2_000.0], "dbos": [70.4]}, {})
+    table = as_markdown(dataclasses.replace(results, rows=[row]), "calls")
+    assert "| casty | Restate | DBOS |" in table
+    assert table.endswith("| at least 0.80 | - | - | 70/s (70..70) |")
+
+
 def test_failed_program_has_a_reason_and_no_figures() -> None:
     [row] = select(["ask"])
     ours, limit = row.figures["casty_trio"].program, row.figures["limit"].program
@@ -171,7 +178,7 @@ def test_rows_of_many_clients_have_their_own_file_and_table(
 def test_page_contains_the_tables_of_the_stored_runs() -> None:
     assert stored_runs()
     assert between(stored_runs()) in PAGE.read_text(encoding="utf-8")
-    parts: tuple[Part, ...] = ("loops", "cluster", "crowd", "durable")
+    parts: tuple[Part, ...] = ("loops", "cluster", "crowd", "durable", "calls")
     for part in parts:
         for run in stored_runs(part):
             assert as_markdown(run, part) in PAGE.read_text(encoding="utf-8")

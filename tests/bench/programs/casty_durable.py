@@ -1,15 +1,11 @@
-"""The durable counter on casty, with ``durable="write"``. It needs Python 3.12 and its own environment.
+"""The durable counter on casty, with ``durable="write"``. It needs Python 3.12.
 
 python -m tests.bench.programs.casty_durable {sqlite,postgres} [client]
 """
 
 import asyncio
 import importlib
-import os
-import socket
 import sys
-import tempfile
-from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,7 +18,7 @@ from tests.bench.programs.measuring import (
     print_result,
     timed,
 )
-from tests.bench.programs.serving import server
+from tests.bench.programs.serving import free_ports, new_store, server
 
 casty: Any = importlib.import_module("casty")  # type checkers may run without it
 stores: Any = importlib.import_module("casty.stores")
@@ -74,20 +70,20 @@ async def measure_from_client(url: str) -> Result:
 
 async def serve(url: str) -> None:
     """Run the node for the client, and print its address."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{free_ports(1)[0]}"
     async with stores.SQL(url) as store, casty.ActorSystem(cluster=casty.Cluster(bind=address), store=store):
         print(address, flush=True)
         await asyncio.Event().wait()
 
 
+def store_url(store: str) -> str:
+    """The URL of a store for casty, which requires a host also for a Unix socket."""
+    return store.replace("@/", "@localhost/") if "://" in store else f"sqlite://{store}?mode=rwc"
+
+
 def main(kind: str, place: str = "node") -> None:
-    with ExitStack() as stack:
-        if kind == "sqlite":
-            url = f"sqlite://{stack.enter_context(tempfile.TemporaryDirectory())}/state.db?mode=rwc"
-        else:  # only the other environment can start a server
-            url = stack.enter_context(server("-m", "tests.persistence.postgres", python=os.environ["BENCH_PYTHON"]))
-            url = url.replace("@/", "@localhost/")  # casty requires a host, also for a Unix socket
+    with new_store(kind) as store:
+        url = store_url(store)
         print_result(asyncio.run(measure_from_client(url) if place == "client" else measure_on_node(url)))
 
 

@@ -6,11 +6,9 @@ python -m tests.bench.programs.durable {sqlite,postgres} [client]
 from __future__ import annotations
 
 import sys
-import tempfile
 from collections.abc import AsyncGenerator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from pathlib import Path
 
 import anyio
 
@@ -33,7 +31,7 @@ from tests.bench.programs.measuring import (
     run,
     timed,
 )
-from tests.bench.programs.serving import server
+from tests.bench.programs.serving import new_store, server
 
 
 @dataclass(frozen=True)
@@ -109,13 +107,7 @@ async def serve(store: str) -> None:
 
 
 def main(kind: str, place: str = "node") -> None:
-    with ExitStack() as stack:
-        if kind == "sqlite":
-            store = str(Path(stack.enter_context(tempfile.TemporaryDirectory())) / "state.db")
-        else:
-            from tests.persistence.postgres import postgres_server  # only these rows need its packages
-
-            store = stack.enter_context(postgres_server()).get_uri()
+    with new_store(kind) as store:
         print_result(run(measure_from_client if place == "client" else measure_on_node, store))
 
 

@@ -1,19 +1,21 @@
-"""The other process of a measurement between two processes."""
+"""The other processes of a measurement, and its store."""
 
+import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 
 @contextmanager
-def server(*arguments: str, python: str = sys.executable) -> Iterator[str]:
+def server(*arguments: str) -> Iterator[str]:
     """Run Python with ``arguments`` during the block, and yield the first line of its output.
 
     Raises:
         RuntimeError: it ended without any output.
     """
-    with subprocess.Popen([python, *arguments], stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen([sys.executable, *arguments], stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None  # it is a pipe
             line = process.stdout.readline().strip()
@@ -22,3 +24,32 @@ def server(*arguments: str, python: str = sys.executable) -> Iterator[str]:
             yield line
         finally:
             process.terminate()
+
+
+@contextmanager
+def running(*command: str) -> Iterator[None]:
+    """Run a program during the block. Its output is not mixed with the figures."""
+    with subprocess.Popen(command, stdout=sys.stderr) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
+def free_ports(count: int) -> list[int]:
+    """Unused ports, for servers that cannot choose their own."""
+    with ExitStack() as stack:
+        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+
+
+@contextmanager
+def new_store(kind: str) -> Iterator[str]:
+    """Yield the path of a new file for ``sqlite``, or the URL of a new server with default settings for ``postgres``."""
+    if kind == "sqlite":
+        with tempfile.TemporaryDirectory() as folder:
+            yield f"{folder}/state.db"
+    else:
+        from tests.persistence.postgres import postgres_server  # only these rows need its packages
+
+        with postgres_server() as postgres:
+            yield postgres.get_uri()

@@ -1,0 +1,99 @@
+"""The callers that measure durable counters in the same way on each framework. They run on asyncio.
+
+Frameworks differ in speed by a factor of a hundred, so the callers work for a fixed time instead of a fixed count.
+"""
+
+import asyncio
+import time
+import uuid
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+
+from tests.bench.programs.measuring import CALL_TURNS, CALLERS, TURN_SECONDS, Result, check
+
+AddOne = Callable[[str, str | None], Awaitable[int]]
+"""Adds 1 to the counter with this id, with an idempotency key or without, and returns the stored total."""
+
+Operation = Callable[[], Awaitable[object]]
+
+LOADS = {"call": (1, 1), "call_64": (CALLERS, CALLERS), "busy_call": (CALLERS, 1)}
+"""The number of callers and of counters for each figure."""
+KEYED_LOADS = {"keyed_call": (1, 1), "keyed_call_64": (CALLERS, CALLERS)}
+
+
+class Callers:
+    """Callers that each repeat an operation, and wait for its result."""
+
+    def __init__(self, operations: Sequence[Operation]) -> None:
+        self._operations = operations
+        self._done = 0
+        self._seconds = 0.0
+
+    async def work(self, seconds: float) -> None:
+        """Run each operation at least once, and until the time is over."""
+        start = time.perf_counter()
+        await asyncio.gather(*(self._repeat(operation, start + seconds) for operation in self._operations))
+        self._seconds += time.perf_counter() - start
+
+    async def _repeat(self, operation: Operation, end: float) -> None:
+        while True:
+            await operation()
+            self._done += 1
+            if time.perf_counter() >= end:
+                return
+
+    @property
+    def rate(self) -> float:
+        return self._done / self._seconds
+
+
+async def rates(contenders: Mapping[str, Sequence[Operation]]) -> Result:
+    """The operations per second of each group of callers, after a warm-up.
+
+    Several groups take short turns, so that changes in the speed of the machine affect them alike.
+    """
+    turns = CALL_TURNS if len(contenders) > 1 else 1
+    for operations in contenders.values():
+        await Callers(operations).work(2 * TURN_SECONDS)
+    groups = {key: Callers(operations) for key, operations in contenders.items()}
+    for _ in range(turns):
+        for group in groups.values():
+            await group.work(TURN_SECONDS * CALL_TURNS / turns)
+    return {key: group.rate for key, group in groups.items()}
+
+
+class Counters:
+    """New counters of one framework, and the number of confirmed calls of each."""
+
+    def __init__(self, add_one: AddOne, count: int, *, keyed: bool) -> None:
+        self._add_one = add_one
+        self._keyed = keyed
+        self._confirmed = {uuid.uuid4().hex: 0 for _ in range(count)}
+
+    def operations(self, callers: int) -> list[Operation]:
+        return [partial(self._call, counter) for counter in self._confirmed] * (callers // len(self._confirmed))
+
+    async def _call(self, counter: str) -> None:
+        await self._add_one(counter, uuid.uuid4().hex if self._keyed else None)
+        self._confirmed[counter] += 1
+
+    async def verify(self) -> None:
+        """Fail unless each call has taken effect once, and a repeated key has no effect."""
+        totals = await asyncio.gather(*(self._add_one(counter, None) for counter in self._confirmed))
+        for total, confirmed in zip(totals, self._confirmed.values(), strict=True):
+            check(total, confirmed + 1)
+        if self._keyed:
+            counter, key = next(iter(self._confirmed)), uuid.uuid4().hex
+            check(await self._add_one(counter, key), await self._add_one(counter, key))
+
+
+async def measure_counters(contenders: Mapping[str, AddOne], *, keys: bool = True) -> Result:
+    """Measure each load. The names of the contenders are the prefixes of their figures."""
+    result: Result = {}
+    for load, (callers, count) in (LOADS | KEYED_LOADS if keys else LOADS).items():
+        keyed = load in KEYED_LOADS
+        counters = {f"{name}{load}_per_s": Counters(add_one, count, keyed=keyed) for name, add_one in contenders.items()}
+        result |= await rates({key: each.operations(callers) for key, each in counters.items()})
+        for each in counters.values():
+            await each.verify()
+    return result
