@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dis
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from types import NoneType
@@ -42,6 +43,8 @@ class Method:
                 f"{self.title} is public, so it has to be an 'async def' that returns its result: add 'async', or begin its "
                 "name with an underscore if callers must not use it"
             )
+        self._function = function
+        self._has_await = not inspect.iscoroutinefunction(function) or _has_await(function)
         signature = signature_of(function)
         parameters = list(signature.parameters.values())[1:]
         if any(parameter.kind in VARIADIC for parameter in parameters):
@@ -65,6 +68,10 @@ class Method:
             raise UnsupportedTypeError(f"{self.title}: an entity cannot be sent; send its id, and use self.ctx.entity(...)")
         field = "result" if name == "return" else name
         return ValueCodec(codec, cls.__module__, f"{cls.__qualname__}.{self.name}", field, found[0])
+
+    def may_wait(self, instance: object) -> bool:
+        """Whether the method of an object contains an ``await``, or was replaced, for example by a mock."""
+        return self._has_await or getattr(getattr(instance, self.name), "__func__", None) is not self._function
 
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Give each argument of a caller its name.
@@ -162,6 +169,11 @@ class EntityType:
                 f"{self.cls.__name__} begins with the state {name_of(self.state_type)}(), so give each field a default: "
                 f"{describe_error(error)}"
             ) from error
+
+
+def _has_await(function: Any) -> bool:
+    """Whether a coroutine function can be suspended: by ``await``, ``async with`` or ``async for``."""
+    return any("YIELD" in instruction.opname for instruction in dis.get_instructions(function))
 
 
 def _state_type(cls: type) -> Any:

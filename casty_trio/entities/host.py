@@ -79,6 +79,11 @@ class EntityHost:
                     "the node, or keep the method and its parameters as long as tells and timers for it are stored"
                 )
 
+    def may_wait(self, message: object) -> bool:
+        """See `MethodRunner`."""
+        method = self._type.methods.get(message.method) if isinstance(message, Call) else None
+        return method is None or method.may_wait(self._instance)
+
     async def run(self, state: Any, message: object, key: AskKey | None, position: int) -> str:
         """See `MethodRunner`."""
         try:
@@ -122,20 +127,28 @@ class EntityHost:
         return ""
 
     async def _await_method(self, method: Method, arguments: dict[str, Any], transaction: Transaction) -> object:
-        """Await a method within its time limit, and hold back what it sends."""
-        task, timeout = running_task(), self._type.options.timeout
+        """Await a method, and hold back what it sends."""
+        task = running_task()
         transaction_before = current_transaction.set(transaction)
         calls = HeldMethodCalls(transaction.held, lambda: transaction.is_open and running_task() is task)
         calls_before = method_calls.set(calls)
+        try:
+            if method.may_wait(self._instance):
+                return await self._await_in_time(method, arguments)
+            return await getattr(self._instance, method.name)(**arguments)  # a time limit could not cancel it
+        finally:
+            transaction.is_open = False
+            method_calls.reset(calls_before)
+            current_transaction.reset(transaction_before)
+
+    async def _await_in_time(self, method: Method, arguments: dict[str, Any]) -> object:
+        timeout = self._type.options.timeout
         with anyio.CancelScope() as scope:
             limit = self._runtime.call_later(timeout, scope.cancel)
             try:
                 return await getattr(self._instance, method.name)(**arguments)
             finally:
-                transaction.is_open = False
                 limit.close()
-                method_calls.reset(calls_before)
-                current_transaction.reset(transaction_before)
         raise HandlerTimeoutError(
             f"{method.title} took more than {timeout:g} s, and was cancelled: if it needs more time, raise timeout= in the "
             "keywords of its class"

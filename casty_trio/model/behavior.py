@@ -263,6 +263,10 @@ class MethodRunner(Protocol):
     def check_known(self, message: object) -> None:
         """Raise an `UnknownTypeNameError` for a stored message that only another version of the program can handle."""
 
+    def may_wait(self, message: object) -> bool:
+        """Whether `run` may be suspended for this message."""
+        ...
+
     async def run(self, state: Any, message: object, key: Any, position: int) -> str:
         """Run the method for a message, and keep its outcome for ``on_command``, which also raises its failure.
 

@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
@@ -200,6 +200,15 @@ def combine(changes: list[Change]) -> Change:
         total.answers += change.answers
     total.events, total.tags = tuple(events), tuple(tags)
     return total
+
+
+def _run_at_once(coroutine: Coroutine[Any, Any, Result]) -> Result:
+    """Return the result of a coroutine that is never suspended."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return cast("Result", end.value)
+    raise AssertionError(f"{coroutine!r} waits")
 
 
 Handled: TypeAlias = tuple[Change | None, Behavior[Any], list[HeldCall]]
@@ -403,7 +412,10 @@ class DurableActor:
         runner, item = self.state.runner, self.inbox.current
         if runner is None or (item is not None and isinstance(item.message, CastyError)):
             return self._step(ctx, message, slot, ask_id)
-        return self._run_method(runner, ctx, message, slot, ask_id)
+        running = self._run_method(runner, ctx, message, slot, ask_id)
+        if self.changes or item is not None or runner.may_wait(message):
+            return running
+        return _run_at_once(running)  # as for a plain handler, the actor's task need not wake up
 
     async def _run_method(
         self, runner: MethodRunner, ctx: Any, message: Any, slot: ReplySlot | None, ask_id: AskId | None
