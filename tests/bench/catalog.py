@@ -373,18 +373,20 @@ DURABLE_ROWS = (
 
 def call_rows(store: str, ours: Program, *peers: Program) -> list[Row]:
     """Calls of a method from a client. The limit is a hand-written durable behaviour on the same node."""
-    loads = (
-        ("call", "one caller", METHOD_GOAL),
-        ("call_64", "64 callers on 64 entities", METHOD_GOAL),
-        ("busy_call", "64 callers on one entity", None),
-        ("keyed_call", "one caller, with keys", None),
-        ("keyed_call_64", "64 callers on 64 entities, with keys", None),
-    )
+    with_keys = [peer for peer in peers if peer.source != "casty"]
+    loads: list[tuple[str, str, float | None, Sequence[Program]]] = [
+        ("call", "one caller", METHOD_GOAL, peers),
+        ("call_64", "64 callers on 64 entities", METHOD_GOAL, peers),
+        ("await_call_64", "the same, and the method awaits", None, ()),
+        ("busy_call", "64 callers on one entity", None, peers),
+        ("keyed_call", "one caller, with keys", None, with_keys),
+        ("keyed_call_64", "64 callers on 64 entities, with keys", None, with_keys),
+    ]
     rows = []
-    for load, title, goal in loads:
+    for load, title, goal, others in loads:
         key = f"{load}_per_s"
         figures: dict[str, tuple[Program, str]] = {"casty_trio": (ours, key), "limit": (ours, f"behavior_{key}")}
-        figures |= {peer.source: (peer, key) for peer in peers if peer.source != "casty" or "keyed" not in load}
+        figures |= {other.source: (other, key) for other in others}
         rows.append(row(f"peers_{load}_{store.lower()}", f"{title}, {store}", goal, **figures))
     return rows
 

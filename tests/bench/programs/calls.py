@@ -6,7 +6,7 @@ Frameworks differ in speed by a factor of a hundred, so the callers work for a f
 import asyncio
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 
 from tests.bench.programs.measuring import CALL_TURNS, CALLERS, TURN_SECONDS, Result, check
@@ -16,9 +16,14 @@ AddOne = Callable[[str, str | None], Awaitable[int]]
 
 Operation = Callable[[], Awaitable[object]]
 
-LOADS = {"call": (1, 1), "call_64": (CALLERS, CALLERS), "busy_call": (CALLERS, 1)}
+LOADS = {
+    "call": (1, 1),
+    "call_64": (CALLERS, CALLERS),
+    "busy_call": (CALLERS, 1),
+    "keyed_call": (1, 1),
+    "keyed_call_64": (CALLERS, CALLERS),
+}
 """The number of callers and of counters for each figure."""
-KEYED_LOADS = {"keyed_call": (1, 1), "keyed_call_64": (CALLERS, CALLERS)}
 
 
 class Callers:
@@ -87,11 +92,11 @@ class Counters:
             check(await self._add_one(counter, key), await self._add_one(counter, key))
 
 
-async def measure_counters(contenders: Mapping[str, AddOne], *, keys: bool = True) -> Result:
+async def measure_counters(contenders: Mapping[str, AddOne], loads: Iterable[str] = LOADS) -> Result:
     """Measure each load. The names of the contenders are the prefixes of their figures."""
     result: Result = {}
-    for load, (callers, count) in (LOADS | KEYED_LOADS if keys else LOADS).items():
-        keyed = load in KEYED_LOADS
+    for load in loads:
+        (callers, count), keyed = LOADS[load], load.startswith("keyed")
         counters = {f"{name}{load}_per_s": Counters(add_one, count, keyed=keyed) for name, add_one in contenders.items()}
         result |= await rates({key: each.operations(callers) for key, each in counters.items()})
         for each in counters.values():

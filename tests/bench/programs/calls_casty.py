@@ -14,7 +14,8 @@ from tests.bench.programs.serving import new_store, server
 
 async def measure(address: str) -> Result:
     async with casty.Client(seeds=(address,)) as client:
-        return await measure_counters({"": lambda name, _: client.ref(counter, name).ask(Add(1))}, keys=False)
+        loads = ["call", "call_64", "busy_call"]
+        return await measure_counters({"": lambda name, _: client.ref(counter, name).ask(Add(1))}, loads)
 
 
 def main(kind: str) -> None:

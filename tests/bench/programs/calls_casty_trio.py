@@ -9,7 +9,7 @@ import asyncio
 import sys
 from dataclasses import dataclass
 
-import anyio
+import anyio.lowlevel
 
 from casty_trio import ActorRef, ClusterClient, Entity
 from tests.bench.programs import durable
@@ -28,6 +28,11 @@ class Counter(Entity[Total]):
         self.state.value += amount
         return self.state.value
 
+    async def add_with_await(self, amount: int) -> int:
+        await anyio.lowlevel.checkpoint_if_cancelled()
+        self.state.value += amount
+        return self.state.value
+
 
 async def measure(port: int) -> Result:
     async with ClusterClient([("127.0.0.1", port)], "bench") as client:
@@ -35,11 +40,15 @@ async def measure(port: int) -> Result:
         async def call_method(counter: str, key: str | None) -> int:
             return await client.entity(Counter, counter, idempotency_key=key).add(1)
 
+        async def call_with_await(counter: str, key: str | None) -> int:
+            return await client.entity(Counter, counter, idempotency_key=key).add_with_await(1)
+
         async def ask_behavior(counter: str, key: str | None) -> int:
             ref: ActorRef[durable.Add] = client.entity_ref("counter", counter)
             return await client.ask(ref, durable.add_one, timeout=60.0, idempotency_key=key)
 
-        return await measure_counters({"": call_method, "behavior_": ask_behavior})
+        result = await measure_counters({"": call_method, "behavior_": ask_behavior})
+        return result | await measure_counters({"await_": call_with_await, "behavior_await_": ask_behavior}, ["call_64"])
 
 
 async def serve(store: str) -> None:
