@@ -10,7 +10,6 @@ import dataclasses
 import datetime
 import enum
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import suppress
 from functools import cached_property, lru_cache
 from types import NoneType
 from typing import Any, Final, TypeAlias
@@ -243,9 +242,10 @@ def _is_same_leaf(part: object, copied: object) -> bool:
 
 
 def _is_equal(one: object, other: object) -> bool:
-    with suppress(Exception):  # an `__eq__` of the program may raise anything
+    try:
         return bool(one == other)
-    return False
+    except Exception:  # noqa: BLE001 - an `__eq__` of the program may raise anything
+        return False
 
 
 def _parts_of(value: object) -> Collection[Any]:
