@@ -75,7 +75,7 @@ class Counters:
         self._keyed = keyed
         self._confirmed = {uuid.uuid4().hex: 0 for _ in range(count)}
 
-    def operations(self, callers: int) -> list[Operation]:
+    def operations(self, callers: int) -> Sequence[Operation]:
         return [partial(self._call, counter) for counter in self._confirmed] * (callers // len(self._confirmed))
 
     async def _call(self, counter: str) -> None:
