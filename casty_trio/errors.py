@@ -27,6 +27,7 @@ __all__ = [
     "HandlerTimeoutError",
     "HandshakeError",
     "HandshakeTimeoutError",
+    "IndexNotReadyError",
     "InvalidCallError",
     "KeyReusedError",
     "LinkClosedError",
@@ -205,6 +206,10 @@ class OutcomeUnknownError(AskError):
 class StoreUnavailableError(AskError):
     """The store of the asked actor's state is unavailable. If the actor had handled the message already, its change may be
     stored later."""
+
+
+class IndexNotReadyError(AskError):
+    """`find` cannot search by a field yet, because some states were stored without its index. Try again soon."""
 
 
 class PoisonMessageError(AskError):

@@ -11,6 +11,8 @@
 | `transaction` | one run of a method: its state, events and sends |
 | `context` | ``self.ctx`` |
 | `host` | the durable behaviour that runs the methods |
+| `index` | the indexed fields of a class, and their values |
+| `find` | reads the entities of a type page by page |
 | `service` | the types that a node serves |
 | `access` | the methods that nodes and clients share |
 """

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, ParamSpec, TypeVar
 
 from casty_trio.entities.entity import Entity
+from casty_trio.entities.find import FoundEntities
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.history import EntityEvents
 from casty_trio.entities.messages import Call
@@ -24,6 +25,7 @@ from casty_trio.validation import check_seconds, refuse
 E = TypeVar("E", bound=Entity[Any])
 P = ParamSpec("P")
 T = TypeVar("T")
+S = TypeVar("S")
 
 
 class EntityContext:
@@ -84,6 +86,16 @@ class EntityContext:
         """
         proxy: E = new_proxy(self._gateway, cls, id, timeout, idempotency_key)
         return proxy
+
+    def find(
+        self, cls: type[Entity[S]], /, *, prefix: str = "", after: str = "", **fields: object
+    ) -> AsyncIterator[tuple[str, S]]:
+        """Iterate over stored ids and states; see `ClusteredActorSystem.find`. The running method has stored nothing yet.
+
+        Examples:
+            >>> open_orders = [order_id async for order_id, _ in self.ctx.find(Order, customer=self.ctx.id, status="open")]
+        """
+        return FoundEntities[S](self._gateway, cls, prefix, after, fields)
 
     def tell(self, method: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Call a method after the commit, exactly once, without waiting for it. Tells to one entity keep their order.

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar, get_args, get_origin
 import msgspec
 
 from casty_trio.entities.entity import Entity, EntityOptions, options_of
+from casty_trio.entities.index import EntityIndex
 from casty_trio.errors import DecodeError, EncodeError, InvalidCallError, UnsupportedTypeError, UsageError
 from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.message_types import resolved_annotation, signature_of
@@ -131,6 +132,7 @@ class EntityType:
         name: the name of the sharded type.
         methods: the public methods by name.
         state_type: the argument of ``Entity[...]``.
+        index: the fields by which ``find`` searches.
 
     Raises:
         UsageError: the class cannot be served; the text says why.
@@ -141,6 +143,7 @@ class EntityType:
         self.options: EntityOptions = options_of(cls)
         self.name: str = self.options.name
         self.state_type: Any = _state_type(cls)
+        self.index: EntityIndex = EntityIndex(cls.__name__, self.state_type, self.options.index, codec)
         self.methods: dict[str, Method] = {name: Method(cls, name, each, codec) for name, each in _public_functions(cls)}
 
     def method(self, name: str) -> Method:

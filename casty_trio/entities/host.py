@@ -36,6 +36,7 @@ from casty_trio.model.behavior import SAME, Behaviors, DurableMethods, MethodRes
 from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.failures import describe_error
 from casty_trio.model.restart_strategies import Directive, OneForOneStrategy
+from casty_trio.persistence.state_index import IndexValues
 
 CONTINUE: Final = OneForOneStrategy(decider=lambda failure: Directive.resume)
 """A method that fails has changed nothing, so its entity continues."""
@@ -83,6 +84,10 @@ class EntityHost:
         """See `MethodRunner`."""
         method = self._type.methods.get(message.method) if isinstance(message, Call) else None
         return method is None or method.may_wait(self._instance)
+
+    def index_of(self, state: Any) -> IndexValues:
+        """See `MethodRunner`."""
+        return self._type.index.values_of(state)
 
     async def run(self, state: Any, message: object, key: AskKey | None, position: int) -> str:
         """See `MethodRunner`."""

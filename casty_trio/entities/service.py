@@ -9,8 +9,10 @@ from typing import Any
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.entity_type import EntityType
+from casty_trio.entities.find import FindQuery, FoundStates, read_page
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.host import sharded_behavior
+from casty_trio.entities.index import EntityIndex
 from casty_trio.entities.messages import ReadEvents
 from casty_trio.errors import NameInUseError, RequestRefusedError, UsageError
 from casty_trio.model.context import Behavior
@@ -70,6 +72,14 @@ class EntityService:
         self._spawn(sharded_behavior(entity_type, construct, self.gateway, self._runtime), name)
         self.served[name] = entity_type
         self._answer(name, ReadEvents, partial(self._read_events, name))
+        self._serve_find(name, entity_type.index)
+
+    def _serve_find(self, name: str, index: EntityIndex) -> None:
+        persistence = self._runtime.require_persistence()
+        self.gateway.codec.declare(FindQuery, FoundStates)
+        self._answer(name, FindQuery, lambda _, query: read_page(persistence, name, query))
+        if fields := list(index.stored_names.values()):
+            persistence.fill_index(name, fields, lambda state: index.values_of(index.decode(state)))
 
     def _answer(self, name: str, query_class: type[ShardQuery], handler: QueryHandler) -> None:
         """Answer the queries of one class for a served type, from anywhere."""

@@ -267,6 +267,10 @@ class MethodRunner(Protocol):
         """Whether `run` may be suspended for this message."""
         ...
 
+    def index_of(self, state: Any) -> tuple[tuple[str, bytes], ...]:
+        """Return the `StateCommit.index` of a state."""
+        ...
+
     async def run(self, state: Any, message: object, key: Any, position: int) -> str:
         """Run the method for a message, and keep its outcome for ``on_command``, which also raises its failure.
 

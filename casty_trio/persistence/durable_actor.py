@@ -83,6 +83,7 @@ from casty_trio.persistence.answers import encode_reply, keyed_answer, repeat_re
 from casty_trio.persistence.attempts import Attempt, Attempts, current_attempt
 from casty_trio.persistence.cleanup import kept_seconds
 from casty_trio.persistence.snapshot_cache import encode_snapshot, is_outdated, origin_of
+from casty_trio.persistence.state_index import IndexValues
 from casty_trio.persistence.store import (
     LAST_POSITION,
     MOST_FAILURES,
@@ -152,6 +153,7 @@ class Change(msgspec.Struct, eq=False):
         cause: the stored message whose handler has made the change. It is set aside if the store refuses the change.
         has_snapshot: whether ``state`` is a snapshot, which may be left out.
         erases_until: see `StateCommit`.
+        index: the indexed fields of ``state``; see `StateCommit`.
     """
 
     revision: int
@@ -170,6 +172,7 @@ class Change(msgspec.Struct, eq=False):
     cause: StoredItem | None = None
     has_snapshot: bool = False
     erases_until: int = 0
+    index: IndexValues = ()
 
     @property
     def deletes_state(self) -> bool:
@@ -190,7 +193,7 @@ def combine(changes: list[Change]) -> Change:
     tags: list[tuple[str, ...]] = []
     for change in changes:
         if change.state_revision != UNCHANGED:
-            total.state, total.state_revision = change.state, change.state_revision
+            total.state, total.state_revision, total.index = change.state, change.state_revision, change.index
         events += change.events
         tags += change.tags
         total.messages += change.messages
@@ -863,7 +866,8 @@ class DurableState:
         encoded, state = self._codec.encode_with_copy(result.state)
         if not result.events and encoded == (self._encoded or self._codec.encode(self._initial_state(), check=False)):
             return state, None
-        return state, Change(revision, encoded, revision, result.events, ((),) * len(result.events))
+        index = () if self.runner is None else self.runner.index_of(state)
+        return state, Change(revision, encoded, revision, result.events, ((),) * len(result.events), index=index)
 
     def _is_state(self, result: object) -> bool:
         if self.is_event_sourced or result is None:
@@ -1063,6 +1067,7 @@ class ChangeQueue(list[Change]):
             last_commit=self._last_commit,
             cancels_timers=any(each.deletes_state for each in changes),
             erases_until=change.erases_until,
+            index=change.index,
         )
 
     def accepted(self) -> list[Change]:

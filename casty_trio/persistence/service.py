@@ -12,7 +12,7 @@ starts these entities if necessary. If an entity is not durable, its messages ar
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import islice
@@ -52,9 +52,11 @@ from casty_trio.persistence.cleanup import Cleanup
 from casty_trio.persistence.durable_actor import MOST_MESSAGES, UNCLEAR, Change, ChangeQueue, DurableActor, DurableState, Key
 from casty_trio.persistence.event_reader import EventReader, check_tag
 from casty_trio.persistence.histories import Histories
+from casty_trio.persistence.index_filling import IndexFiller
 from casty_trio.persistence.projections import list_projections, problem_of_reset, projection_actor, reset_projection
 from casty_trio.persistence.retention import EventRetention
 from casty_trio.persistence.snapshot_cache import origin_of
+from casty_trio.persistence.state_index import IndexValues, StatePage, StateQuery, UnindexedState
 from casty_trio.persistence.store import (
     DueMessage,
     StateClaim,
@@ -163,6 +165,18 @@ class PersistenceService:
         waiting = sum(len(actor.changes) for actor in self._changed)
         poison, deleted = self.attempts.poison_messages, self._retention.deleted
         return StoreStatistics(len(self._actors), waiting, self._commits, self._stored, self._commit_time, poison, deleted)
+
+    async def find(self, query: StateQuery) -> StatePage | list[UnindexedState]:
+        """Read a page of states. If the index is incomplete, return at most one state that it lacks instead."""
+        page = await self._calls.retry(partial(self._store.find, query))
+        if page is not None:
+            return page
+        unindexed = partial(checked_list, self._store.unindexed, of=UnindexedState)
+        return await self._calls.retry(partial(unindexed, query.kind, [field for field, _ in query.values], "", 1))
+
+    def fill_index(self, kind: str, fields: Sequence[str], values_of: Callable[[bytes], IndexValues]) -> None:
+        """Add the indexed fields of a type to the rows that lack them, from now on; see `IndexFiller`."""
+        self._nursery.start_soon(IndexFiller(self._calls, self._throttled_log, kind, fields, values_of).run, "index")
 
     # --- Events -------------------------------------------------------------------------------------------------------
 

@@ -241,6 +241,35 @@ MUTANTS = [
         ("_merge", "timers[0].first_due < stored_at", "True"),
     ),
     _mutant(
+        "E5-late",
+        "the index is written after the commit",
+        "entities/test_find.py::test_index_is_stored_if_the_store_fails_right_after_the_state",
+        ("_change_row", "_set_entries(database, key, commit.index)", "pass"),
+        (
+            "SqliteTables.commit",
+            "await self._transaction(...)",
+            "[ok := await self._transaction(lambda d: _commit_all(d, commits)), "
+            "(late := [c for c, is_ok in zip(commits, ok) if is_ok and c.index]) and await self._transaction("
+            "lambda d: [_set_entries(d, (c.claim.kind, c.claim.entity_id), c.index) for c in late])][0]",
+        ),
+    ),
+    _mutant(
+        "E5-incomplete",
+        "find ignores the states that were stored without an index",
+        "entities/test_find.py::test_change_of_an_old_node_is_indexed_later",
+        ("find_states", "return None", "pass"),
+    ),
+    _mutant(
+        "E5-revision",
+        "a state that has changed gets the index of the former one",
+        "entities/test_find.py::test_state_that_changes_while_it_is_indexed_gets_its_new_value",
+        (
+            "_extend_index",
+            "database.execute",
+            "lambda sql, values: database.execute(sql.replace('revision = ?', '? > 0'), values)",
+        ),
+    ),
+    _mutant(
         "D8-clock",
         "messages wait after the clock of the store has jumped back",
         "persistence/test_message_order.py::test_jump_of_the_clock_neither_reorders_nor_delays_messages",

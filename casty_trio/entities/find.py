@@ -1,0 +1,135 @@
+"""``find``: reads the entities of a type page by page.
+
+A node that serves the type reads its own store. A client sends a `FindQuery` to any such node. States stay encoded until
+they reach the caller, so that node need not have the same version of the class.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import deque
+from collections.abc import AsyncIterator, Mapping
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+
+import anyio
+import msgspec
+from anyio.lowlevel import checkpoint
+from msgspec.structs import replace
+
+from casty_trio.actors.interfaces import PersistenceView
+from casty_trio.errors import AskTimeoutError, DecodeError, IndexNotReadyError, RequestRefusedError, StateVersionError
+from casty_trio.persistence.index_filling import describe_unreadable
+from casty_trio.persistence.state_index import IndexValues, StatePage, StateQuery, UnindexedState
+from casty_trio.persistence.store import MOST_KEY_BYTES, is_storable
+from casty_trio.serialization.state_codec import encode
+from casty_trio.serialization.type_names import message
+from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
+from casty_trio.validation import refuse
+
+if TYPE_CHECKING:
+    from casty_trio.entities.entity_type import EntityType
+    from casty_trio.entities.gateway import EntityGateway
+
+S = TypeVar("S")
+
+PAGE_TIMEOUT: Final = 30.0
+"""Seconds for which ``find`` waits for one page, for example while the store is unavailable."""
+
+MOST_FIELDS: Final = 64
+"""The fields of one search. Each one makes the statement of the store longer."""
+
+
+@message(QUERY_PREFIX + "Find")
+class FindQuery(ShardQuery, frozen=True):
+    """Asks for the next `FoundStates` of a type. The attributes are those of `StateQuery`."""
+
+    values: IndexValues
+    prefix: str
+    after: str
+
+
+@message("casty_trio.FoundStates")
+class FoundStates(msgspec.Struct, frozen=True):
+    """The reply to a `FindQuery`.
+
+    Attributes:
+        states: see `StatePage`. If the index is not ready, at most one: the first state that it lacks.
+        after: see `StatePage`.
+        is_ready: whether the index of each state has the fields of the query.
+    """
+
+    states: tuple[tuple[str, bytes], ...]
+    after: str | None = None
+    is_ready: bool = True
+
+
+async def read_page(persistence: PersistenceView, kind: str, query: FindQuery) -> FoundStates:
+    """Answer a query from the store.
+
+    Raises:
+        RequestRefusedError: the store could not take the query.
+    """
+    fields = [field for field, _ in query.values]
+    if len(fields) > MOST_FIELDS or not all(map(is_storable, (query.prefix, query.after, *fields))):
+        raise RequestRefusedError(f"a search may have {MOST_FIELDS} fields, and only texts that an id may contain")
+    found: StatePage | list[UnindexedState] = await persistence.find(
+        StateQuery(kind, query.values, query.prefix, query.after)
+    )
+    if isinstance(found, StatePage):
+        return FoundStates(found.states, found.after)
+    return FoundStates(tuple((row.entity_id, row.state) for row in found), is_ready=False)
+
+
+class FoundEntities(AsyncIterator[tuple[str, S]]):
+    """The iterator of `EntityAccess.find`. It holds one page, and nothing that has to be closed.
+
+    After an error or a cancellation, the next step continues where it was. A state that cannot be read is reported once.
+    """
+
+    def __init__(self, gateway: EntityGateway, cls: Any, prefix: str, after: str, fields: Mapping[str, object]) -> None:
+        self._gateway = gateway
+        self._type: EntityType = gateway.type_of(cls)
+        gateway.codec.declare(FindQuery, FoundStates)
+        for name, text in (("prefix", prefix), ("after", after)):
+            if not isinstance(text, str) or not is_storable(text):
+                refuse(name, text, f"a text of at most {MOST_KEY_BYTES} bytes without NUL characters")
+        self._fields = ", ".join(fields)
+        self._query: FindQuery | None = FindQuery(self._type.index.wanted_values(fields), prefix, after)  # of the next page
+        self._page: deque[tuple[str, bytes]] = deque()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> tuple[str, S]:
+        await checkpoint()
+        while not self._page:
+            query = self._query
+            if query is None:
+                raise StopAsyncIteration
+            found = await self._read(query)
+            if self._query is query:  # otherwise, another task has got this page meanwhile
+                self._page.extend(found.states)
+                self._query = None if found.after is None else replace(query, after=found.after)
+        entity_id, encoded = self._page.popleft()
+        return entity_id, self._decode(entity_id, encoded)
+
+    async def _read(self, query: FindQuery) -> FoundStates:
+        name, any_id = self._type.name, str(zlib.crc32(encode(query)))  # different queries go to different nodes
+        with anyio.move_on_after(PAGE_TIMEOUT):
+            found: FoundStates = await self._gateway.query(name, any_id, query)
+            if found.is_ready:
+                return found
+            for entity_id, encoded in found.states:  # if it cannot be read, waiting does not help
+                self._decode(entity_id, encoded)
+            raise IndexNotReadyError(
+                f"some states of {name} were stored without an index for {self._fields}: try again soon. The nodes that "
+                "serve the class with this index= add it in the background"
+            )
+        raise AskTimeoutError(f"find({name}) has had no answer for {PAGE_TIMEOUT:g} s: the store or a node is unavailable")
+
+    def _decode(self, entity_id: str, encoded: bytes) -> S:
+        try:
+            state: S = self._type.index.decode(encoded)
+        except (DecodeError, StateVersionError) as error:
+            raise type(error)(describe_unreadable(self._type.name, entity_id, error)) from error
+        return state

@@ -1,0 +1,166 @@
+"""The fields in ``index=`` of an entity class, and their values as the store compares them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from hashlib import blake2b
+from types import NoneType
+from typing import Any, Final, Literal, cast, get_args, get_origin
+from uuid import UUID  # noqa: TID251 - the type, not a source of ids
+
+from casty_trio.errors import DecodeError, SettingsError, UnsupportedTypeError, UsageError
+from casty_trio.model.message_types import strip_annotation, union_members
+from casty_trio.persistence.state_index import IndexValues
+from casty_trio.serialization.encoding_errors import name_of
+from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.serialization.type_inspection import fields_of, is_data, runtime_class
+from casty_trio.serialization.type_names import upcasters_of
+
+INDEXABLE: Final = (str, int, float, bytes, NoneType, Enum, UUID, Decimal, date, timedelta)
+
+PARAMETERS_OF_FIND: Final = ("prefix", "after")
+
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class EntityIndex:
+    """The indexed fields of one entity class.
+
+    Parameters:
+        owner: the name of the class, for errors.
+        state_type: the type of its state.
+        fields: the names in ``index=``.
+        codec: decodes states.
+
+    Attributes:
+        stored_names: the name of each field in the store. It contains the version of the state, because an upcaster may
+            change the values. So the index is filled again for each new version.
+
+    Raises:
+        UsageError: a field cannot be indexed; the text says why.
+    """
+
+    def __init__(self, owner: str, state_type: Any, fields: Sequence[str], codec: StateCodec) -> None:
+        self._owner = owner
+        self._state_type = state_type
+        self._state_class: Any = runtime_class(state_type)
+        self._codec = codec
+        self._types = {field: self._check_field(field) for field in fields}
+        self.stored_names: dict[str, str] = {
+            field: f"{field}:{1 + len(upcasters_of(self._state_class))}" for field in fields
+        }
+
+    def _check_field(self, field: str) -> tuple[Any, ...]:
+        """Return the members of the field's type."""
+        state, start = strip_annotation(self._state_type), f"{self._owner} has {field!r} in index="
+        known = {each.name: each.annotation for each in fields_of(state)} if is_data(get_origin(state) or state) else {}
+        if field not in known or not field.isidentifier():
+            raise UsageError(f"{start}, which is no field of {name_of(state)}: its fields are {', '.join(known) or 'none'}")
+        if field in PARAMETERS_OF_FIND:
+            raise UsageError(f"{start}, and find() has a parameter of its own with this name: rename the field")
+        members = tuple(map(strip_annotation, union_members(known[field])))
+        for member in members:
+            if get_origin(member) is not Literal and not (isinstance(member, type) and issubclass(member, INDEXABLE)):
+                raise UnsupportedTypeError(
+                    f"{start}, but values of {name_of(member)} cannot be indexed: use a field of the state with one "
+                    "str, bytes, number, bool, enum, UUID, date, datetime, timedelta or None"
+                )
+        return members
+
+    def values_of(self, state: Any) -> IndexValues:
+        """The index of a state, for its commit."""
+        read: Any = dict[str, Any].get if self._state_class is dict else getattr
+        return tuple((name, _digest(read(state, field))) for field, name in self.stored_names.items())
+
+    def wanted_values(self, given: Mapping[str, object]) -> IndexValues:
+        """Check the keywords of a call of ``find``, and return them for the store.
+
+        Raises:
+            UsageError: a field is not indexed.
+            SettingsError: a field cannot have its value.
+        """
+        for field, value in given.items():
+            if field not in self._types:
+                raise UsageError(
+                    f"{self._owner} has no index for {field!r}: add the field to its class, as in "
+                    f"'class {self._owner}(Entity[...], index={[*self._types, field]})'"
+                )
+            if not any(_fits(value, member) for member in self._types[field]):
+                expected = " or ".join(map(_describe, self._types[field]))
+                raise SettingsError(
+                    f"find({self._owner}, {field}=...) compares for equality: pass {expected}, not {value!r:.100}"
+                )
+        return tuple((self.stored_names[field], _digest(value)) for field, value in given.items())
+
+    def decode(self, encoded: bytes) -> Any:
+        """Decode a stored state.
+
+        Raises:
+            DecodeError: it cannot be read, or has another class.
+            StateVersionError: a newer version of the program has stored it.
+        """
+        self._codec.declare(self._state_type)
+        state: object = self._codec.decode(encoded)
+        if is_data(self._state_class) and not isinstance(state, self._state_class):
+            raise DecodeError(f"its class is {name_of(type(state))}, not {name_of(self._state_type)}")
+        return state
+
+
+def _fits(value: object, member: Any) -> bool:
+    """Whether a field with this type can be equal to a value."""
+    if get_origin(member) is Literal:
+        return any(type(value) is type(each) and value == each for each in get_args(member))
+    if isinstance(value, bool):
+        return member is bool
+    if isinstance(value, datetime) and member is date:
+        return False
+    return isinstance(value, member) or (isinstance(value, int) and member in (float, Decimal))
+
+
+def _describe(member: Any) -> str:
+    if get_origin(member) is Literal:
+        return " or ".join(map(repr, get_args(member)))
+    return "None" if member is NoneType else f"a value of the type {member.__name__}"
+
+
+def _digest(value: object) -> bytes:
+    """A hash, so that a value may have any length and any characters."""
+    return blake2b(_canonical(value).encode(errors="surrogatepass"), digest_size=16).digest()
+
+
+def _canonical(value: object) -> str:
+    """A text that is the same for equal values. Stores contain its hash, so it must never change.
+
+    A field keeps its texts if its type changes from `str` to an enum or `UUID`, or from one kind of number to another.
+    """
+    match value:
+        case Enum():
+            return _canonical(value.value if isinstance(value.value, INDEXABLE) else value.name)
+        case str():
+            return "text " + str.__str__(value)
+        case UUID():
+            return f"text {value}"
+        case int() | float() | Decimal():
+            return _canonical_number(value if isinstance(value, Decimal) else Decimal.from_float(value))
+        case bytes():
+            return f"bytes {value.hex()}"
+        case datetime() if value.utcoffset() is not None:
+            return f"instant {(value - EPOCH) // timedelta.resolution}"
+        case date():
+            return f"text {value.isoformat()}"
+        case timedelta():
+            return f"duration {value // timedelta.resolution}"
+        case _:
+            return "none"
+
+
+def _canonical_number(number: Decimal) -> str:
+    """`Decimal.normalize` would round long numbers."""
+    if not number.is_finite():
+        return f"number {number}"
+    sign, digits, exponent = number.as_tuple()
+    text = "".join(map(str, digits)).rstrip("0")
+    return f"number {'-' * sign}{text}e{cast('int', exponent) + len(digits) - len(text)}" if text else "number 0"

@@ -1,0 +1,375 @@
+"""`find`, and the index that it uses (E5)."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, Literal, TypeVar, assert_type
+from uuid import UUID
+
+import anyio
+import pytest
+
+from casty_trio import (
+    ApplicationError,
+    ClusterClient,
+    ClusteredActorSystem,
+    Entity,
+    MemoryStore,
+    PostgresStore,
+    SqliteStore,
+    message,
+)
+from casty_trio.entities.find import FindQuery
+from casty_trio.errors import (
+    AskTimeoutError,
+    DecodeError,
+    IndexNotReadyError,
+    RequestRefusedError,
+    SettingsError,
+    UsageError,
+)
+from casty_trio.persistence.sqlite_store import Database
+from casty_trio.stores import StateClaim, StateCommit, StatePage, StateQuery, StateStore
+from casty_trio.testing import TestSystem
+from tests.persistence.postgres import new_database
+
+pytestmark = pytest.mark.anyio
+
+T = TypeVar("T")
+
+
+@dataclass
+class OrderState:
+    status: str = "new"
+    customer: str | None = None
+    notes: list[str] = field(default_factory=list)
+
+
+class UnindexedOrder(Entity[OrderState], name="Order"):
+    async def change(self, status: str, customer: str | None = None) -> None:
+        self.state.status, self.state.customer = status, customer
+
+    async def fail(self, status: str) -> None:
+        self.state.status = status
+        raise ApplicationError
+
+    async def remove(self) -> None:
+        self.ctx.delete()
+
+
+class Order(UnindexedOrder, index=["status", "customer"]):
+    async def open_orders(self) -> list[str]:
+        return await ids(self.ctx.find(Order, status="open"))
+
+
+async def ids(found: AsyncIterator[tuple[str, object]]) -> list[str]:
+    return [entity_id async for entity_id, _ in found]
+
+
+async def add_orders(system: ClusteredActorSystem) -> None:
+    await system.entity(Order, "acme/2").change("open", "ann")
+    await system.entity(Order, "acme/1").change("open")
+    await system.entity(Order, "acme/3").change("paid", "ann")
+    await system.entity(Order, "other/1").change("open", "ann")
+
+
+@pytest.mark.parametrize("database", ["memory", "sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+async def test_entities_are_found_by_fields_and_prefix_in_the_order_of_their_ids(database: str, tmp_path: Path) -> None:
+    stores: dict[str, Callable[[], StateStore]] = {
+        "memory": MemoryStore,
+        "sqlite": lambda: SqliteStore(tmp_path / "shop.db"),
+        "postgres": lambda: PostgresStore(new_database()),
+    }
+    async with ClusteredActorSystem("shop", store=stores[database]()) as system:
+        system.serve(Order)
+        await add_orders(system)
+        found = assert_type(system.find(Order, status="paid"), AsyncIterator[tuple[str, OrderState]])
+        assert [each async for each in found] == [("acme/3", OrderState("paid", "ann"))]
+        assert await ids(system.find(Order)) == ["acme/1", "acme/2", "acme/3", "other/1"]
+        assert await ids(system.find(Order, prefix="acme/", after="acme/1")) == ["acme/2", "acme/3"]
+        assert await ids(system.find(Order, prefix="acme/", status="open")) == ["acme/1", "acme/2"]
+        assert await ids(system.find(Order, status="open", customer="ann")) == ["acme/2", "other/1"]
+        assert await ids(system.find(Order, customer=None)) == ["acme/1"]
+
+
+async def test_find_sees_each_confirmed_change(entity_system: TestSystem) -> None:
+    """E5."""
+    entity_system.serve(Order)
+    order = entity_system.entity(Order, "1")
+    await order.change("open")
+    await order.change("paid")
+    with pytest.raises(ApplicationError):
+        await order.fail("open")
+    assert await ids(entity_system.find(Order, status="open")) == []
+    assert await ids(entity_system.find(Order, status="paid")) == ["1"]
+    await order.remove()
+    assert await ids(entity_system.find(Order, status="paid")) == await ids(entity_system.find(Order)) == []
+
+
+async def test_index_is_stored_if_the_store_fails_right_after_the_state(autojump_clock: object) -> None:
+    """E5."""
+
+    class BreakingStore(MemoryStore):
+        has_failed = False
+
+        async def _run(self, work: Callable[[Database], T]) -> T:
+            result = await super()._run(work)
+            is_paid = self._database.connection.execute("SELECT 1 FROM casty_entity WHERE instr(state, ?)", (b"paid",))
+            if is_paid.fetchall() and not self.has_failed:
+                self.has_failed = True
+                raise ConnectionError
+            return result
+
+    store = BreakingStore()
+    async with TestSystem(store=store) as system:
+        system.serve(Order)
+        await system.entity(Order, "1").change("open")
+        await system.entity(Order, "1").change("paid")
+        assert store.has_failed
+        assert await ids(system.find(Order, status="paid")) == ["1"]
+
+
+async def test_method_can_find(entity_system: TestSystem) -> None:
+    entity_system.serve(Order)
+    await add_orders(entity_system)
+    assert await entity_system.entity(Order, "acme/1").open_orders() == ["acme/1", "acme/2", "other/1"]
+
+
+async def test_client_reads_pages_that_fit_into_messages() -> None:
+    expected, large = [f"{number:03}" for number in range(130)], "x" * 200_000
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0, store=MemoryStore()) as system:
+        system.serve(Order)
+        for number, order_id in enumerate(expected):
+            await system.entity(Order, order_id).change("open", large if number < 25 else None)
+        async with ClusterClient([("127.0.0.1", system.address.port)], "shop") as client:
+            assert await ids(client.find(Order, status="open")) == expected
+            assert await anext(client.find(Order, after="020", customer=large)) == ("021", OrderState("open", large))
+            with pytest.raises(RequestRefusedError):  # PostgreSQL would fail, and count as unavailable
+                await client._entities.query("Order", "1", FindQuery((), "\0", ""))
+
+
+async def test_iterator_continues_after_the_store_was_unavailable(autojump_clock: object) -> None:
+    class HangingStore(MemoryStore):
+        hangs = True
+
+        async def find(self, query: StateQuery) -> StatePage | None:
+            await anyio.sleep(1_000 * self.hangs)
+            return await super().find(query)
+
+    store = HangingStore()
+    async with TestSystem(store=store) as system:
+        system.serve(Order)
+        await add_orders(system)
+        found = system.find(Order, status="paid")
+        with pytest.raises(AskTimeoutError, match=r"find\(Order\) has had no answer"):
+            await anext(found)
+        store.hangs = False
+        assert await ids(found) == ["acme/3"]
+
+
+# --- Values -----------------------------------------------------------------------------------------------------------
+
+
+class Size(enum.Enum):
+    SMALL = 1
+    LARGE = 2
+
+
+@dataclass
+class Values:
+    text: str = ""
+    count: int | None = 0
+    flag: bool = False
+    weight: float = 1.0
+    data: bytes = b""
+    size: Size = Size.SMALL
+    stage: Literal["draft", "final"] = "draft"
+    key: UUID | None = None
+    day: date = date(2000, 1, 1)
+    time: datetime = datetime(2000, 1, 1, tzinfo=UTC)
+    duration: timedelta = timedelta()
+    price: Decimal = Decimal(10**40 + 1)
+
+
+class Thing(Entity[Values], index=list(Values.__dataclass_fields__)):
+    async def put(self, values: Values) -> None:
+        self.state = values
+
+
+async def test_values_are_compared_as_python_compares_them(entity_system: TestSystem) -> None:
+    noon, text = datetime(2000, 1, 1, 12, tzinfo=UTC), "\0é" * 10_000
+    values = Values(
+        text, None, True, -0.0, b"\0", Size.LARGE, "final", UUID(int=1), date.max, noon, timedelta(1), Decimal(10**40)
+    )
+    entity_system.serve(Thing)
+    await entity_system.entity(Thing, "wanted").put(values)
+    await entity_system.entity(Thing, "other").put(Values(text=text + " "))
+    equal = {"weight": 0, "time": noon.astimezone(timezone(timedelta(hours=2))), "price": Decimal("1.00e40")}
+    for name, value in (*vars(values).items(), *equal.items()):
+        assert await ids(entity_system.find(Thing, **{name: value})) == ["wanted"], name
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"count": "1"}, r"find\(Thing, count=...\) compares for equality: pass a value of the type int or None, not '1'"),
+        ({"count": True}, "type int"),
+        ({"text": None}, "type str"),
+        ({"size": 1}, "Size"),
+        ({"stage": "Final"}, "pass 'draft' or 'final'"),
+        ({"day": datetime(2000, 1, 1, tzinfo=UTC)}, "date"),
+        ({"prefix": "\0"}, "prefix must be a text"),
+        ({"after": 1}, "after must be a text"),
+    ],
+)
+async def test_value_that_no_state_can_have_is_refused(entity_system: TestSystem, fields: dict[str, Any], text: str) -> None:
+    with pytest.raises(SettingsError, match=text):
+        entity_system.find(Thing, **fields)
+
+
+async def test_field_without_an_index_is_refused(entity_system: TestSystem) -> None:
+    with pytest.raises(UsageError, match=r"no index for 'notes'.*index=\['status', 'customer', 'notes'\]"):
+        entity_system.find(Order, notes="x")
+
+
+@dataclass
+class Odd:
+    prefix: str = ""
+    tags: tuple[str, ...] = ()
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("missing", "which is no field of .*Odd: its fields are prefix, tags"),
+        ("tags", "cannot be indexed: use a field"),
+        ("prefix", "a parameter of its own with this name: rename the field"),
+    ],
+)
+async def test_wrong_index_is_refused_by_serve(entity_system: TestSystem, name: str, text: str) -> None:
+    class Wrong(Entity[Odd], index=[name]): ...
+
+    with pytest.raises(UsageError, match=f"Wrong has '{name}' in index=, .*{text}"):
+        entity_system.serve(Wrong)
+
+
+# --- Deploys ----------------------------------------------------------------------------------------------------------
+
+
+async def run_without_index(store: StateStore, **statuses: str) -> None:
+    async with TestSystem(store=store) as system:
+        system.serve(UnindexedOrder)
+        for order_id, status in statuses.items():
+            await system.entity(UnindexedOrder, order_id).change(status)
+
+
+async def test_find_raises_until_the_states_of_a_former_program_are_indexed(autojump_clock: object) -> None:
+    """E5."""
+
+    class SlowStore(MemoryStore):
+        async def extend_index(self, kind: str, additions: Sequence[Any]) -> None:
+            await anyio.sleep(0.05)
+            await super().extend_index(kind, additions)
+
+    store = SlowStore()
+    await run_without_index(store, a="open", b="paid")
+    async with TestSystem(store=store) as system:
+        system.serve(Order)
+        with pytest.raises(IndexNotReadyError, match="without an index for status: try again soon"):
+            await anext(system.find(Order, status="open"))
+        assert await ids(system.find(Order)) == ["a", "b"]
+        await anyio.sleep(0.1)
+        assert await ids(system.find(Order, status="open")) == ["a"]
+
+
+async def write_as_old_node(store: StateStore, order_id: str, state: bytes | None) -> None:
+    claim = StateClaim("Order", order_id, 1, cluster=1)
+    [row] = await store.claim([claim])
+    assert row is not None
+    assert await store.commit([StateCommit(claim, row.revision + 1, 1, state, row.revision + 1)]) == [True]
+
+
+async def stored_state(store: StateStore, order_id: str) -> bytes | None:
+    row = await store.read("Order", order_id)
+    assert row is not None
+    return row.state
+
+
+async def test_change_of_an_old_node_is_indexed_later(autojump_clock: object) -> None:
+    """E5."""
+    store = MemoryStore()
+    await run_without_index(store, a="open", b="paid")
+    async with TestSystem(store=store) as system:
+        system.serve(Order)
+        await anyio.sleep(1)
+        await write_as_old_node(store, "a", await stored_state(store, "b"))
+        with pytest.raises(IndexNotReadyError):
+            await anext(system.find(Order, status="paid"))
+        await anyio.sleep(2)
+        assert await ids(system.find(Order, status="paid")) == ["a", "b"]
+
+
+async def test_state_that_changes_while_it_is_indexed_gets_its_new_value(autojump_clock: object) -> None:
+    """E5."""
+
+    class OvertakenStore(MemoryStore):
+        async def extend_index(self, kind: str, additions: Sequence[Any]) -> None:
+            if len(additions) == 2:
+                await write_as_old_node(self, "a", await stored_state(self, "b"))
+            await super().extend_index(kind, additions)
+
+    store = OvertakenStore()
+    await run_without_index(store, a="open", b="paid")
+    async with TestSystem(store=store) as system:
+        system.serve(Order)
+        await anyio.sleep(3)
+        assert await ids(system.find(Order, status="paid")) == ["a", "b"]
+
+
+async def test_unreadable_state_is_named_until_it_is_deleted(
+    autojump_clock: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    store, text = MemoryStore(), "the state of Order 'b' cannot be read"
+    await run_without_index(store, a="open", c="open")
+    await write_as_old_node(store, "b", b"damaged")
+    async with TestSystem(store=store) as system:
+        system.serve(Order)
+        await anyio.sleep(0.1)
+        assert text in caplog.text
+        with pytest.raises(DecodeError, match=f"{text}.*state delete"):
+            await anext(system.find(Order, status="open"))
+        found = system.find(Order, after="a")
+        with pytest.raises(DecodeError, match=text):
+            await anext(found)
+        assert await ids(found) == ["c"]
+        await store.delete("Order", "b")
+        assert await ids(system.find(Order, status="open")) == ["a", "c"]
+
+
+def order_class(*upcasters: Callable[[Any], Any]) -> Any:
+    @message("find.Versioned", upcasters=upcasters)
+    @dataclass
+    class Versioned:
+        status: str = ""
+
+    class VersionedOrder(Entity[Versioned], index=["status"]):
+        async def change(self, status: str) -> None:
+            self.state.status = status
+
+    return VersionedOrder
+
+
+async def test_index_has_the_values_of_a_new_upcaster(autojump_clock: object) -> None:
+    """E5."""
+    async with TestSystem() as system:
+        system.serve(old := order_class())
+        await system.entity(old, "1").change("open")
+    async with TestSystem(store=system.store) as system:
+        system.serve(new := order_class(lambda fields: {"status": fields["status"].upper()}))
+        await anyio.sleep(0.1)
+        assert await ids(system.find(new, status="OPEN")) == ["1"]
