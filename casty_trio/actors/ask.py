@@ -30,6 +30,7 @@ from casty_trio.held_calls import (
 )
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.deadlines import DeadlineHeap, Expiring, ScheduledCall
+from casty_trio.model.failures import after_repetition
 from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import describe_recipient
 
@@ -141,7 +142,7 @@ class AskSlot(ReplySlot):
 
     def fail(self, error: AskError) -> None:
         if not self.closed:
-            self.error = error
+            self.error = after_repetition(error) if self.repeated else error
             self._close(self.asked)
 
     def fail_unsent(self, error: Exception) -> None:

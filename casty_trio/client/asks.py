@@ -24,10 +24,9 @@ from casty_trio.errors import (
     MailboxFullError,
     NotConnectedError,
     OutcomeUnknownError,
-    OverloadedError,
     SystemClosedError,
 )
-from casty_trio.model.failures import TOO_OLD, may_be_repeated
+from casty_trio.model.failures import TOO_OLD, after_repetition, may_be_repeated
 from casty_trio.model.restart_strategies import REPEAT_FOR, REPEATED_ASKS
 
 
@@ -72,10 +71,8 @@ class ClientAsk(msgspec.Struct, eq=False):
     def fail(self, error: Any) -> None:
         """End the ask with an exception, unless it has ended or can be repeated."""
         if not self.slot.closed and not self.asks.repeat(self, error):
-            if self.repeated and isinstance(error, SystemClosedError | MailboxFullError | OverloadedError):
-                error = OutcomeUnknownError(f"an earlier attempt may have been handled: {error}")
             self.forget()
-            self.slot.fail(error)
+            self.slot.fail(after_repetition(error) if self.repeated else error)
 
     def forget(self) -> None:
         """Remove the ask without a notice to the node, which has ended it or has never got it."""

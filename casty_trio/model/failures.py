@@ -20,10 +20,12 @@ from casty_trio.errors import (
     AskError,
     CircularAskError,
     MailboxFullError,
+    NotConnectedError,
     OutcomeUnknownError,
     OverloadedError,
     RequestRefusedError,
     SelfAskError,
+    SystemClosedError,
     UnknownActorError,
     UsageError,
 )
@@ -89,6 +91,17 @@ def may_be_repeated(error: Exception, repeated: int, *, watched: bool) -> bool:
     if isinstance(error, ActorStoppedError):  # the entity continues elsewhere, for example because its node is down
         return not watched
     return isinstance(error, OutcomeUnknownError) or (repeated > 0 and isinstance(error, MailboxFullError | OverloadedError))
+
+
+def was_not_handled(error: Exception) -> bool:
+    """Whether the error of an ask proves that no handler has seen its message."""
+    unhandled = MailboxFullError | NotConnectedError | OverloadedError | RequestRefusedError | UnknownActorError
+    return type(error) is AskError or isinstance(error, unhandled | SystemClosedError)
+
+
+def after_repetition(error: AskError) -> AskError:
+    """The error that ends an ask which was sent several times. That the last attempt was not handled proves nothing."""
+    return OutcomeUnknownError(f"an earlier attempt may have been handled: {error}") if was_not_handled(error) else error
 
 
 def circular_ask_error(paths: list[str]) -> CircularAskError:

@@ -41,6 +41,7 @@ from casty_trio.errors import (
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.events import LinkLost
+from casty_trio.model.failures import after_repetition
 from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import ActorRef
 from casty_trio.remote.admission import AdmissionControl
@@ -164,7 +165,8 @@ class RemoteReplyRef(ReplySlot):
 
     def fail(self, error: AskError) -> None:
         if not self.closed:
-            self.connection.fail_ask(self.number, error)
+            is_repeated_here = self.repeated and getattr(self, "sent", None) is not None  # the asker does not see this
+            self.connection.fail_ask(self.number, after_repetition(error) if is_repeated_here else error)
             self._close()
 
     def fail_unsent(self, error: Exception) -> None:

@@ -736,7 +736,10 @@ def test_repeated_ask_gets_the_first_reply_although_the_next_instance_fails_to_s
 
 
 @pytest.mark.parametrize("asker", ["node", "client"])
-def test_repeated_ask_of_an_entity_that_cannot_start_ends_with_the_reason(asker: str) -> None:
+@pytest.mark.parametrize("reason", ["no printer", "an earlier attempt may have been handled"])
+def test_repeated_ask_of_an_entity_that_cannot_start_ends_with_the_reason(asker: str, reason: str) -> None:
+    """The outcome is unknown, also if the error of the last attempt says that the message was not handled."""
+
     def counter(entity_id: str) -> Behavior[ActorRef[int]]:
         def on_command(ctx: ActorContext[ActorRef[int]], count: int, message: ActorRef[int]) -> int:
             message.tell(count + 1)
@@ -748,7 +751,7 @@ def test_repeated_ask_of_an_entity_that_cannot_start_ends_with_the_reason(asker:
                 raise ConnectionError("no printer")
             return Behaviors.durable_state(initial_state=0, on_command=on_command)
 
-        return Behaviors.setup(setup)
+        return Behaviors.stopped() if starts and reason != "no printer" else Behaviors.setup(setup)
 
     async def scenario(sim: Simulation) -> None:
         async with anyio.create_task_group() as nursery:
@@ -770,7 +773,7 @@ def test_repeated_ask_of_an_entity_that_cannot_start_ends_with_the_reason(asker:
 
                 assert await ask() == 1
                 store.before_commit = sim.host(home.node_id).crash
-                with pytest.raises(OutcomeUnknownError, match="no printer"):
+                with pytest.raises(OutcomeUnknownError, match=reason):
                     await ask()
             nursery.cancel_scope.cancel()
 
