@@ -89,9 +89,10 @@ def matrix(session: nox.Session) -> None:
 
 @nox.session(default=False)
 def servers(session: nox.Session) -> None:
-    """Run the tests that need etcd, Kubernetes, Azurite or PgBouncer. docs/contributing.md shows how to install these."""
+    """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer or Chromium; docs/contributing.md installs these."""
     session.install("-e", ".", *group("test"))
-    paths = ["tests/cli", "tests/discovery", "tests/persistence", "tests/test_leases.py", "tests/test_kubernetes_leases.py"]
+    paths = ["tests/cli", "tests/discovery", "tests/persistence", "tests/web"]
+    paths += ["tests/test_leases.py", "tests/test_kubernetes_leases.py"]
     one_api_server = ["--dist", "loadgroup"]  # one process runs all tests that need Kubernetes
     pytest(session, "-m", "servers", *one_api_server, *paths, *session.posargs)
 

@@ -1,8 +1,8 @@
 """Typed actors for Trio, on one node or distributed over a cluster.
 
 This module has the names that most programs use. The modules `events`, `errors`, `settings`, `stores` and `statistics` have
-all names of their kind. `discovery`, `leases`, `tls` and `testing` are public, too. Everything else is internal:
-`docs/design.md` describes the folders and how they work together.
+all names of their kind. `discovery`, `leases`, `tls`, `web` and `testing` are public, too. Everything else is
+internal: `docs/design.md` describes the folders and how they work together.
 """
 
 from casty_trio import (

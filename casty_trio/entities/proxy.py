@@ -166,14 +166,17 @@ def _no_method(entity_type: EntityType, name: str) -> NoSuchMethodError:
 def new_proxy(gateway: EntityGateway, cls: Any, entity_id: str, timeout: float | None, key: str | None) -> Any:
     """See `EntityAccess.entity`."""
     entity_type = gateway.type_of(cls)
-    check_entity_message(entity_type.name, entity_id)
+    try:
+        check_entity_message(entity_type.name, entity_id)
+        if key is not None:
+            check_text("idempotency_key", key)
+    except UsageError as error:
+        raise UnstorableIdError(str(error)) from None
     check_key(entity_type.name, "the id", entity_id, UnstorableIdError)
     if timeout is None:
         timeout = entity_type.options.timeout + WAITING_TIME
     else:
         check_seconds("timeout", timeout)
-    if key is not None:
-        check_text("idempotency_key", key)
     return EntityProxy(EntityTarget(gateway, entity_type, entity_id, timeout, key))
 
 

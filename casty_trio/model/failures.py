@@ -25,6 +25,7 @@ from casty_trio.errors import (
     OverloadedError,
     RequestRefusedError,
     SelfAskError,
+    SettingsError,
     SystemClosedError,
     UnknownActorError,
     UsageError,
@@ -40,8 +41,8 @@ class ShardMovedError(AskError):
     """The owner of a shard returns an ask that no actor has seen. The node that has sent it routes it again."""
 
 
-class UnstorableIdError(UsageError):
-    """The store cannot keep the id of an entity. The id may come from a user, so the log needs no traceback."""
+class UnstorableIdError(SettingsError):
+    """The store cannot keep the id of an entity, or an idempotency key. It may come from a user, so it is no bug."""
 
 
 def describe_error(error: BaseException) -> str:

@@ -1,48 +1,44 @@
-"""Starts a node in its own process, sends requests to the web API, and prints the replies."""
-
-from __future__ import annotations
+"""Sends requests to the shop, and prints the responses. It needs no web server."""
 
 import os
-import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
 import anyio
 import httpx
+from starlette.types import Receive, Scope, Send
 
-from examples.web_api.app import app
-
-ROOT = Path(__file__).parents[2]
-
-
-async def send_requests() -> None:
-    transport = httpx.ASGITransport(app)
-    async with app.router.lifespan_context(app), httpx.AsyncClient(transport=transport, base_url="http://bank") as http:
-        for method, path in (
-            ("POST", "/accounts/ann/deposits?amount=100"),
-            ("POST", "/accounts/ann/deposits?amount=20"),
-            ("GET", "/accounts/ann"),
-            ("GET", "/accounts/bob"),
-            ("POST", f"/accounts/bob/deposits?amount={10**20}"),
-        ):
-            reply = await http.request(method, path)
-            print(method, path, reply.status_code, reply.text)
+from examples.web_api.app import app, lifespan
 
 
-def main(file: Path) -> None:
-    command = [sys.executable, "-m", "examples.web_api.node", str(file)]
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as node:
-        try:
-            assert node.stdout is not None  # it is a pipe
-            node.stdout.readline()
-            os.environ["BANK_STORE"] = str(file)
-            anyio.run(send_requests, backend=os.environ.get("CASTY_LOOP", "trio"))
-        finally:
-            node.terminate()
-    assert node.returncode == 0, f"the node ended with {node.returncode}"
+async def show(http: httpx.AsyncClient, method: str, path: str, key: str | None = None) -> None:
+    response = await http.request(method, path, headers={"Idempotency-Key": key} if key else {})
+    print(method, f"{path} (key {key})" if key else path, response.status_code, response.text)
+
+
+async def main() -> None:
+    async with lifespan(app) as state:
+
+        async def with_state(scope: Scope, receive: Receive, send: Send) -> None:  # as a web server does
+            await app({**scope, "state": state}, receive, send)
+
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(with_state), base_url="http://shop") as http:
+            await show(http, "POST", "/carts/ann/items/tea", "a")
+            await show(http, "POST", "/carts/ann/items/tea", "a")
+            await show(http, "POST", "/carts/ann/items/honey", "a")
+            await show(http, "POST", "/carts/ann/items/gold")
+            await show(http, "POST", "/carts/ann/checkout", "b")
+            await show(http, "POST", "/carts/ann/checkout", "b")
+            await show(http, "POST", "/carts/ann/checkout", "c")
+            while not (await http.get("/orders")).json():  # noqa: ASYNC110 - the cart has told the order, which follows soon
+                await anyio.sleep(0.01)
+            await show(http, "GET", "/orders?status=open")
+            await show(http, "POST", "/orders/ann/1/cancel")
+            await show(http, "POST", "/orders/ann/1/cancel")
+            await show(http, "GET", "/orders?status=open")
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder:
-        main(Path(folder, "bank.db"))
+        os.environ["DATABASE_URL"] = str(Path(folder, "shop.db"))
+        anyio.run(main, backend=os.environ.get("CASTY_LOOP", "trio"))

@@ -7,19 +7,14 @@ processes: `run.py` starts the others, and `run.out` contains the output of all 
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, NoReturn
 
-import httpx
 import pytest
 import trio
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, AskError, AskTimeoutError, Behaviors, MailboxFullError, MemoryStore
-from casty_trio.errors import NotConnectedError, OverloadedError
+from casty_trio import ActorSystem, Behaviors, MemoryStore
 from casty_trio.testing import Simulation
 from examples.guides import online_users, totals
-from examples.web_api.app import app
 from tests.cluster.simulated_clusters import cluster, run
 from tests.run_program import run_program
 
@@ -92,22 +87,3 @@ def test_users_of_a_node_that_has_joined_again_are_online() -> None:
             nursery.cancel_scope.cancel()
 
     run(scenario)
-
-
-@pytest.mark.parametrize(
-    ("error", "status"), [(MailboxFullError, 503), (OverloadedError, 503), (NotConnectedError, 503), (AskTimeoutError, 504)]
-)
-async def test_web_api_tells_whether_a_request_was_handled(
-    error: type[AskError], status: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """With 503, it was not, and the caller can repeat it."""
-
-    async def ask(*arguments: Any, **options: Any) -> NoReturn:
-        raise error("for the test")
-
-    client = SimpleNamespace(ask=ask, entity_ref=lambda *arguments, **options: None)
-    monkeypatch.setattr(app.state, "client", client, raising=False)
-    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://bank") as http:
-        reply = await http.get("/accounts/ann")
-    assert reply.status_code == status
-    assert ("retry-after" in reply.headers) == (status == 503)

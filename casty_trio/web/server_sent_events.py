@@ -1,0 +1,102 @@
+"""The events of an entity as server-sent events.
+
+A browser connects again whenever a stream ends, but gives up after any status except 200. So the response begins at once,
+before any reply of the cluster, and a failure only ends the stream.
+
+sse-starlette sends the heartbeats, notices that the browser has gone, and ends the stream when uvicorn begins to stop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Final
+
+from sse_starlette import EventSourceResponse, ServerSentEvent
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+
+from casty_trio.entities.entity import Entity
+from casty_trio.entities.history import EntityEvents
+from casty_trio.entities.proxy import target_of
+from casty_trio.errors import CastyError, EventsDeletedError
+from casty_trio.logs import library_logger
+from casty_trio.model.failures import describe_error
+from casty_trio.persistence.store import LAST_POSITION
+from casty_trio.validation import check_given, check_seconds
+from casty_trio.web.json_values import to_json
+
+log = library_logger("web")
+
+RETRY: Final = 1_000
+"""Milliseconds after which a browser connects again."""
+
+RETRY_AFTER_FAILURE: Final = 10_000
+"""The same after a failure, which may last until the program is corrected."""
+
+Events = AsyncIterator[tuple[int, object]]
+
+
+def event_stream(
+    request: Request, entity: Entity[Any], /, *event_types: type, after: int = 0, heartbeat: float = 15.0
+) -> Response:
+    """Return a response that follows the events of an entity, for an ``EventSource`` in a browser.
+
+    Each message has the number of the event as its id, the name of its class as its type, and the event as JSON. A browser
+    that connects again continues after its last event, on any server. If events that it has not got were deleted, it gets a
+    message of the type ``reset``, and then all events that still exist. The stream ends when the server stops.
+
+    Parameters:
+        request: the request, whose header ``Last-Event-ID`` takes precedence over ``after``.
+        entity: a proxy of a node or a client.
+        event_types: the classes of the events, or their base class. Other events are left out.
+        after: the number of the last event that the page has when it first connects; 0 for none.
+        heartbeat: seconds between two comments, which keep proxies from closing an idle connection.
+
+    Raises:
+        HTTPException: with status 400, if ``Last-Event-ID`` is no number of an event.
+        SettingsError: an argument is not allowed.
+
+    Examples:
+        ```python
+        @app.get("/accounts/{name}/lines")
+        async def lines(request: Request, name: str) -> Response:
+            return web.event_stream(request, request.state.system.entity(Account, name), Line)
+        ```
+    """
+    check_given("request", request, Request)
+    check_seconds("heartbeat", heartbeat)
+    target = target_of(entity)
+
+    def follow(number: int) -> Events:
+        return EntityEvents[object](target, event_types, number, follows=True)
+
+    events = follow(_last_event_id(request, after))  # here, so that a wrong argument fails before the response begins
+    return EventSourceResponse(_messages(events, follow, request.scope["path"]), ping=heartbeat)
+
+
+def _last_event_id(request: Request, default: int) -> int:
+    text = request.headers.get("Last-Event-ID")
+    if not text:
+        return default
+    if not (text.isdecimal() and len(text) <= len(str(LAST_POSITION)) and int(text) <= LAST_POSITION):
+        raise HTTPException(400, "Last-Event-ID must be the id of an event of this stream")
+    return int(text)
+
+
+async def _messages(events: Events, follow: Callable[[int], Events], path: str) -> AsyncIterator[ServerSentEvent]:
+    yield ServerSentEvent(retry=RETRY)
+    while True:
+        try:
+            number, event = await anext(events)
+        except StopAsyncIteration:  # the system has stopped
+            return
+        except EventsDeletedError:
+            events = follow(0)
+            yield ServerSentEvent("{}", event="reset", id="0")
+        except CastyError as error:
+            log.warning("the stream of %s ends: %s", path, describe_error(error))
+            yield ServerSentEvent(retry=RETRY_AFTER_FAILURE)
+            return
+        else:
+            yield ServerSentEvent(to_json(event).decode(), event=type(event).__name__, id=str(number))

@@ -1,0 +1,187 @@
+"""`web.event_stream`: the events of an entity as server-sent events."""
+
+import asyncio
+import json
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import date
+from typing import Any
+
+import anyio
+import pydantic
+import pytest
+from anyio.streams.memory import MemoryObjectReceiveStream
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.types import Message
+from trio.testing import MockClock
+
+from casty_trio import Entity, SettingsError, web
+from casty_trio.testing import TestSystem
+
+pytestmark = pytest.mark.anyio
+
+
+@dataclass
+class Nothing:
+    pass
+
+
+@dataclass
+class Said:
+    text: str
+
+
+class Joined(pydantic.BaseModel):
+    day: date
+
+
+@dataclass
+class Shared:
+    files: frozenset[str]
+
+
+class Room(Entity[Nothing]):
+    async def say(self, text: str) -> None:
+        self.ctx.emit(Said(text))
+
+    async def join_and_share(self) -> None:
+        self.ctx.emit(Joined(day=date(2026, 1, 2)))
+        self.ctx.emit(Shared(frozenset(["/a"])))
+
+    async def close(self) -> None:
+        self.ctx.delete()
+
+
+class Browser:
+    def __init__(self, sent: MemoryObjectReceiveStream[Message]) -> None:
+        self.sent = sent
+        self.has_gone = anyio.Event()
+        self.has_ended = anyio.Event()
+
+    async def receive(self) -> Message:
+        await self.has_gone.wait()
+        return {"type": "http.disconnect"}
+
+    async def fields(self) -> dict[str, str]:
+        """The fields of the next message; none at the end of the stream. A comment has an empty name."""
+        lines = (await self.sent.receive())["body"].decode().splitlines()
+        return dict(line.split(": ", 1) for line in lines if line)
+
+    async def event(self) -> tuple[str, str, Any]:
+        fields = await self.fields()
+        return fields["id"], fields["event"], json.loads(fields["data"])
+
+
+def request_with(last_id: str | None) -> Request:
+    headers = [] if last_id is None else [(b"last-event-id", last_id.encode("latin-1"))]
+    return Request({"type": "http", "method": "GET", "path": "/room", "headers": headers})
+
+
+@asynccontextmanager
+async def connect(room: Room, *types: type, last_id: str | None = None, **options: Any) -> AsyncIterator[Browser]:
+    request = request_with(last_id)
+    response = web.event_stream(request, room, *types, **options)
+    sender, sent = anyio.create_memory_object_stream[Message](math.inf)
+    browser = Browser(sent)
+
+    async def respond() -> None:
+        await response(request.scope, browser.receive, sender.send)
+        browser.has_ended.set()
+
+    with sender, sent, anyio.fail_after(100):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(respond)
+            start = await sent.receive()
+            assert (start["status"], dict(start["headers"])[b"content-type"]) == (200, b"text/event-stream; charset=utf-8")
+            assert await browser.fields() == {"retry": "1000"}
+            yield browser
+            browser.has_gone.set()
+
+
+@pytest.fixture
+async def room(autojump_clock: MockClock, loop_name: str) -> AsyncIterator[Room]:
+    async with TestSystem() as system:
+        system.serve(Room)
+        yield system.entity(Room, "lobby")
+    if loop_name == "asyncio":  # sse-starlette keeps one task for each event loop, which waits for the end of uvicorn
+        for task in asyncio.all_tasks():
+            if "_shutdown_watcher" in repr(task.get_coro()):
+                task.cancel()
+
+
+async def test_stream_has_the_stored_events_and_then_the_new_ones(room: Room) -> None:
+    await room.say("a")
+    async with connect(room, Said) as browser:
+        assert await browser.event() == ("1", "Said", {"text": "a"})
+        await room.say("two\nlines")
+        assert await browser.event() == ("2", "Said", {"text": "two\nlines"})
+
+
+@pytest.mark.parametrize(("last_id", "first"), [(None, "2"), ("", "2"), ("2", "3"), ("0", "1")])
+async def test_last_event_id_takes_precedence_over_after(room: Room, last_id: str | None, first: str) -> None:
+    for text in "abc":
+        await room.say(text)
+    async with connect(room, Said, last_id=last_id, after=1) as browser:
+        assert (await browser.event())[0] == first
+
+
+async def test_last_event_id_that_is_no_number_of_an_event_has_status_400(room: Room) -> None:
+    for last_id in ("x", "-1", "1.5", "²", "9" * 19, "9" * 5000):
+        with pytest.raises(HTTPException) as raised:
+            web.event_stream(request_with(last_id), room, Said)
+        assert raised.value.status_code == 400
+
+
+async def test_models_and_other_values_become_json(room: Room) -> None:
+    await room.join_and_share()
+    async with connect(room, Joined, Shared) as browser:
+        assert await browser.event() == ("1", "Joined", {"day": "2026-01-02"})
+        assert await browser.event() == ("2", "Shared", {"files": ["/a"]})
+
+
+async def test_idle_stream_has_heartbeats(room: Room) -> None:
+    async with connect(room, Said, heartbeat=5) as browser:
+        began = anyio.current_time()
+        assert [list(await browser.fields()) for _ in range(2)] == [[""], [""]]
+        assert anyio.current_time() - began == pytest.approx(10, abs=0.1)
+
+
+@pytest.mark.parametrize("last_id", ["1", "1000"])
+async def test_browser_that_has_missed_deleted_events_gets_a_reset_and_the_remaining_ones(room: Room, last_id: str) -> None:
+    await room.say("a")
+    await room.say("b")
+    await room.close()
+    await room.say("c")
+    async with connect(room, Said, last_id=last_id) as browser:
+        assert await browser.event() == ("0", "reset", {})
+        assert (await browser.event())[1:] == ("Said", {"text": "c"})
+
+
+async def test_failure_ends_the_stream_and_lets_the_browser_wait_longer(
+    room: Room, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with TestSystem() as system, connect(system.entity(Room, "lobby"), Said) as browser:
+        assert await browser.fields() == {"retry": "10000"}
+        await browser.has_ended.wait()
+    assert "no node serves the entity type 'Room'" in caplog.text
+
+
+async def test_stream_ends_with_its_system(room: Room) -> None:
+    async def run_system(*, task_status: Any) -> None:
+        async with TestSystem() as system:
+            system.serve(Room)
+            task_status.started(system.entity(Room, "lobby"))
+            await anyio.sleep(1)
+
+    async with anyio.create_task_group() as tasks, connect(await tasks.start(run_system), Said) as browser:
+        assert await browser.fields() == {}
+
+
+async def test_wrong_arguments_fail_before_the_response_begins(room: Room) -> None:
+    calls: list[tuple[Any, ...]] = [(request_with(None), room), (request_with(None), "lobby", Said), (room, Said)]
+    for arguments in calls:
+        with pytest.raises(SettingsError):
+            web.event_stream(*arguments)
