@@ -231,6 +231,7 @@ class DurableActor:
         attempts: records attempts to handle messages.
         read_messages: reads the messages that wait for an actor, at most as many as the number says; see
             `StateStore.messages`.
+        read_answer: reads the stored reply to the ask with this id, if there is one.
         on_newer: called with the position of a stored message that only an updated node can read.
         on_changed: called when there are changes to commit, and when the actor has ended.
 
@@ -248,6 +249,7 @@ class DurableActor:
         calls: StoreCalls,
         attempts: Attempts,
         read_messages: Callable[[tuple[Key, int]], Awaitable[list[StoredMessage]]],
+        read_answer: Callable[[str], Awaitable[bytes | None]],
         on_newer: Callable[[int, CastyError], None],
         on_changed: Callable[[DurableActor], None],
     ) -> None:
@@ -260,6 +262,7 @@ class DurableActor:
         self._calls = calls
         self.attempts: Attempts = attempts
         self._read_from_store = read_messages
+        self._read_answer = read_answer
         self._on_changed = on_changed
         self._answering: set[str] = set()  # asks whose answers are not stored yet
         self._context: Context = copy_context()
@@ -346,7 +349,7 @@ class DurableActor:
     async def _answer_again(self, ctx: Any, message: Any, slot: ReplySlot, ask_id: AskId) -> Result:
         """Repeat the reply to an ask that was handled before, or handle it now."""
         await self.wait_stored()
-        reply = await self._calls.retry(partial(self._calls.store.answer, format_ask_id(ask_id)))
+        reply = await self._read_answer(format_ask_id(ask_id))
         if slot.closed:  # the asker has given up, or repeats the message once more
             return None
         if self._loss is not None:

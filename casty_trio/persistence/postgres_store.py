@@ -718,6 +718,13 @@ class PostgresStore(SqlStore):
         rows = await self._execute(MESSAGES, *_columns(2, keys), MOST_FAILURES, limit, MOST_FAILURES, 2 * limit)
         return in_order(rows, limit)
 
+    async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
+        query = (
+            "SELECT (SELECT reply FROM casty_answer WHERE ask = w.ask) "
+            "FROM unnest(?::text[]) WITH ORDINALITY w(ask, place) ORDER BY place"
+        )
+        return [reply for (reply,) in await self._execute(query, list(ask_ids))]
+
     async def covered_events(self, kind: str, ids: Sequence[str], limit: int) -> list[CoveredEvent]:
         return [CoveredEvent(*row) for row in await self._execute(COVERED_EVENTS, kind, list(ids), limit)]
 

@@ -68,6 +68,7 @@ from casty_trio.persistence.store import (
     is_storable,
 )
 from casty_trio.persistence.store_calls import (
+    ANSWER_BATCH,
     BATCH,
     EVENT_BATCH,
     BatchedCalls,
@@ -146,6 +147,7 @@ class PersistenceService:
         self._actors: dict[Key, DurableActor] = {}
         self._wake_entity = wake_entity
         self._reads = BatchedCalls[tuple[Key, int], list[StoredMessage]](self._read_messages, lambda request: request[0])
+        self._answers = BatchedCalls[str, bytes | None](self._read_answers, lambda ask_id: ask_id, ANSWER_BATCH)
         self._replays = BatchedCalls[tuple[Key, int], list[StoredEvent]](self._replay, lambda request: request[0], 1)
         self._woken: set[Key] = set()  # actors that a search has woken, and that have not read their messages
         self._newer: set[int] = set()  # positions of messages that only an updated node can read
@@ -271,6 +273,7 @@ class PersistenceService:
             self._calls,
             self.attempts,
             self._reads.get,
+            self._answers.get,
             self._on_newer,
             self._update_actor,
         )
@@ -396,6 +399,9 @@ class PersistenceService:
             found[message.kind, message.entity_id].append(message)
         self._woken.difference_update(keys)
         return list(found.values())
+
+    async def _read_answers(self, ask_ids: list[str]) -> list[bytes | None]:
+        return await self._calls.retry(partial(checked_list, self._store.answers, ask_ids, of=bytes | None, rows=ask_ids))
 
     def take_messages(self, ref: LocalRef[Any]) -> Awaitable[None] | None:
         """Read the messages that wait for an actor in the store. The actor awaits the result before it handles others."""

@@ -258,6 +258,11 @@ class SqliteTables(SqlStore):
 
         return in_order(await self._read(select), limit)
 
+    async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
+        query = f"SELECT ask, reply FROM casty_answer WHERE ask IN ({', '.join('?' * len(ask_ids))})"
+        found = dict(await self._read(lambda database: database.connection.execute(query, ask_ids).fetchall()))
+        return [found.get(ask_id) for ask_id in ask_ids]
+
     async def forget_answers(self, age: float) -> None:
         forget = f"DELETE FROM casty_answer WHERE ask IN ({OLD_ANSWERS}) RETURNING 1"
         while len(await self._execute(forget, age, MOST_FORGOTTEN)) == MOST_FORGOTTEN:

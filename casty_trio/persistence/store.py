@@ -505,8 +505,8 @@ class StateStore(MemberStore):
         """
 
     @abstractmethod
-    async def answer(self, ask_id: str) -> bytes | None:
-        """Return the stored reply to an ask; None if there is none."""
+    async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
+        """Return the stored reply to each of up to 100 asks; None if there is none."""
 
     @abstractmethod
     async def forget_answers(self, age: float) -> None:
@@ -857,10 +857,6 @@ class SqlStore(StateStore):
 
     async def increase_counter(self, uid: int) -> None:
         await self._execute("UPDATE casty_member SET counter = counter + 1 WHERE uid = ? RETURNING 1", uid)
-
-    async def answer(self, ask_id: str) -> bytes | None:
-        rows = await self._execute("SELECT reply FROM casty_answer WHERE ask = ?", ask_id)
-        return rows[0][0] if rows else None
 
     async def advance_age(self, seen: int, seconds: int) -> int:
         if seconds:

@@ -63,6 +63,9 @@ BATCH: Final = 1_000
 CLAIM_BATCH: Final = 50
 """The largest number of actors that load their state in one call of the store."""
 
+ANSWER_BATCH: Final = 100
+"""The largest number of stored replies in one call of the store."""
+
 EVENT_BATCH: Final = 100
 """The largest number of events in one call of the store. It is lower than `BATCH`, because events may be large."""
 

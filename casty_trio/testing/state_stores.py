@@ -215,7 +215,9 @@ async def _find_past(store: StateStore, claim: StateClaim) -> list[bytes]:
     messages = [each.message for each in (*await store.messages([key], 10), *aside)]
     events = [each.event for each in await store.replay(*key, 0, 10)]
     _expect([each.event for each in await store.events(name, 0, 10)], events, "tags are deleted with their events")
-    _expect(await store.answer(name), b"reply", "an answer stays until it expires, so that its ask is not handled again")
+    _expect(
+        await store.answers([name]), [b"reply"], "an answer stays until it expires, so that its ask is not handled again"
+    )
     return sorted([*messages, *events])
 
 
@@ -522,18 +524,18 @@ async def _check_answers(one: StateStore, other: StateStore) -> None:
         == [True],
         "answers",
     )
-    found = [await other.answer(ask_id) for ask_id in ("a.0.1", "a.0.2", "a.0.3")]
+    found = await other.answers(["a.0.1", "a.0.2", "a.0.3"])
     _expect(found, [b"yes", b"", None], "answer() returns the reply to an ask")
     again = [
         StateCommit(bob, 1, 2, b"s", 1, answers=(StoredAnswer("a.0.3", b"3"), StoredAnswer("a.0.2", b"2"))),
         StateCommit(ann, 2, 2),
     ]
     _require(await other.commit(again) == [False, True], "a commit is refused if one of its asks was answered before")
-    _require(await other.answer("a.0.3") is None, "a refused commit stores no answer")
+    _require(await other.answers(["a.0.3"]) == [None], "a refused commit stores no answer")
     await one.forget_answers(1e3)
-    _require(await other.answer("a.0.1") == b"yes", "forget_answers() keeps later answers")
+    _require(await other.answers(["a.0.1"]) == [b"yes"], "forget_answers() keeps later answers")
     await one.forget_answers(-1e3)
-    _require(await other.answer("a.0.1") is None, "forget_answers() deletes old answers")
+    _require(await other.answers(["a.0.1"]) == [None], "forget_answers() deletes old answers")
 
 
 async def _check_kept_answers(one: StateStore, other: StateStore) -> None:
@@ -545,13 +547,13 @@ async def _check_kept_answers(one: StateStore, other: StateStore) -> None:
     await _commit(one, StateCommit(claim, 1, 2, answers=answers))
     await one.record_attempts(claim, outer.position, MOST_ATTEMPTS + 1)
     await one.forget_answers(-100)
-    _expect(await other.answer("k.0.1"), b"day", "an answer begins to age after its seconds of keep")
+    _expect(await other.answers(["k.0.1"]), [b"day"], "an answer begins to age after its seconds of keep")
     await one.forget_answers(-101)
-    _expect(await other.answer("k.0.1"), None, "an answer with seconds of keep expires")
-    _expect(await other.answer("k.0.2"), b"nested", "an answer stays as long as its message, also if that is set aside")
+    _expect(await other.answers(["k.0.1"]), [None], "an answer with seconds of keep expires")
+    _expect(await other.answers(["k.0.2"]), [b"nested"], "an answer stays as long as its message, also if that is set aside")
     await one.resolve(outer.position, retry=False)
     await one.forget_answers(-1)
-    _expect(await other.answer("k.0.2"), None, "an answer expires when its message is gone")
+    _expect(await other.answers(["k.0.2"]), [None], "an answer expires when its message is gone")
 
 
 async def _check_age(one: StateStore, other: StateStore) -> None:
@@ -566,7 +568,7 @@ async def _check_age(one: StateStore, other: StateStore) -> None:
     await other.advance_age(seen + 30, 20)
     for age, expected in ((20, (b"yes", 1)), (19, (None, 0))):
         await one.forget_answers(age)
-        found = await other.answer("d.0.1"), await other.attempts("d.0.2")
+        found = *await other.answers(["d.0.1"]), await other.attempts("d.0.2")
         _expect(found, expected, "answers and attempts age by the counter, from its value at their commit")
 
 
@@ -589,7 +591,7 @@ async def _check_refusals(one: StateStore, other: StateStore) -> None:
     _expect(await other.read(*key), StoredState(1, 101, b"1", 1), "a refused change leaves the row as it is")
     _expect(await other.replay(*key, 0, 10), [], "a refused change stores no event")
     _expect(await other.messages([key], 10), [], "a refused change stores no message")
-    _expect(await other.answer("b.0.2"), None, "a refused change stores no answer")
+    _expect(await other.answers(["b.0.2"]), [None], "a refused change stores no answer")
 
 
 async def _check_errors(one: StateStore, other: StateStore) -> None:

@@ -26,7 +26,7 @@ async def test_reply_stays_if_the_clock_of_the_store_jumps_forward(autojump_cloc
     await anyio.sleep(86_400)  # only the clock of the store sees this day
     async with ActorSystem(store=store):
         await anyio.sleep(100)
-    assert await store.answer("a.0.1") == b"yes"
+    assert await store.answers(["a.0.1"]) == [b"yes"]
 
 
 @pytest.mark.parametrize("nodes", [1, 4])
@@ -38,9 +38,9 @@ async def test_reply_stays_for_ten_minutes_with_any_number_of_nodes(autojump_clo
             await systems.enter_async_context(ActorSystem(store=store))
             await anyio.sleep(7)
         await anyio.sleep_until(began + 599)
-        assert await store.answer("a.0.1") == b"yes"
+        assert await store.answers(["a.0.1"]) == [b"yes"]
         await anyio.sleep(61)
-        assert await store.answer("a.0.1") is None
+        assert await store.answers(["a.0.1"]) == [None]
 
 
 async def test_programs_that_run_only_briefly_let_rows_age(autojump_clock: MockClock) -> None:

@@ -147,7 +147,11 @@ def test_store_reads_the_copy_like_the_source(source: str, target: str) -> None:
         [set_aside] = await store.set_aside(0, 10)
         assert set_aside.failures == MOST_FAILURES
         actors = [await store.read("cart", each) for each in ("ann", ODD_ID, "deleted")]
-        others = await store.answer("ask of ann"), await store.running("cart/running", [0], 1), await store.advance_age(0, 0)
+        others = (
+            *await store.answers(["ask of ann"]),
+            await store.running("cart/running", [0], 1),
+            await store.advance_age(0, 0),
+        )
         found = await store.find(StateQuery("cart", (("status", b"open"),)))
         assert found is not None
         assert len(found.states) == 2

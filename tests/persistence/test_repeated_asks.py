@@ -107,12 +107,12 @@ def test_ask_whose_connection_ends_while_the_entity_searches_for_a_reply_changes
 
     async def scenario(sim: Simulation) -> None:
         class SlowStore(MemoryStore):
-            async def answer(self, ask_id: str) -> bytes | None:
-                searches.append(ask_id)
+            async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
+                searches.extend(ask_ids)
                 if len(searches) == 1:
                     sim.network.cut(other, bank.home)
                     await anyio.sleep(0.05)
-                return await super().answer(ask_id)
+                return await super().answers(ask_ids)
 
         async with anyio.create_task_group() as nursery:
             bank = Bank(sim, SlowStore())
@@ -133,11 +133,11 @@ def test_ask_whose_entity_fails_while_it_searches_for_a_reply_changes_it_once() 
 
     async def scenario(sim: Simulation) -> None:
         class SlowStore(WatchedStore):
-            async def answer(self, ask_id: str) -> bytes | None:
+            async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
                 if not is_searching.is_set():
                     is_searching.set()
                     await anyio.sleep_forever()
-                return await super().answer(ask_id)
+                return await super().answers(ask_ids)
 
         async def fail() -> None:
             await is_searching.wait()
@@ -789,10 +789,10 @@ def test_repeated_ask_fails_if_a_newer_version_has_stored_the_reply(monkeypatch:
 
         return Behaviors.durable_state(initial_state=0, on_command=on_command)
 
-    async def newer_answer(store: MemoryStore, ask_id: str) -> bytes:
-        return encode(("int", 2, 2))
+    async def newer_answers(store: MemoryStore, ask_ids: Sequence[str]) -> list[bytes]:
+        return [encode(("int", 2, 2))] * len(ask_ids)
 
-    monkeypatch.setattr(MemoryStore, "answer", newer_answer)
+    monkeypatch.setattr(MemoryStore, "answers", newer_answers)
     with pytest.raises(ExceptionGroup) as caught:
         ask_around_crash(counter, "after")
     assert caught.group_contains(ReplyNotSentError)
