@@ -58,7 +58,8 @@ def with_key(msg_factory: Callable[[ActorRef[Any]], Any], idempotency_key: str, 
 
 def keyed_ask_id(actor: tuple[str, str], key: AskKey) -> AskId:
     """The id of all asks with one key of one actor, which is given by the kind and id of its state."""
-    first, second, third = struct.unpack(">3Q", _digest((*actor, key.text), MOST_LEVELS)[:24])
+    text = "\0".join((*actor, key.text))  # kinds and ids contain no NUL
+    first, second, third = struct.unpack_from(">3Q", sha256(text.encode(errors="surrogatepass")).digest())
     return first, second, third
 
 

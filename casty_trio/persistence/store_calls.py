@@ -144,15 +144,15 @@ class BatchQueue(dict[T, int]):
 
 
 class _Request(msgspec.Struct, Generic[A, R], eq=False):
-    """The argument of one caller of `BatchedCalls`, and its result. ``waiting`` ends when there is a result."""
+    """The argument of one caller of `BatchedCalls`, and its result. The caller waits in ``waiting``."""
 
     argument: A
-    waiting: anyio.CancelScope
+    waiting: ParkingLot
     result: Outcome[R] | None = None
 
     def finish(self, result: Outcome[R]) -> None:
         self.result = result
-        self.waiting.cancel()
+        self.waiting.unpark()
 
 
 class BatchedCalls(Generic[A, R]):
@@ -171,7 +171,7 @@ class BatchedCalls(Generic[A, R]):
         self._call = call
         self._row_of = row_of
         self._waiting = BatchQueue[_Request[A, R]](lambda request: row_of(request.argument), largest)
-        self._turn = anyio.Lock()
+        self._is_calling = False
 
     async def get(self, argument: A) -> R:
         """Wait for the result of one argument.
@@ -179,17 +179,24 @@ class BatchedCalls(Generic[A, R]):
         Raises:
             StoreUnavailableError: the store keeps refusing this argument.
         """
-        request = _Request[A, R](argument, anyio.CancelScope())
+        request = _Request[A, R](argument, ParkingLot())
         self._waiting[request] = 0
         try:
-            with request.waiting:
-                while request.result is None:
-                    async with self._turn:
-                        await self._call_for_all()
-            assert request.result is not None
+            while request.result is None:
+                await (request.waiting.park() if self._is_calling else self._take_turn())
             return request.result.unwrap()
         finally:
             self._waiting.pop(request, None)
+            if self._waiting and not self._is_calling:  # the oldest caller makes the next call
+                next(iter(self._waiting)).waiting.unpark()
+
+    async def _take_turn(self) -> None:
+        self._is_calling = True
+        try:
+            await checkpoint()  # further callers may join this call
+            await self._call_for_all()
+        finally:
+            self._is_calling = False
 
     async def _call_for_all(self) -> None:
         batch = self._waiting.next_batch()

@@ -35,6 +35,25 @@ async def test_concurrent_calls_with_the_same_argument_all_return() -> None:
     assert results == [8, 8]
 
 
+async def test_next_caller_makes_the_call_if_the_first_one_is_cancelled(autojump_clock: MockClock) -> None:
+    async def double(numbers: list[int]) -> list[int]:
+        await anyio.sleep(2)
+        return [2 * number for number in numbers]
+
+    calls = BatchedCalls(double, lambda number: number)
+    results: list[int] = []
+
+    async def call(number: int, timeout: float) -> None:
+        with anyio.move_on_after(timeout):
+            results.append(await calls.get(number))
+
+    async with anyio.create_task_group() as nursery:
+        for number, timeout in enumerate((1, 0.9, 60, 60)):
+            nursery.start_soon(call, number, timeout)
+            await anyio.sleep(0.1)
+    assert sorted(results) == [4, 6]
+
+
 async def test_shards_that_start_together_do_not_read_the_remembered_entities_one_by_one(
     autojump_clock: MockClock,
 ) -> None:
