@@ -134,6 +134,15 @@ async def test_settle_does_not_wait_for_a_message_that_is_set_aside(system: Test
     assert len(await system.store.set_aside(0, 10)) == 1
 
 
+async def test_idempotency_key_expires_with_the_moved_time(system: TestSystem) -> None:
+    ann = system.entity(Diary, "ann", idempotency_key="key")
+    await ann.note("one")
+    await system.advance(timedelta(hours=23))
+    assert await ann.note("one") == 1
+    await system.advance(timedelta(hours=2))
+    assert await ann.note("one") == 2
+
+
 async def test_deleted_entity_works_after_its_row_has_expired(system: TestSystem) -> None:
     ann = system.entity(Diary, "ann")
     await ann.note("one")

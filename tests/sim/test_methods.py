@@ -1,0 +1,24 @@
+"""Entities with methods in simulated clusters. The invariants of `tests.sim.method_invariants` judge each run."""
+
+from __future__ import annotations
+
+import pytest
+
+from casty_trio.testing import run_plan
+from tests.sim.methods import SWARM, methods
+
+FIGURES = ("stored sale", "stored copy", "stored reminder", "repeated nested calls", "repeated keys", "followed events")
+
+
+@pytest.mark.parametrize("seed", [10, 11, 13])
+def test_methods_keep_their_guarantees_under_faults(seed: int) -> None:
+    """E1, E2, E3, E4, E5."""
+    figures = run_plan(methods, SWARM.plan(seed)).figures
+    assert [name for name in (*FIGURES, "searches") if not figures.get(name)] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(300))
+def test_methods_keep_their_guarantees_in_many_seeds(seed: int) -> None:
+    """E1, E2, E3, E4, E5."""
+    assert run_plan(methods, SWARM.plan(seed)).figures["runs"] > 0
