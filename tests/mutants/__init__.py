@@ -787,3 +787,12 @@ MUTANTS = [
         ("Journal.changed_since", "before == digest", "False"),
     ),
 ]
+
+SIMULATED = "tests/sim/test_methods.py::test_methods_keep_their_guarantees_under_faults"
+
+# The simulation has to find these, too.
+MUTANTS += [
+    mutant._replace(name=f"{mutant.name}-simulated", test=SIMULATED)
+    for mutant in MUTANTS
+    if mutant.name in ("E1", "E2", "E3-arguments", "E5-late")
+]
