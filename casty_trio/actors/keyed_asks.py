@@ -97,7 +97,7 @@ def _fields_of(value: Any) -> Mapping[Any, Any] | None:
     """The items of a dict, or the fields of an object; None for other values."""
     cls = type(cast("object", value))
     if isinstance(value, Mapping):
-        return cast("Mapping[Any, Any]", value)
+        return dict(cast("Mapping[object, object]", value))
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.asdict(value)
     if dataclasses.is_dataclass(cls):

@@ -344,7 +344,7 @@ class ActorRuntime:
 
     # --- Asks ---------------------------------------------------------------------------------------------------------
 
-    async def ask(  # noqa: C901 - one function, because it runs once per ask
+    async def ask(  # noqa: C901, PLR0915 - one function, because it runs once per ask
         self,
         ref: ActorRef[Any],
         msg_factory: Callable[[ActorRef[Any]], Any],

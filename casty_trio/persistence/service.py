@@ -669,8 +669,10 @@ class PersistenceService:
             if self._calls.problem:
                 error = StoreUnavailableError(self._calls.problem)
                 cells = [*self._loading, *(actor.cell for actor in self._actors.values())]
+                present = [cell.present.slot for cell in cells if cell.busy_since is not None]  # such as a search for a key
                 cells = [cell for cell in cells if cell.mailbox.items]
                 asks = [slot for actor in self._changed for change in actor.changes for slot in change.asks]
+                asks += filter(None, present)
                 asks += [item.slot for cell in cells for item in cell.mailbox.items if type(item) is AskedMessage]
                 for slot in asks:
                     if slot.deadline <= now + FAIL_EARLY:

@@ -23,7 +23,7 @@ from casty_trio import (
     ShardEnvelope,
 )
 from casty_trio.actors.keyed_asks import KEY_LIFETIME
-from casty_trio.errors import KeyReusedError, ReplyNotSentError, RequestRefusedError, SettingsError
+from casty_trio.errors import KeyReusedError, ReplyNotSentError, RequestRefusedError, SettingsError, StoreUnavailableError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
 from tests.persistence.accounts import Balance, Command, Deposit, FaultyStore, account, account_entity, deposit
@@ -103,6 +103,31 @@ async def test_concurrent_asks_with_one_key_take_effect_once(system: ActorSystem
         await anyio.sleep(0.1)
         store.open_gate.set()
     assert (replies, await system.ask(ann, Balance)) == ([5, 5, 5], 5)
+
+
+async def test_ask_whose_commit_has_an_unknown_result_takes_effect_once(system: ActorSystem, store: FaultyStore) -> None:
+    """E3: the caller repeats the ask while the node finds out whether the commit has taken effect."""
+    ann = system.spawn(account("ann"))
+    await system.ask(ann, Balance)
+    store.failures, store.open_gate = ["after"], anyio.Event()
+    assert await system.ask_or_none(ann, deposit(5), idempotency_key="a", timeout=0.1) is None
+    store.open_gate.set()
+    assert (await system.ask(ann, deposit(5), idempotency_key="a"), await system.ask(ann, Balance)) == (5, 5)
+
+
+async def test_ask_with_a_key_names_the_outage_of_the_store(
+    system: ActorSystem, store: FaultyStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def answer(ask_id: str) -> None:
+        raise ConnectionError("the database is unavailable")
+
+    ann = system.spawn(account("ann"))
+    await system.ask(ann, Balance)
+    with monkeypatch.context() as outage:
+        outage.setattr(store, "answer", answer)
+        outage.setattr(store, "unavailable", True)
+        with pytest.raises(StoreUnavailableError):
+            await system.ask(ann, deposit(5), idempotency_key="a")
 
 
 async def test_key_is_remembered_for_a_day(system: ActorSystem, store: FaultyStore) -> None:
@@ -232,6 +257,10 @@ def in_bank(scenario: Callable[[Simulation, Bank], Awaitable[None]]) -> None:
     simulate(run, 1)
 
 
+def in_envelope(reply_to: ActorRef[int]) -> ShardEnvelope[Command]:
+    return ShardEnvelope("ann", Deposit(5, reply_to))
+
+
 def test_key_counts_on_all_nodes_and_clients_and_after_a_crash() -> None:
     """E3."""
 
@@ -246,7 +275,7 @@ def test_key_counts_on_all_nodes_and_clients_and_after_a_crash() -> None:
 
         for name, node in bank.systems.items():
             assert await node.ask(node.entity_ref("account", "ann"), deposit(5), idempotency_key="a") == 5
-            assert await node.ask(bank.refs[name], lambda r: ShardEnvelope("ann", Deposit(5, r)), idempotency_key="a") == 5
+            assert await node.ask(bank.refs[name], in_envelope, idempotency_key="a") == 5
             with pytest.raises(KeyReusedError):
                 await node.ask(node.entity_ref("account", "ann"), deposit(6), idempotency_key="a")
         others = [name for name in NAMES if name != bank.home]
