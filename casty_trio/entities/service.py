@@ -18,7 +18,7 @@ from casty_trio.errors import NameInUseError, RequestRefusedError, UsageError
 from casty_trio.model.context import Behavior
 from casty_trio.model.message_types import signature_of
 from casty_trio.model.ref import ActorRef
-from casty_trio.persistence.store import StoredHistory, is_storable
+from casty_trio.persistence.store import is_storable
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.sharding.queries import QueryHandler, ShardQueries
 from casty_trio.transport.messages import ShardQuery
@@ -86,7 +86,7 @@ class EntityService:
         self.gateway.local_queries[name, query_class] = handler
         self._queries.add(name, query_class, handler)
 
-    async def _read_events(self, name: str, entity_id: str, query: ReadEvents) -> StoredHistory:
+    async def _read_events(self, name: str, entity_id: str, query: ReadEvents) -> object:
         if not is_storable(entity_id) or not 0 <= query.after < 2**63:  # the store would fail, and all actors would wait
             raise RequestRefusedError("the id or the number of an event cannot be stored")
-        return await self._runtime.require_persistence().histories.read(name, entity_id, query.after, query.seen)
+        return await self._runtime.require_persistence().read_history(name, entity_id, query.after, query.seen)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import fields_of, fits_typed_dict, is_data, runtime_class, subclasses
@@ -46,5 +46,5 @@ class EventClasses:
 
     def fits(self, event: Any) -> bool:
         """Whether the reader returns a decoded event. All typed dicts have the same wire name."""
-        is_other = type(event) is dict and not any(fits_typed_dict(event, each) for each in self._typed_dicts)
-        return not (self._typed_dicts and is_other)
+        cls = type(cast("object", event))
+        return cls is not dict or not self._typed_dicts or any(fits_typed_dict(event, each) for each in self._typed_dicts)

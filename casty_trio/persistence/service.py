@@ -62,6 +62,7 @@ from casty_trio.persistence.store import (
     StateClaim,
     StateCommit,
     StoredEvent,
+    StoredHistory,
     StoredMessage,
     StoredState,
     check_key,
@@ -122,7 +123,6 @@ class PersistenceService:
 
     Attributes:
         attempts: finds poison messages.
-        histories: reads the events of single actors.
     """
 
     def __init__(
@@ -136,7 +136,7 @@ class PersistenceService:
     ) -> None:
         self._nursery = ServiceNursery(runtime.name)
         self.attempts: Attempts = Attempts(runtime, self._nursery, calls)
-        self.histories: Histories = Histories(calls, runtime.all_settings.link.max_message)
+        self._histories = Histories(calls, runtime.all_settings.link.max_message)
         self._store = calls.store
         self._calls = calls
         self._runtime = runtime
@@ -186,6 +186,10 @@ class PersistenceService:
         """See `ActorSystem.persisted_events`."""
         check_tag(tag)
         return EventReader[Any](self._calls, self._codec, types, tag, after, follow, self._throttled_log)
+
+    async def read_history(self, kind: str, entity_id: str, after: int, seen: int | None) -> StoredHistory:
+        """See `Histories.read`."""
+        return await self._histories.read(kind, entity_id, after, seen)
 
     def retain_events(self, shard_type: str, seconds: float) -> None:
         """Apply the ``event_retention`` of a sharded type."""
@@ -251,7 +255,7 @@ class PersistenceService:
             del self._loading[cell]
         self._actors[key] = cell.extras.durable = actor
         cell.ref.add_watcher(actor)
-        self.histories.wake(key)  # a commit of the former owner may have come late
+        self._histories.wake(key)  # a commit of the former owner may have come late
         if behavior.entity_id is not None:
             self._retention.keep(*key, behavior.event_retention)
         self._runtime.publish(StateRecovered, cell.ref, current_time() - began, events)
@@ -629,7 +633,7 @@ class PersistenceService:
         self._stored += len(changes)
         actor.on_stored(changes)
         if any(change.events or change.erases_until for change in changes):
-            self.histories.wake(actor.key)
+            self._histories.wake(actor.key)
         self._update_actor(actor)
 
     def _lose(self, actor: DurableActor) -> None:

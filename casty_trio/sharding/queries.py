@@ -12,11 +12,12 @@ from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 import anyio
 
 from casty_trio.actors.refs import ReplySlot
+from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.errors import (
     ActorFailedError,
     ActorStoppedError,
@@ -32,15 +33,13 @@ from casty_trio.errors import (
 from casty_trio.failure_guards import catch_failures
 from casty_trio.model.failures import describe_error
 from casty_trio.model.restart_strategies import Backoff
+from casty_trio.remote.node import Node
 from casty_trio.transport.messages import ShardQuery
-
-if TYPE_CHECKING:
-    from casty_trio.sharding.routing import NodeContext, ShardRouter
 
 QueryHandler: TypeAlias = Callable[[str, Any], Awaitable[object]]
 """Gets the id of the entity and the query, and returns the reply. It is cancelled when nobody waits for the reply."""
 
-QUERY_TIMEOUT: Final = 60.0
+QUERY_TIMEOUT: Final = 240.0
 """Seconds after which a query is sent again; up to a quarter less, so that many queries do not come together."""
 
 RETRY: Final = Backoff(0.02, 2.0, jitter=0.5)
@@ -79,6 +78,16 @@ async def ask_query(ask: Callable[[float], Awaitable[Any]], rng: Random, *, is_k
             await anyio.sleep(RETRY.delay(failures, rng))
 
 
+class TypeShards(Protocol):
+    """The shards of one type on this node; implemented by `ShardRouter`."""
+
+    shard_type: str
+
+    def shard_of(self, entity_id: str) -> int: ...
+
+    def has_shard(self, shard: int) -> bool: ...
+
+
 class _OpenQuery:
     """A query whose handler runs, or is about to. It is the `Carrier` of its reply ref."""
 
@@ -96,31 +105,32 @@ class _OpenQuery:
 class ShardQueries:
     """Answers the queries of all sharded types of a node. Each query has a task of its own."""
 
-    def __init__(self, node: NodeContext) -> None:
+    def __init__(self, node: Node, nursery: ServiceNursery) -> None:
         self._node = node
+        self._nursery = nursery
         self._handlers: dict[tuple[str, type], tuple[QueryHandler, Context]] = {}
-        self._open: dict[tuple[ShardRouter, int], dict[_OpenQuery, None]] = {}  # by type and shard
+        self._open: dict[tuple[TypeShards, int], dict[_OpenQuery, None]] = {}  # by type and shard
 
     def add(self, shard_type: str, query_class: type[ShardQuery], handler: QueryHandler) -> None:
         """Answer the queries of one class for a type. Clients can send them, too."""
-        self._node.remote.codec.register(query_class)
+        self._node.codec.register(query_class)
         self._handlers[shard_type, query_class] = handler, copy_context()  # not that of an actor that sends a query
 
-    def receive(self, router: ShardRouter, entity_id: str, query: ShardQuery, slot: ReplySlot | None) -> None:
+    def receive(self, shards: TypeShards, entity_id: str, query: ShardQuery, slot: ReplySlot | None) -> None:
         """Begin to answer a query for a shard of this node."""
         if slot is None or slot.closed:
             return
-        if (router.shard_type, type(query)) not in self._handlers:
-            slot.fail(RequestRefusedError(f"{router.shard_type!r} is no served class of entities, so it cannot be read"))
+        if (shards.shard_type, type(query)) not in self._handlers:
+            slot.fail(RequestRefusedError(f"{shards.shard_type!r} is no served class of entities, so it cannot be read"))
             return
         slot.carrier = opened = _OpenQuery(slot)
-        key = router, router.shard_of(entity_id)
+        key = shards, shards.shard_of(entity_id)
         self._open.setdefault(key, {})[opened] = None
-        handler, context = self._handlers[router.shard_type, type(query)]
+        handler, context = self._handlers[shards.shard_type, type(query)]
         answer = partial(self._answer, key, opened, partial(handler, entity_id, query))
-        context.run(self._node.nursery.start_soon, answer, "query")
+        context.run(self._nursery.start_soon, answer, "query")
 
-    async def _answer(self, key: tuple[ShardRouter, int], query: _OpenQuery, run: Callable[[], Awaitable[object]]) -> None:
+    async def _answer(self, key: tuple[TypeShards, int], query: _OpenQuery, run: Callable[[], Awaitable[object]]) -> None:
         if not query.slot.closed:
             with anyio.CancelScope() as query.scope, catch_failures(partial(self._fail, query.slot)):
                 reply = await run()
@@ -135,11 +145,11 @@ class ShardQueries:
             self._node.throttled_log.warning("query", "a query has failed", exc_info=error)
         slot.fail(error if isinstance(error, RequestRefusedError) else ActorFailedError(describe_error(error)))
 
-    async def end_moved(self) -> None:
+    async def end_moved(self, wait_changed: Callable[[], Awaitable[None]]) -> None:
         """Fail the queries of shards that leave this node, so that their senders ask the next owner. Runs for ever."""
         while True:
-            await self._node.wait_changed()
-            for (router, shard), queries in list(self._open.items()):
-                if router.rejection is not None or not router.assignments.accepts(shard):
+            await wait_changed()
+            for (shards, shard), queries in list(self._open.items()):
+                if not shards.has_shard(shard):
                     for query in list(queries):
-                        query.slot.fail(ActorStoppedError(f"its shard is not on {self._node.runtime.node_id} any more"))
+                        query.slot.fail(ActorStoppedError(f"its shard is not on {self._node.node_id} any more"))

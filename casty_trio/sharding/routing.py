@@ -148,7 +148,7 @@ class NodeContext:
         self.remembered_types: set[str] = set()
         self._on_durable_type = on_durable_type
         self.nursery: ServiceNursery = ServiceNursery(cluster.runtime.name)
-        self.queries: ShardQueries = ShardQueries(self)
+        self.queries: ShardQueries = ShardQueries(self.remote, self.nursery)
         self.timer: WakeupTimer = WakeupTimer(self.now, due, tick)
         self._changed = anyio.Event()
 
@@ -363,6 +363,10 @@ class ShardRouter:
     def shard_of(self, entity_id: str) -> int:
         """The shard of an entity id."""
         return shard_of(entity_id, self.num_shards)
+
+    def has_shard(self, shard: int) -> bool:
+        """Whether this node owns a shard, and takes its messages."""
+        return self.rejection is None and self.assignments.accepts(shard)
 
     def owner_of(self, shard: int) -> int:
         """The uid of the node to which messages for the shard go; 0 while they wait here."""

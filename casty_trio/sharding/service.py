@@ -235,7 +235,7 @@ class ShardingService:
         """Wake regions and coordinators when a time has come."""
         async with self._node.nursery.open():
             self._node.nursery.start_soon(self._node.timer.run, "sharding")
-            self._node.nursery.start_soon(self.queries.end_moved, "queries")
+            self._node.nursery.start_soon(partial(self.queries.end_moved, self._node.wait_changed), "queries")
             yield
 
     # --- Programs and clients -----------------------------------------------------------------------------------------

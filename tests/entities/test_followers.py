@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final
@@ -87,7 +87,7 @@ async def disconnect(cluster: Cluster) -> None:
     cluster.sim.network.put_back("client")
 
 
-async def follow_through(fault: Callable[[Cluster], Awaitable[None]], sim: Simulation) -> None:
+async def follow_through(fault: Callable[[Cluster], Coroutine[Any, Any, None]], sim: Simulation) -> None:
     async with started(sim) as cluster, cluster.client(cluster.home) as client:
         node = cluster.systems["n1"]
         ann, of_node, of_client = node.entity(Statement, "ann", timeout=60), list[Any](), list[Any]()
@@ -106,7 +106,7 @@ async def follow_through(fault: Callable[[Cluster], Awaitable[None]], sim: Simul
 
 @pytest.mark.parametrize("fault", [leave, crash, lose_store, disconnect])
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12))])
-def test_followers_get_each_event_once_and_in_order(fault: Callable[[Cluster], Awaitable[None]], seed: int) -> None:
+def test_followers_get_each_event_once_and_in_order(fault: Callable[[Cluster], Coroutine[Any, Any, None]], seed: int) -> None:
     """E4."""
     simulate(partial(follow_through, fault), seed=seed)
 

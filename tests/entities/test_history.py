@@ -218,7 +218,7 @@ async def test_follower_with_all_events_continues_after_the_row_was_removed(
         await ann.close()
         await remove_rows(store)
         await ann.add_quietly(1)
-        await anyio.sleep(61)
+        await anyio.sleep(1)
         await ann.add([6])
         await anyio.sleep(1)
         tasks.cancel_scope.cancel()

@@ -757,6 +757,30 @@ MUTANTS = [
         ("ActorStash.add", "slot.key is None", "True"),
     ),
     _mutant(
+        "E4",
+        "a follower continues behind deleted events",
+        "entities/test_history.py::test_follower_raises_if_it_has_missed_deleted_events",
+        ("EntityEvents._check_complete", "self._after < page.deleted", "False"),
+    ),
+    _mutant(
+        "E4-removed",
+        "a follower continues behind the events of a removed row",
+        "entities/test_history.py::test_reader_raises_also_after_the_row_was_removed",
+        ("EntityEvents._check_complete", "self._after < page.origin", "False"),
+    ),
+    _mutant(
+        "E4-race",
+        "a follower sleeps through a commit that ends during its query",
+        "entities/test_history.py::test_follower_is_woken_by_a_commit_during_its_query",
+        ("Histories.read", "committed.wait()", "readers.committed.wait()"),
+    ),
+    _mutant(
+        "E4-moves",
+        "a follower keeps waiting on the former owner of its shard",
+        "entities/test_followers.py::test_idle_follower_goes_with_its_shard_to_a_new_node",
+        ("ShardQueries.end_moved", "not shards.has_shard(shard)", "False"),
+    ),
+    _mutant(
         "V3",
         "a third of the nodes counts as a majority",
         "data/test_shared_data.py::test_majority_read_sees_majority_writes_during_a_partition",
