@@ -106,12 +106,16 @@ async def follow_through(fault: Callable[[Cluster], Coroutine[Any, Any, None]], 
 
 @pytest.mark.parametrize("fault", [leave, crash, lose_store, disconnect])
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12))])
-def test_followers_get_each_event_once_and_in_order(fault: Callable[[Cluster], Coroutine[Any, Any, None]], seed: int) -> None:
+def test_followers_get_each_event_once_and_in_order(
+    fault: Callable[[Cluster], Coroutine[Any, Any, None]], seed: int
+) -> None:
     """E4."""
     simulate(partial(follow_through, fault), seed=seed)
 
 
 def test_idle_follower_goes_with_its_shard_to_a_new_node() -> None:
+    """E4."""
+
     async def scenario(sim: Simulation) -> None:
         async with started(sim) as cluster:
             node, found = cluster.systems["n1"], list[Any]()

@@ -127,6 +127,7 @@ async def test_followers_of_one_entity_share_their_queries(system: TestSystem, a
 async def test_follower_is_woken_by_a_commit_during_its_query(
     system: TestSystem, ann: Statement, store: CountingStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """E4."""
     history = store.history
 
     async def slow_history(*arguments: Any) -> StoredHistory:
