@@ -18,13 +18,13 @@ from msgspec.structs import replace
 
 from casty_trio.actors.interfaces import PersistenceView
 from casty_trio.errors import AskTimeoutError, DecodeError, IndexNotReadyError, RequestRefusedError, StateVersionError
+from casty_trio.model.failures import UnstorableIdError
 from casty_trio.persistence.index_filling import describe_unreadable
 from casty_trio.persistence.state_index import IndexValues, StatePage, StateQuery, UnindexedState
 from casty_trio.persistence.store import MOST_KEY_BYTES, is_storable
 from casty_trio.serialization.state_codec import encode
 from casty_trio.serialization.type_names import message
 from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
-from casty_trio.validation import refuse
 
 if TYPE_CHECKING:
     from casty_trio.entities.entity_type import EntityType
@@ -92,7 +92,8 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
         gateway.codec.declare(FindQuery, FoundStates)
         for name, text in (("prefix", prefix), ("after", after)):
             if not isinstance(text, str) or not is_storable(text):
-                refuse(name, text, f"a text of at most {MOST_KEY_BYTES} bytes without NUL characters")
+                allowed = f"a text of at most {MOST_KEY_BYTES} bytes without NUL characters"
+                raise UnstorableIdError(f"{name} must be {allowed}, not {text!r:.200}")
         self._fields = ", ".join(fields)
         self._query: FindQuery | None = FindQuery(self._type.index.wanted_values(fields), prefix, after)  # of the next page
         self._page: deque[tuple[str, bytes]] = deque()

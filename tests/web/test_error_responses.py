@@ -157,6 +157,7 @@ async def test_id_key_or_argument_that_cannot_be_stored_has_status_422() -> None
             lambda: system.entity(Account, "ann", idempotency_key="").deposit(1),
             lambda: system.entity(Account, "ann", idempotency_key="k" * 5000).deposit(1),
             lambda: system.entity(Account, "ann").deposit(10**30),
+            lambda: anext(system.find(Account, prefix="\0")),
         ]
         assert [(await response_to(call)).status_code for call in calls] == [422] * len(calls)
 
