@@ -9,7 +9,7 @@ from __future__ import annotations
 import zlib
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 import anyio
 import msgspec
@@ -17,6 +17,7 @@ from anyio.lowlevel import checkpoint
 from msgspec.structs import replace
 
 from casty_trio.actors.interfaces import PersistenceView
+from casty_trio.entities.gateway import EntityGateway
 from casty_trio.errors import AskTimeoutError, DecodeError, IndexNotReadyError, RequestRefusedError, StateVersionError
 from casty_trio.model.failures import UnstorableIdError
 from casty_trio.persistence.index_filling import describe_unreadable
@@ -25,10 +26,6 @@ from casty_trio.persistence.store import MOST_KEY_BYTES, is_storable
 from casty_trio.serialization.state_codec import encode
 from casty_trio.serialization.type_names import message
 from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
-
-if TYPE_CHECKING:
-    from casty_trio.entities.entity_type import EntityType
-    from casty_trio.entities.gateway import EntityGateway
 
 S = TypeVar("S")
 
@@ -88,7 +85,7 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
 
     def __init__(self, gateway: EntityGateway, cls: Any, prefix: str, after: str, fields: Mapping[str, object]) -> None:
         self._gateway = gateway
-        self._type: EntityType = gateway.type_of(cls)
+        self._type = gateway.type_of(cls)
         gateway.codec.declare(FindQuery, FoundStates)
         for name, text in (("prefix", prefix), ("after", after)):
             if not isinstance(text, str) or not is_storable(text):

@@ -146,6 +146,7 @@ async def test_client_reads_pages_that_fit_into_messages() -> None:
         system.serve(Order)
         for number, order_id in enumerate(expected):
             await system.entity(Order, order_id).change("open", large if number < 25 else None)
+        assert system.address.port is not None
         async with ClusterClient([("127.0.0.1", system.address.port)], "shop") as client:
             assert await ids(client.find(Order, status="open")) == expected
             assert await anext(client.find(Order, after="020", customer=large)) == ("021", OrderState("open", large))
@@ -209,7 +210,7 @@ async def test_values_are_compared_as_python_compares_them(entity_system: TestSy
     entity_system.serve(Thing)
     await entity_system.entity(Thing, "wanted").put(values)
     await entity_system.entity(Thing, "other").put(Values(text=text + " "))
-    equal = {"weight": 0, "time": noon.astimezone(timezone(timedelta(hours=2))), "price": Decimal("1.00e40")}
+    equal: dict[str, Any] = {"weight": 0, "time": noon.astimezone(timezone(timedelta(hours=2))), "price": Decimal("1.00e40")}
     for name, value in (*vars(values).items(), *equal.items()):
         assert await ids(entity_system.find(Thing, **{name: value})) == ["wanted"], name
 
@@ -261,7 +262,7 @@ async def test_wrong_index_is_refused_by_serve(entity_system: TestSystem, name: 
 # --- Deploys ----------------------------------------------------------------------------------------------------------
 
 
-async def run_without_index(store: StateStore, **statuses: str) -> None:
+async def run_without_index(store: MemoryStore, **statuses: str) -> None:
     async with TestSystem(store=store) as system:
         system.serve(UnindexedOrder)
         for order_id, status in statuses.items():

@@ -23,7 +23,7 @@ from casty_trio.persistence.postgres_store import DELETE
 from casty_trio.persistence.sqlite_store import Database
 from casty_trio.persistence.state_index import entries
 from casty_trio.persistence.store import SqlStore, StoredEvent, StoredMessage
-from casty_trio.stores import StateClaim, StateCommit, StateQuery, StoredState, UnindexedState
+from casty_trio.stores import StateClaim, StateCommit, StatePage, StateQuery, StoredState, UnindexedState
 from casty_trio.testing import check_state_store
 from tests.event_loops import run
 from tests.persistence.postgres import new_database
@@ -333,6 +333,22 @@ async def test_reader_of_a_tag_in_postgres_does_not_read_all_former_events() -> 
         plan = await store._execute(f"EXPLAIN EXECUTE {name}('money', 29990, 2)")
         assert "Merge Join" not in str(plan)
         assert "using casty_tag_pkey" in str(plan)  # a scan of another index would also read the other tags
+
+
+@pytest.mark.slow
+async def test_commit_in_postgres_replaces_an_index_entry_that_it_has_waited_for() -> None:
+    claim = StateClaim("order", "1", 1)
+    async with postgres_store() as (store, connection):
+        await store.claim([claim])
+        async with anyio.create_task_group() as nursery:
+            with connection.transaction():  # as `extend_index` of another node
+                connection.execute("UPDATE casty_entity SET index_fields = 'status'")
+                connection.execute("INSERT INTO casty_index VALUES ('order', '1', %s, %s)", entries("order", "1", OPEN)[0])
+                nursery.start_soon(store.commit, [StateCommit(claim, 1, 1, b"1", 1, index=(("status", b"paid"),))])
+                while not connection.execute("SELECT FROM pg_locks WHERE NOT granted").fetchall():
+                    await anyio.lowlevel.checkpoint()
+        assert await store.find(StateQuery("order", OPEN)) == StatePage()
+        assert await store.find(StateQuery("order", (("status", b"paid"),))) == StatePage((("1", b"1"),))
 
 
 @pytest.mark.slow
