@@ -6,12 +6,12 @@ are not called, because each may have other parameters.
 
 from __future__ import annotations
 
-import dataclasses
+import inspect
 from contextlib import suppress
 from typing import Any
 
 from casty_trio.entities.messages import Raised
-from casty_trio.errors import ApplicationError, DecodeError, UnsupportedTypeError
+from casty_trio.errors import ApplicationError, DecodeError, EncodeError, UnsupportedTypeError
 from casty_trio.model.message_types import UNRESOLVABLE, class_annotation
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import subclasses
@@ -36,9 +36,14 @@ class ErrorCodec:
         """
         cls = type(error)
         classes = tuple(wire_name(each) for each in cls.__mro__ if issubclass(each, ApplicationError))
-        fields = fields_of(error)
-        encoded = {name: self._field(cls, name).encode(value, check=True) for name, value in fields.items()}
-        return Raised(classes, str(error), self._any.encode(error.args), encoded)
+        try:
+            fields = {name: self._field(cls, name).encode(value, check=True) for name, value in fields_of(error).items()}
+            return Raised(classes, str(error), self._any.encode(error.args), fields)
+        except EncodeError as problem:
+            raise EncodeError(
+                f"{cls.__name__} cannot be sent to the caller: give it only values that can be sent, in attributes that its "
+                f"class annotates. {problem}"
+            ) from error
 
     def decode(self, raised: Raised) -> ApplicationError:
         """Create the error of a reply. If this program lacks its class, the result has the nearest base class."""
@@ -69,9 +74,7 @@ class ErrorCodec:
 
 
 def fields_of(error: ApplicationError) -> dict[str, Any]:
-    """The attributes of an error by name, also those in the slots of a data class."""
-    cls: Any = type(error)
-    names = (
-        [*vars(error), *(field.name for field in dataclasses.fields(cls))] if dataclasses.is_dataclass(cls) else vars(error)
-    )
-    return {name: getattr(error, name) for name in names if not name.startswith("__")}
+    """The attributes of an error by name, also those in slots."""
+    classes = [each for each in type(error).__mro__ if "__slots__" in vars(each)]
+    slots = [name for each in classes for name, member in vars(each).items() if inspect.ismemberdescriptor(member)]
+    return {name: getattr(error, name) for name in (*vars(error), *slots) if hasattr(error, name) and name[:2] != "__"}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, TypeVar, Unpack
 from weakref import WeakKeyDictionary
 
@@ -11,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from casty_trio.entities.transaction import transaction_of
-from casty_trio.errors import SettingsError
+from casty_trio.errors import SettingsError, UsageError
 from casty_trio.model.address import check_name
 from casty_trio.model.context import Mailbox
 from casty_trio.model.entity import Passivation
@@ -72,7 +73,8 @@ class Entity(Generic[S]):
     Each public ``async def`` method is a transaction. When it returns, its state, tells, timers and events are stored
     together, and then the caller gets the result. When it raises, none of them happens. An entity runs one method at a time.
 
-    The argument of ``Entity[...]`` is the class of the state. Calling it without arguments gives the initial state.
+    The argument of ``Entity[...]`` is the class of the state. Calling it without arguments gives the initial state. With
+    ``Entity[Order | None]``, the initial state is None.
 
     The options are keywords of the class. A subclass inherits them, except for the name.
 
@@ -85,9 +87,6 @@ class Entity(Generic[S]):
         num_shards: the number of groups in which the entities move between nodes; 100 by default.
         role: only nodes with this role run the entities.
         mailbox: limits the calls that wait for one entity.
-
-    Attributes:
-        ctx: the id of the entity, and its access to other entities, timers and events.
 
     Raises:
         SettingsError: an option is unknown, or its value is not allowed.
@@ -102,8 +101,6 @@ class Entity(Generic[S]):
         ...         self.state.value += amount
         ...         return self.state.value
     """
-
-    ctx: EntityContext
 
     def __init_subclass__(cls, **keywords: Unpack[EntityKeywords]) -> None:
         super().__init_subclass__()
@@ -120,6 +117,16 @@ class Entity(Generic[S]):
         options = replace(inherited, **given)
         options.check()
         _options[cls] = replace(options, name=options.name or cls.__name__)
+
+    @cached_property
+    def ctx(self) -> EntityContext:
+        """The id of the entity, and its access to other entities, timers and events. The constructor can use it, too.
+
+        Raises:
+            UsageError: the program has created the object itself.
+        """
+        name = type(self).__name__  # a node sets the attribute before it calls the constructor
+        raise UsageError(f"only a node can create a {name}: serve the class, and call it through system.entity({name}, id)")
 
     @property
     def state(self) -> S:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from types import NoneType
 from typing import Any, Final, TypeVar, get_args, get_origin
 
@@ -14,8 +14,10 @@ from casty_trio.entities.entity import Entity, EntityOptions, options_of
 from casty_trio.entities.index import EntityIndex
 from casty_trio.errors import DecodeError, EncodeError, InvalidCallError, UnsupportedTypeError, UsageError
 from casty_trio.model.failures import describe_error, escaped
-from casty_trio.model.message_types import resolved_annotation, signature_of
+from casty_trio.model.message_types import resolved_annotation, signature_of, union_members
 from casty_trio.serialization.encoding_errors import name_of
+from casty_trio.serialization.json_values import from_json
+from casty_trio.serialization.pydantic_models import generic_origin
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import runtime_class
 from casty_trio.serialization.value_codec import ValueCodec
@@ -46,11 +48,9 @@ class Method:
             )
         self._function = function
         self._has_await = not inspect.iscoroutinefunction(function) or _has_await(function)
-        signature = signature_of(function)
-        parameters = list(signature.parameters.values())[1:]
+        parameters = list(signature_of(function).parameters.values())[1:]
         if any(parameter.kind in VARIADIC for parameter in parameters):
             raise UsageError(f"{self.title}: arguments travel by name, so a method cannot have *args, **kwargs or /")
-        self._signature = signature.replace(parameters=parameters)
         self._positional = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
         self._required = frozenset(each.name for each in parameters if each.default is each.empty)
         self._parameters = {each.name: self._codec_of(cls, function, each.name, codec) for each in parameters}
@@ -109,6 +109,21 @@ class Method:
         except DecodeError as error:
             raise InvalidCallError(f"{self} has got a wrong argument: {error}") from error
 
+    def convert_json(self, given: Mapping[str, object]) -> dict[str, Any]:
+        """Like `bind`, for a decoded JSON object.
+
+        Raises:
+            InvalidCallError: the arguments do not fit the parameters.
+        """
+        self._check_names(given)
+        values: dict[str, Any] = {}
+        for name, value in given.items():
+            try:
+                values[name] = from_json(value, self._parameters[name].annotation)
+            except ValueError as error:
+                raise InvalidCallError(f"{self} has got a wrong argument {name!r}: {error}") from error
+        return values
+
     def knows(self, names: Mapping[str, object]) -> bool:
         """Whether the method has a parameter for each name."""
         return names.keys() <= self._parameters.keys()
@@ -144,6 +159,7 @@ class EntityType:
         self.name: str = self.options.name
         self.state_type: Any = _state_type(cls)
         self.index: EntityIndex = EntityIndex(cls.__name__, self.state_type, self.options.index, codec)
+        self._state_classes: list[Any] = [generic_origin(runtime_class(each)) for each in union_members(self.state_type)]
         self.methods: dict[str, Method] = {name: Method(cls, name, each, codec) for name, each in _public_functions(cls)}
 
     def method(self, name: str) -> Method:
@@ -164,14 +180,28 @@ class EntityType:
         Raises:
             UsageError: the state class needs arguments.
         """
-        create: Callable[[], Any] = runtime_class(self.state_type)
+        if NoneType in self._state_classes:
+            return None
+        name = self.cls.__name__
+        if len(self._state_classes) > 1:
+            raise UsageError(f"{name} has several state classes, so it has no initial state: add '| None' to Entity[...]")
         try:
-            return create()
+            return self._state_classes[0]()
         except (TypeError, ValueError, msgspec.ValidationError) as error:
             raise UsageError(
-                f"{self.cls.__name__} begins with the state {name_of(self.state_type)}(), so give each field a default: "
-                f"{describe_error(error)}"
+                f"{name} begins with the state {name_of(self.state_type)}(), so give each field a default, or begin with "
+                f"None by adding '| None' to Entity[...]: {describe_error(error)}"
             ) from error
+
+    def check_state(self, state: object) -> None:
+        """Raise an `EncodeError` if a method has assigned a value of another class to ``self.state``."""
+        classes = tuple(self._state_classes)
+        is_checked = all(isinstance(each, type) and each is not Any for each in classes)
+        if is_checked and not isinstance(state, classes) and not (float in classes and isinstance(state, int)):
+            raise EncodeError(
+                f"the state of {self.cls.__name__} is a {name_of(self.state_type)}, and a method has assigned a "
+                f"{name_of(type(state))} to self.state"
+            )
 
 
 def _has_await(function: Any) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import anyio
+from msgspec.structs import replace
 
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.keyed_asks import AskKey
@@ -34,9 +35,10 @@ from casty_trio.failure_guards import as_failure
 from casty_trio.held_calls import HeldMethodCalls, drop_calls, held_calls, method_calls
 from casty_trio.model.behavior import SAME, Behaviors, DurableMethods, MethodResult, Sharded
 from casty_trio.model.context import ActorContext, Behavior
-from casty_trio.model.failures import describe_error
+from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.restart_strategies import Directive, OneForOneStrategy
 from casty_trio.persistence.state_index import IndexValues
+from casty_trio.serialization.encoding_errors import name_of
 
 CONTINUE: Final = OneForOneStrategy(decider=lambda failure: Directive.resume)
 """A method that fails has changed nothing, so its entity continues."""
@@ -89,6 +91,10 @@ class EntityHost:
         """See `MethodRunner`."""
         return self._type.index.values_of(state)
 
+    def describe(self, message: object) -> str:
+        """See `MethodRunner`."""
+        return f"{self._type.name}.{escaped(message.method)}" if isinstance(message, Call) else name_of(type(message))
+
     async def run(self, state: Any, message: object, key: AskKey | None, position: int) -> str:
         """See `MethodRunner`."""
         try:
@@ -118,6 +124,7 @@ class EntityHost:
         try:
             result = await self._await_method(method, arguments, transaction)
             transaction.check_awaited()
+            self._type.check_state(transaction.state)
             if transaction.deletes and transaction.events:
                 raise UsageError(f"{method.title} emits an event and deletes all events: use self.ctx.tell instead")
             self._outcome = Returned(_encode_result(method, result)), transaction
@@ -127,7 +134,7 @@ class EntityHost:
             if answer is None:
                 raise
             if not has_caller:
-                return f"{method.title} has raised {describe_error(answer)}"
+                return f"its method has raised {describe_error(answer)}"
             self._outcome = self._gateway.errors.encode(answer), None
         return ""
 
@@ -217,7 +224,7 @@ def sharded_behavior(
     def new_entity(entity_id: str) -> Behavior[Call]:
         return Behaviors.supervise(Behaviors.setup(start), CONTINUE)
 
-    return Behaviors.sharded(
+    sharded = Behaviors.sharded(
         new_entity,
         num_shards=options.num_shards,
         role=options.role,
@@ -225,3 +232,4 @@ def sharded_behavior(
         mailbox=options.mailbox,
         event_retention=options.event_retention,
     )
+    return replace(sharded, is_durable=True)

@@ -169,6 +169,7 @@ class Sharded(Behavior[ShardEnvelope[M]], Generic[M], frozen=True, eq=False):
     mailbox: Mailbox | None = None
     handler_timeout: float = math.inf
     event_retention: float = math.inf
+    is_durable: bool = False  # otherwise, the cluster finds this out when the first entity starts
 
 
 class Daemons(Sharded[M], Generic[M], frozen=True, eq=False):
@@ -269,6 +270,10 @@ class MethodRunner(Protocol):
 
     def index_of(self, state: Any) -> tuple[tuple[str, bytes], ...]:
         """Return the `StateCommit.index` of a state."""
+        ...
+
+    def describe(self, message: object) -> str:
+        """Name the method of a message, for the log."""
         ...
 
     async def run(self, state: Any, message: object, key: Any, position: int) -> str:

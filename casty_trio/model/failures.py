@@ -108,10 +108,14 @@ def after_repetition(error: AskError) -> AskError:
 def circular_ask_error(paths: list[str]) -> CircularAskError:
     """Create the error for asks in a circle. The first path is also the last one."""
     if len(paths) == 2:
-        return SelfAskError(f"{paths[0]} asks itself: it would wait for a handler that cannot run before the wait is over")
+        return SelfAskError(
+            f"{paths[0]} asks itself: it would wait for a handler that cannot run before the wait is over. In the method of "
+            "an entity, await the method of self instead"
+        )
     return CircularAskError(
         f"asks in a circle: {' -> '.join(paths)}: each of these actors waits for the reply of the next. Reply without "
-        "asking back, or ask in a task of ctx.start_soon(...), for which the handler does not wait"
+        "asking back, or ask in a task of ctx.start_soon(...), for which the handler does not wait. In the method of an "
+        "entity, use self.ctx.tell(...)"
     )
 
 

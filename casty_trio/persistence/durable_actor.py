@@ -259,6 +259,7 @@ class DurableActor:
         self.key: Key = key
         self.state: DurableState = state
         self.changes: ChangeQueue = changes
+        self._runner = state.runner  # a refused change is reported also after the end of the actor, which deletes ``state``
         self._codec = codec
         self._calls = calls
         self.attempts: Attempts = attempts
@@ -372,7 +373,7 @@ class DurableActor:
         async with self.attempts.repeat(self, ask_id, is_open) as may_run:
             if may_run:
                 return None if slot.closed else self._handle(ctx, message, slot, ask_id)
-        name = f"the ask {format_ask_id(ask_id)} ({name_of(type(message))})"
+        name = f"the ask {format_ask_id(ask_id)} ({self._describe(message)})"
         slot.fail(PoisonMessageError(self._report_poison(message, name, "Correct the handler before you ask again")))
         return None
 
@@ -405,7 +406,10 @@ class DurableActor:
     def _report_stored(self, item: StoredItem, reason: str) -> None:
         stored: StoredMessage = item.stored
         name = f"the timer {stored.name!r}" if stored.name else "a stored message"
-        self._report_poison(item.message, f"{name} ({name_of(type(item.message))})", RETRY_ADVICE % stored.position, reason)
+        self._report_poison(item.message, f"{name} ({self._describe(item.message)})", RETRY_ADVICE % stored.position, reason)
+
+    def _describe(self, message: object) -> str:
+        return name_of(type(message)) if self._runner is None else self._runner.describe(message)
 
     def _report_poison(self, message: object, name: str, advice: str, reason: str = HARMED_NODE) -> str:
         """Log a poison message, and turn it into a dead letter. Returns the text in the log."""

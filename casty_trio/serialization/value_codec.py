@@ -30,9 +30,10 @@ class ValueCodec:
         UnsupportedTypeError: values of this type cannot be sent.
     """
 
-    __slots__ = ("_codec", "_field", "_holder", "_name", "_prefix")
+    __slots__ = ("_codec", "_field", "_holder", "_name", "_prefix", "annotation")
 
     def __init__(self, codec: StateCodec, module: str, owner: str, field: str, annotation: Any) -> None:
+        self.annotation: Any = annotation
         self._codec = codec
         self._field = field
         self._holder = msgspec.defstruct(owner, [(field, annotation)], module=module)

@@ -259,6 +259,8 @@ class ShardingService:
         if coordinator is not None and sharded.allocation is not None and coordinator.config == region.config:
             coordinator.set_strategy(sharded.allocation)
         self._add_region(region)
+        if sharded.is_durable:
+            self._node.add_durable_type(name)
         self.topology.changed()
         return cell.ref
 
