@@ -16,6 +16,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
+from operator import methodcaller
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any, Literal, NoReturn
@@ -27,6 +28,7 @@ from outcome import Outcome, Value, acapture
 
 from casty_trio import leases
 from casty_trio.actors.shutdown_signals import SIGNAL_RECEIVED, termination_signals
+from casty_trio.cli import calls
 from casty_trio.cli.freeze_monitor import BEAT, open_monitor
 from casty_trio.cli.imports import import_object, with_traceback
 from casty_trio.cli.loops import LOOPS, run_on
@@ -39,6 +41,7 @@ from casty_trio.cluster.downing import DowningStrategy, KeepLease, KeepMajority,
 from casty_trio.connection_strings import may_contain_password, safe_repr
 from casty_trio.discovery import DISCOVERIES, from_text
 from casty_trio.discovery.lookups import DEFAULT_PORT, ask_once, parse_address
+from casty_trio.entities.entity import Entity
 from casty_trio.env import LOOPBACK, Env, RealEnv
 from casty_trio.errors import CastyError, DiscoveryError, SettingsError
 from casty_trio.event_loop import delay_ctrl_c
@@ -47,10 +50,11 @@ from casty_trio.model.address import format_address
 from casty_trio.model.entity import shard_of
 from casty_trio.model.events import TopologySnapshot
 from casty_trio.model.member import Member
+from casty_trio.model.message_types import signature_of
 from casty_trio.model.ref import ActorRef
+from casty_trio.serialization.json_values import from_json, to_json
 from casty_trio.serialization.pydantic_models import input_name, is_model, parse_model
-from casty_trio.serialization.type_inspection import class_of, fields_of, is_data, runtime_class
-from casty_trio.serialization.wrapped_types import wrapper_of
+from casty_trio.serialization.type_inspection import fields_of, is_data, runtime_class
 from casty_trio.settings import Settings
 from casty_trio.system import ClusteredActorSystem, shutdown_on_signals
 from casty_trio.tls import Config
@@ -58,6 +62,7 @@ from casty_trio.transport.session import LEAST_BYTES, secret_text
 from casty_trio.validation import import_extra, refuse
 
 ClientCommand = Callable[..., Awaitable[int | None]]  # takes the parsed arguments and an `Env`
+Programs = dict[str, Callable[[ClusteredActorSystem], object]]  # by their names on the command line
 
 AUTHORITY_DAYS = 3_650
 CERTIFICATE_DAYS = 90
@@ -128,6 +133,7 @@ def _parser() -> argparse.ArgumentParser:
     shards = client_command("shards", _shards, "print the node of each shard, or of one entity")
     shards.add_argument("entity", nargs="?", metavar="TYPE/ID", help="print only the node on which this entity runs")
     client_command("services", _services, "print the registered services and their actors")
+    calls.add_call_arguments(client_command("call", _call, "call a method of an entity, and print JSON", has_json=False))
     ask = client_command("ask", _ask, "send a message to an entity, and print its reply")
     ask.add_argument("entity", metavar="TYPE/ID", help="the sharded type and the id of the entity")
     publish = client_command("publish", _publish, "publish a message to a topic", has_json=False)
@@ -153,8 +159,8 @@ def _parser() -> argparse.ArgumentParser:
 def _add_node(commands: Any) -> None:
     parser = commands.add_parser("node", help="run a node until SIGTERM or Ctrl-C")
     parser.set_defaults(run=_node)
-    program = "function that is called with the running system; it may be async, and has to return"
-    parser.add_argument("program", nargs="?", metavar="MODULE:FUNCTION", help=program)
+    program = "an entity class to serve, or a function to call with the system, which may be async and has to return"
+    parser.add_argument("program", nargs="*", metavar="MODULE:NAME", help=program)
     loop = "event loop of the node; libraries for asyncio need asyncio or uvloop (default: %(default)s)"
     parser.add_argument("--loop", choices=LOOPS, default="trio", help=loop)
     _add_cluster_options(parser, "--seed", "a seed node; may be repeated", "keeps durable actors and the members")
@@ -392,6 +398,12 @@ async def _ping(options: argparse.Namespace, env: Env) -> int:
     return int(any(row["error"] for row in rows))
 
 
+async def _call(options: argparse.Namespace, env: Env) -> int:
+    type_name, entity_id = _split_entity(options.entity)
+    async with _client(options, env, messages=calls.MESSAGES) as client:
+        return await calls.call_method(client, type_name, entity_id, options)
+
+
 async def _ask(options: argparse.Namespace, env: Env) -> None:
     shard_type, entity_id = _split_entity(options.entity)
     message_class, fields, reply_field = _read_message(options)
@@ -420,15 +432,7 @@ def _split_entity(text: str) -> tuple[str, str]:
 def _format_reply(reply: Any, *, as_json: bool) -> str:
     if not as_json:
         return reply if isinstance(reply, str) else repr(reply)
-    return msgspec.json.encode(reply, enc_hook=_as_json).decode()
-
-
-def _as_json(value: Any) -> object:
-    """Convert a value that JSON does not have. A secret of pydantic becomes asterisks."""
-    cls = class_of(value)
-    if is_model(cls):
-        return value.root if cls.__pydantic_root_model__ else dict(value)
-    return repr(value) if ActorRef in cls.__mro__ or wrapper_of(cls) is None else str(value)
+    return to_json(reply)
 
 
 async def _publish(options: argparse.Namespace, env: Env) -> None:
@@ -455,23 +459,13 @@ def _read_message(options: argparse.Namespace) -> tuple[type, dict[str, Any], st
     try:
         fields = msgspec.json.decode(options.fields, type=dict[str, Any])
         if not is_model(cls):  # a model parses its input itself, with its aliases and validators
-            fields = {name: msgspec.convert(value, hints[name], dec_hook=_from_json) for name, value in fields.items()}
+            fields = {name: from_json(value, hints[name]) for name, value in fields.items()}
     except KeyError as error:
         raise SettingsError(f"{cls.__name__} has no field {error}") from error
     except (ValueError, TypeError, msgspec.MsgspecError) as error:  # in older releases, MsgspecError is not a ValueError
         raise SettingsError(f"{cls.__name__} cannot hold {safe_repr(options.fields):.100}: {error}") from error
     refs = [name for name, hint in hints.items() if name not in fields and runtime_class(hint) is ActorRef]
     return cls, fields, input_name(cls, refs[0]) if refs else None
-
-
-def _from_json(annotation: Any, value: Any) -> Any:
-    """Convert a part of the JSON to a type that msgspec does not support."""
-    if is_model(annotation):
-        return parse_model(annotation, value)
-    wrapper = None if runtime_class(annotation) is ActorRef else wrapper_of(annotation)
-    if wrapper is None:
-        return value  # msgspec refuses it, and names both types
-    return wrapper.wrap(msgspec.convert(value, wrapper.part, dec_hook=_from_json))
 
 
 def _create(cls: type, fields: dict[str, Any]) -> Any:
@@ -528,9 +522,7 @@ def _node(options: argparse.Namespace, env: Env) -> None:
     seeds = (options.discovery, env.variable("CASTY_SEED"), env.variable("CASTY_DISCOVERY"))
     if "" in seeds and not options.seed and not options.discovery and not options.store and options.required_quorum != 1:
         raise SettingsError("the seeds are empty: name other nodes, or found a cluster with --required-quorum=1")
-    program = import_object(options.program) if options.program else None
-    if program is not None and not callable(program):
-        raise SettingsError(f"{options.program} is {type(program).__name__}, not a function to call with the system")
+    programs = {name: _import_program(name, options) for name in options.program if name}
     if options.discovery and not options.store and options.required_quorum is None:
         raise SettingsError(
             "--discovery needs --required-quorum: more than half of all nodes, so that they form one cluster"
@@ -562,11 +554,27 @@ def _node(options: argparse.Namespace, env: Env) -> None:
         options.ready_file.unlink(missing_ok=True)  # a killed process leaves it, and the start may wait for other nodes
         TemporaryFile(dir=options.ready_file.parent).close()  # fails now if the folder is missing or read-only
     with open_monitor(options.frozen_after, options.ready_file) as beat:
-        run_on(options.loop, partial(_run_node, system, program, options, env, beat))
+        run_on(options.loop, partial(_run_node, system, programs, options, env, beat))
+
+
+def _import_program(name: str, options: argparse.Namespace) -> Any:
+    """Import a function that takes the system. For an entity class, return a function that serves it."""
+    program: Any = import_object(name)
+    if not callable(program):
+        raise SettingsError(f"{name} is {type(program).__name__}, not a function to call with the system")
+    if Entity not in getattr(program, "__mro__", ()):
+        return program
+    if options.store is None:
+        raise SettingsError(f"{name} stores its state: add --store, such as --store state.db")
+    try:
+        signature_of(program).bind()
+    except TypeError:
+        raise SettingsError(f"{name} needs arguments: name a function that passes them to system.serve(...)") from None
+    return methodcaller("serve", program)
 
 
 async def _run_node(
-    system: ClusteredActorSystem, program: Any, options: argparse.Namespace, env: Env, beat: Callable[[], None]
+    system: ClusteredActorSystem, programs: Programs, options: argparse.Namespace, env: Env, beat: Callable[[], None]
 ) -> None:
     """Start a node, and run it until it gets SIGTERM or SIGINT. ``beat`` shows the monitor that the event loop runs."""
 
@@ -578,7 +586,7 @@ async def _run_node(
             async with system:
                 start.close()  # from here on, `shutdown_on_signals` handles them
                 async with shutdown_on_signals(system):
-                    await _run_program(system, program, options)
+                    await _run_programs(system, programs, options)
 
     result: Outcome[None] = Value(None)
     async with anyio.create_task_group() as tasks:
@@ -588,14 +596,15 @@ async def _run_node(
     result.unwrap()
 
 
-async def _run_program(system: ClusteredActorSystem, program: Any, options: argparse.Namespace) -> None:
-    """Call the function of the program, report that the node is ready, and wait until cancelled."""
+async def _run_programs(system: ClusteredActorSystem, programs: Programs, options: argparse.Namespace) -> None:
+    """Call the functions in order, report that the node is ready, and wait until cancelled."""
     sys.stdout.write(f"{system.node_id} runs at {format_address(*system.self_node.address)}\n")
     sys.stdout.flush()
-    with with_traceback(options.program):
-        begun = program(system) if program is not None else None
-        if inspect.isawaitable(begun):
-            await begun
+    for name, program in programs.items():
+        with with_traceback(name):
+            begun = program(system)
+            if inspect.isawaitable(begun):
+                await begun
     if options.ready_file is not None:
         await keep_ready_file(system, options.ready_file, must_join=options.store is not None)
     await anyio.sleep_forever()

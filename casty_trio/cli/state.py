@@ -21,6 +21,7 @@ import msgspec
 from casty_trio.cli.imports import import_object, with_traceback
 from casty_trio.data import storage
 from casty_trio.data.storage import decode_values
+from casty_trio.entities.messages import Call
 from casty_trio.env import Env
 from casty_trio.errors import CastyError, DecodeError, SettingsError
 from casty_trio.model.address import ActorAddress, format_address
@@ -37,12 +38,15 @@ from casty_trio.persistence.projections import list_projections, problem_of_rese
 from casty_trio.persistence.sqlite_store import SqliteStore
 from casty_trio.persistence.store import MOST_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
 from casty_trio.serialization import refs, state_codec
+from casty_trio.serialization.type_names import wire_name
 from casty_trio.transport.session import LEAST_BYTES, secret_text
 from casty_trio.validation import check_given
 
 T = TypeVar("T")
 
 BATCH: Final = 1_000
+
+CALL: Final = wire_name(Call)
 
 PROGRESS_INTERVAL: Final = 2.0
 """Seconds between two lines about the progress of a copy."""
@@ -328,7 +332,10 @@ def plain_value(stored: bytes) -> dict[str, Any]:
     """
     try:
         name, version, body = state_codec.decode_row(stored)
-        value = msgspec.msgpack.decode(body, ext_hook=_show_ref)
+        decode = msgspec.msgpack.Decoder(ext_hook=_show_ref).decode
+        value = decode(body)
+        if name == CALL:
+            value["arguments"] = {parameter: decode(argument) for parameter, argument in value["arguments"].items()}
     except msgspec.MsgspecError as error:
         raise DecodeError(f"a stored state is damaged: {error}") from error
     return {"class": name, "version": version, "value": _as_json(value)}
@@ -425,7 +432,10 @@ def _key(row: StateSummary | StoredEvent | StoredMessage) -> dict[str, str]:
 
 
 def as_text(value: dict[str, Any]) -> str:
-    """One line: the class and its fields."""
+    """One line: the class and its fields, or a method and its arguments."""
+    if value["class"] == CALL:
+        arguments = (f"{name}={json.dumps(each, ensure_ascii=False)}" for name, each in value["value"]["arguments"].items())
+        return f"{value['value']['method']}({', '.join(arguments)})"
     version = f" (version {value['version']})" if value["version"] > 1 else ""
     return f"{value['class']}{version} {json.dumps(value['value'], ensure_ascii=False)}"
 

@@ -14,5 +14,6 @@
 | `index` | the indexed fields of a class, and their values |
 | `find` | reads the entities of a type page by page |
 | `service` | the types that a node serves |
+| `json_calls` | translates arguments and replies for the command ``call`` |
 | `access` | the methods that nodes and clients share |
 """

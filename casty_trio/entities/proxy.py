@@ -81,7 +81,7 @@ class RemoteMethod:
             outer = None
         key = None
         if target.key is not None:
-            key = user_key(method.name, target.key, values, 0 if outer is None else outer.position)
+            key = user_key(method.name, target.key, fingerprint(values), 0 if outer is None else outer.position)
         elif outer is not None:
             key = outer.nested_key(target.type.name, target.id, method.name, fingerprint(values))
         call: Any = self._call(arguments, key)
@@ -119,9 +119,9 @@ class RemoteMethod:
                 raise ReplyDecodeError(f"{target.type.name!r} is a sharded behaviour, and no entity with methods")
 
 
-def user_key(method: str, key: str, values: dict[str, Any], position: int = 0) -> AskKey:
+def user_key(method: str, key: str, arguments_fingerprint: bytes, position: int = 0) -> AskKey:
     """The key of a call with ``idempotency_key=``. No key of a nested call has this form. For ``position``, see `AskKey`."""
-    return AskKey(f"{method}/{key}", fingerprint(values), KEY_LIFETIME, position)
+    return AskKey(f"{method}/{key}", arguments_fingerprint, KEY_LIFETIME, position)
 
 
 class EntityProxy:

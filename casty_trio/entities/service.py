@@ -13,6 +13,7 @@ from casty_trio.entities.find import FindQuery, FoundStates, read_page
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.host import sharded_behavior
 from casty_trio.entities.index import EntityIndex
+from casty_trio.entities.json_calls import ArgumentsFromJson, ReplyToJson, encode_arguments, format_reply
 from casty_trio.entities.messages import ReadEvents
 from casty_trio.errors import NameInUseError, RequestRefusedError, UsageError
 from casty_trio.model.context import Behavior
@@ -71,6 +72,8 @@ class EntityService:
 
         self._spawn(sharded_behavior(entity_type, construct, self.gateway, self._runtime), name)
         self.served[name] = entity_type
+        self._answer(name, ArgumentsFromJson, partial(encode_arguments, entity_type))
+        self._answer(name, ReplyToJson, partial(format_reply, entity_type, self.gateway.errors))
         self._answer(name, ReadEvents, partial(self._read_events, name))
         self._serve_find(name, entity_type.index)
 

@@ -1,0 +1,66 @@
+"""Translates arguments and replies for a caller that has JSON and no classes: ``python -m casty_trio call``.
+
+Only the annotations of a method define how its values are encoded. So the caller lets a node that serves the type translate,
+with a query before its `Call` and one after it. The call itself is the same as that of a proxy, also with its key.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from casty_trio.actors.keyed_asks import fingerprint
+from casty_trio.entities.application_errors import ErrorCodec, fields_of
+from casty_trio.entities.entity_type import EntityType
+from casty_trio.entities.messages import Raised, Refused, Returned
+from casty_trio.errors import InvalidCallError
+from casty_trio.serialization.json_values import to_json
+from casty_trio.serialization.type_names import message
+from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
+
+
+@message(QUERY_PREFIX + "ArgumentsFromJson")
+class ArgumentsFromJson(ShardQuery, frozen=True):
+    """Asks for the encoded form of the arguments in a JSON object. The reply is `EncodedArguments` or `Refused`."""
+
+    method: str
+    json: str
+
+
+@message("casty_trio.EncodedArguments")
+class EncodedArguments(msgspec.Struct, frozen=True):
+    """The arguments for a `Call`, and their fingerprint for an `AskKey`."""
+
+    arguments: dict[str, bytes]
+    fingerprint: bytes
+
+
+@message(QUERY_PREFIX + "ReplyToJson")
+class ReplyToJson(ShardQuery, frozen=True):
+    """Asks for the result or the error of a method as JSON. The reply is a text."""
+
+    method: str
+    reply: Returned | Raised
+
+
+async def encode_arguments(entity_type: EntityType, entity_id: str, query: ArgumentsFromJson) -> EncodedArguments | Refused:
+    """Answer the query."""
+    try:
+        given = msgspec.json.decode(query.json, type=dict[str, Any])
+    except (msgspec.MsgspecError, RecursionError) as error:
+        return Refused(f"the arguments have to be a JSON object, such as '{{\"amount\": 5}}': {error}")
+    try:
+        method = entity_type.method(query.method)
+        values = method.convert_json(given)
+        return EncodedArguments(method.encode_arguments(values), fingerprint(values))
+    except InvalidCallError as error:
+        return Refused(str(error))
+
+
+async def format_reply(entity_type: EntityType, errors: ErrorCodec, entity_id: str, query: ReplyToJson) -> str:
+    """Answer the query."""
+    if isinstance(query.reply, Returned):
+        return to_json(entity_type.method(query.method).result.decode(query.reply.value))
+    error = errors.decode(query.reply)
+    return to_json({"error": type(error).__name__, "text": str(error), "args": error.args, "fields": fields_of(error)})

@@ -1,0 +1,145 @@
+"""``python -m casty_trio call``, ``node`` with entity classes, and stored calls in ``state``."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pydantic
+import pytest
+import trio
+
+from casty_trio import ApplicationError, ClusterClient, Entity
+from casty_trio.cli.commands import main
+
+pytestmark = pytest.mark.slow
+
+Run = Callable[..., tuple[int, str]]
+
+
+@dataclass
+class NotEnoughMoneyError(ApplicationError):
+    missing: Decimal
+
+
+class Profile(pydantic.BaseModel):
+    name: str
+    age: int = 0
+
+
+class Account(Entity[int], num_shards=1):
+    async def deposit(self, amount: int) -> int:
+        self.state += amount
+        return self.state
+
+    async def withdraw(self, amount: Decimal) -> None:
+        raise NotEnoughMoneyError(amount - self.state)
+
+    async def echo(self, profile: Profile, extra: dict[int, Any]) -> tuple[Profile, dict[int, Any]]:
+        return profile, extra
+
+    async def plan(self) -> None:
+        self.state = 7
+        self.ctx.schedule("interest", 3600, self.deposit, 5)
+
+    async def fail(self) -> None:
+        raise ValueError("a bug")
+
+
+class Loan(Entity[int]):
+    def __init__(self, rate: float) -> None: ...
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The store of a node that serves `Account` and a sharded behaviour."""
+    path = str(tmp_path_factory.mktemp("call") / "bank.db")
+    names = ["tests.cli.test_call:Account", "tests.cli.program:spawn_counter"]
+    command = [sys.executable, "-m", "casty_trio", "node", *names, "--system", "bank", "--store", path]
+    with subprocess.Popen(command, cwd=Path(__file__).parents[2], stdout=subprocess.PIPE, text=True) as node:
+        try:
+            assert node.stdout is not None
+            assert " runs at " in node.stdout.readline()
+            yield path
+        finally:
+            node.kill()
+
+
+@pytest.fixture
+def call(store: str, capsys: pytest.CaptureFixture[str]) -> Run:
+    """Runs the command. Returns its exit code, and all that it has printed."""
+
+    def run(*arguments: str) -> tuple[int, str]:
+        code = main(["call", *arguments, "--system", "bank", "--store", store, "--timeout", "30"])
+        return code, "".join(capsys.readouterr())
+
+    return run
+
+
+def test_result_is_printed_as_json(call: Run) -> None:
+    assert call("Account/ann", "deposit", '{"amount": 5}') == (0, "5\n")
+    code, text = call("Account/ann", "echo", '{"profile": {"name": "Ann"}, "extra": {"1": [true, {"a": 1.5}]}}')
+    assert (code, json.loads(text)) == (0, [{"name": "Ann", "age": 0}, {"1": [True, {"a": 1.5}]}])
+
+
+def test_application_error_is_printed_with_its_class_and_fields(call: Run) -> None:
+    code, text = call("Account/bob", "withdraw", '{"amount": "2.50"}')
+    error = json.loads(text)
+    assert (code, error["error"], error["fields"]) == (1, "NotEnoughMoneyError", {"missing": "2.50"})
+
+
+def test_key_counts_for_the_command_and_for_proxies(call: Run, store: str) -> None:
+    async def deposit() -> int:
+        async with ClusterClient(system_name="bank", store=store, connect_timeout=30) as client:
+            return await client.entity(Account, "eve", idempotency_key="one").deposit(5)
+
+    assert call("Account/eve", "deposit", '{"amount": 5}', "--idempotency-key", "one") == (0, "5\n")
+    assert trio.run(deposit) == 5
+    code, text = call("Account/eve", "deposit", '{"amount": 6}', "--idempotency-key", "one")
+    assert (code, "other arguments" in text) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        (["Account", "deposit"], "write TYPE/ID"),
+        (["Acc/ann", "deposit"], "no node serves the type 'Acc': the cluster has Account, counter"),
+        (["counter/ann", "count"], "use the command 'ask'"),
+        (["Account/ann", "__init__"], "its methods are deposit, echo, fail, plan, withdraw"),
+        (["Account/ann", "deposit"], "needs the argument 'amount'"),
+        (["Account/ann", "deposit", "5"], "have to be a JSON object"),
+        (["Account/ann", "deposit", '{"amount": "5"}'], "wrong argument 'amount': Expected `int`, got `str`"),
+        (["Account/ann", "fail"], "/Account/ann failed"),
+    ],
+)
+def test_error_says_what_is_wrong(call: Run, arguments: list[str], expected: str) -> None:
+    code, text = call(*arguments)
+    assert code == 1
+    assert expected in text
+
+
+def test_state_commands_show_the_state_and_a_stored_call(call: Run, store: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert call("Account/fay", "plan") == (0, "null\n")
+    assert main(["state", "show", store, "Account/fay"]) == 0
+    assert capsys.readouterr().out.endswith("\nint 7\n")
+    assert main(["state", "timers", store]) == 0
+    assert capsys.readouterr().out.endswith("  deposit(amount=5)\n")
+    assert main(["state", "timers", store, "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["timers"][0]["message"]["value"]["arguments"] == {"amount": 5}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [(["tests.cli.test_call:Account"], "add --store"), (["tests.cli.test_call:Loan", "--store", "x.db"], "system.serve")],
+)
+def test_node_refuses_a_class_that_it_cannot_serve(
+    arguments: list[str], expected: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["node", *arguments, "--system", "bank"]) == 1
+    assert expected in capsys.readouterr().err
