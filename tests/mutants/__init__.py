@@ -715,6 +715,18 @@ MUTANTS = [
         ("Replica._plan", "dict(self.entries(key, field))", "dict(self.entries(key))"),
     ),
     _mutant(
+        "E1",
+        "an entity keeps the state of a method that has raised an ApplicationError",
+        "entities/test_transactions.py::test_method_that_does_not_succeed_has_no_effect",
+        ("DurableState._change_of_method", "self.restart()", "pass"),
+    ),
+    _mutant(
+        "E1-sends",
+        "the messages of a method leave before its commit",
+        "entities/test_transactions.py::test_result_and_sends_wait_for_the_commit",
+        ("EntityHost._await_method", "method_calls.set(calls)", "method_calls.set(None)"),
+    ),
+    _mutant(
         "E2",
         "a nested call gets a new id when its method runs again",
         "entities/test_keys.py::test_nested_call_of_a_tell_or_timer_takes_effect_once",
