@@ -1,6 +1,6 @@
 """A bank on three nodes. Accounts transfer money while each node is killed once, and the total stays correct.
 
-The program repeats no messages, and no ask fails, because accounts store their outgoing messages together with the balance.
+The program repeats no calls, and no call is lost, because an account stores its tells together with its balance.
 """
 
 from __future__ import annotations
@@ -11,58 +11,51 @@ import random
 import subprocess
 import sys
 import tempfile
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import anyio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
+from casty_trio import ApplicationError, ClusterClient, ClusteredActorSystem, Entity
 
 OWNERS = [f"owner-{number}" for number in range(10)]
 
 
-@dataclass(frozen=True)
-class Transfer:
-    to: str
-    amount: int
-    reply_to: ActorRef[int]
+@dataclass
+class Balance:
+    amount: int = 100
 
 
-@dataclass(frozen=True)
-class Credit:
-    amount: int
+class NotEnoughMoney(ApplicationError):
+    pass
 
 
-Command = Transfer | Credit
+class Account(Entity[Balance], num_shards=12):
+    async def balance(self) -> int:
+        return self.state.amount
 
+    async def deposit(self, amount: int) -> None:
+        self.state.amount += amount
 
-def account(owner: str) -> Behavior[Command]:
-    def on_command(ctx: ActorContext[Command], balance: int, message: Command) -> int | Behavior[Command]:
-        match message:
-            case Transfer(_, amount, reply_to) if amount > balance:
-                reply_to.tell(balance)
-                return Behaviors.same()
-            case Transfer(to, amount, reply_to):
-                ctx.system.entity_ref("account", to).tell(Credit(amount))
-                reply_to.tell(balance - amount)
-                return balance - amount
-            case Credit(amount):
-                return balance + amount
-
-    return Behaviors.durable_state(initial_state=100, on_command=on_command)
+    async def transfer(self, to: str, amount: int) -> None:
+        if amount > self.state.amount:
+            raise NotEnoughMoney(self.state.amount)
+        self.state.amount -= amount
+        self.ctx.tell(self.ctx.entity(Account, to).deposit, amount)
 
 
 async def run_node(store: str) -> None:
     async with ClusteredActorSystem("bank", store=store) as system:
-        system.spawn(Behaviors.sharded(account, num_shards=12), "account")
+        system.serve(Account)
         await anyio.sleep_forever()
 
 
 async def transfer_money(client: ClusterClient, transfers: int) -> None:
-    accounts: ActorRef[ShardEnvelope[Command]] = client.entity_ref("account", num_shards=12)
     for _ in range(transfers):
         source, target = random.sample(OWNERS, 2)
-        await client.ask(accounts, lambda r, s=source, t=target: ShardEnvelope(s, Transfer(t, 5, r)), timeout=30)
+        with suppress(NotEnoughMoney):
+            await client.entity(Account, source, timeout=30).transfer(target, 5)
 
 
 def stop(node: subprocess.Popen[bytes]) -> None:
@@ -75,7 +68,7 @@ async def main(store: Path) -> None:
         return subprocess.Popen([sys.executable, __file__, store])
 
     def connect() -> ClusterClient:
-        return ClusterClient(system_name="bank", store=store, messages=[Command], connect_timeout=30)
+        return ClusterClient(system_name="bank", store=store, connect_timeout=30)
 
     nodes = [start() for _ in range(3)]
     try:
@@ -89,11 +82,9 @@ async def main(store: Path) -> None:
                 await anyio.sleep(4)
         print("2000 transfers, and 3 nodes were killed")
         async with connect() as client:
-            accounts: ActorRef[ShardEnvelope[Command]] = client.entity_ref("account", num_shards=12)
             total = 0
-            while total != 100 * len(OWNERS):  # the last credits may still be on the way
-                balances = [await client.ask(accounts, lambda r, o=o: ShardEnvelope(o, Transfer(o, 0, r))) for o in OWNERS]
-                total = sum(balances)
+            while total != 100 * len(OWNERS):  # the last deposits may still be on the way
+                total = sum([await client.entity(Account, owner).balance() for owner in OWNERS])
         print(f"the total is {total}")
     finally:
         for node in nodes:
