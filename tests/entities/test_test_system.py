@@ -6,12 +6,12 @@ import socket
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from math import inf
-from typing import Annotated, Any
+from typing import Any
 
 import anyio
 import httpx
 import pytest
-from fastapi import Depends, FastAPI
+from fastapi import FastAPI, Request
 from trio.testing import MockClock
 
 from casty_trio import ApplicationError, ClusteredActorSystem, Entity, MemoryStore, SqliteStore
@@ -196,19 +196,17 @@ def test_store_with_its_own_clock_is_refused() -> None:
         TestSystem(store=store)
 
 
-def get_system() -> ClusteredActorSystem:
-    raise AssertionError("the test replaces this dependency")
-
-
 async def test_web_app_uses_the_system_of_the_test(system: TestSystem) -> None:
     app = FastAPI()
 
     @app.post("/notes/{text}")
-    async def note(text: str, system: Annotated[ClusteredActorSystem, Depends(get_system)]) -> int:
-        return await system.entity(Diary, "all").note(text)
+    async def note(request: Request, text: str) -> Any:
+        return await request.state.system.entity(Diary, "all").note(text)
 
-    app.dependency_overrides[get_system] = lambda: system
-    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://diary") as browser:
+    async def diary(scope: Any, receive: Any, send: Any) -> None:
+        await app({**scope, "state": {"system": system}}, receive, send)
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(diary), base_url="http://diary") as browser:
         assert (await browser.post("/notes/one")).json() == 1
 
 
