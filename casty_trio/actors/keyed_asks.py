@@ -7,11 +7,12 @@ reply under the key, and answers later asks with this key from the store.
 from __future__ import annotations
 
 import dataclasses
+import re
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Set
 from datetime import UTC, datetime
-from decimal import Decimal
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from enum import Enum
 from hashlib import sha256
 from typing import Any, Final, cast
@@ -35,6 +36,8 @@ KEY_LIFETIME: Final = 24 * 60 * 60
 
 MOST_LEVELS: Final = 200
 """The deepest nesting of a value that has a fingerprint."""
+
+_EXACT: Final = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # the context of the thread would round
 
 
 def with_key(msg_factory: Callable[[ActorRef[Any]], Any], idempotency_key: str, reply_to: ActorRef[Any]) -> object:
@@ -66,7 +69,8 @@ def keyed_ask_id(actor: tuple[str, str], key: AskKey) -> AskId:
 def fingerprint(value: object) -> bytes:
     """A hash of a value that is the same in every process.
 
-    The order of sets and dicts does not count. Objects with fields count as dicts of their fields. Reply refs are left out.
+    The order of sets and dicts does not count. Reply refs are left out. An object counts with its fields and the name of its
+    class, but not with its module, because the class may move between two attempts of a call.
 
     Raises:
         EncodeError: the value is nested too deeply, or contains itself.
@@ -81,16 +85,23 @@ def _digest(value: object, levels: int) -> bytes:
         return _digest(value.value, levels - 1)
     if (fields := _fields_of(value)) is not None:
         pairs = [_digest(name, levels - 1) + _digest(field, levels - 1) for name, field in fields.items()]
-        content = b"d" + b"".join(sorted(pairs))
+        content = b"d" + _class_name(value) + b"".join(sorted(pairs))
     elif isinstance(value, Set):
         content = b"e" + b"".join(sorted([_digest(item, levels - 1) for item in cast("Set[object]", value)]))
     elif isinstance(value, list | tuple | deque):
         content = b"l" + b"".join([_digest(item, levels - 1) for item in cast("Iterable[object]", value)])
     elif isinstance(value, bytes | bytearray | memoryview):
         content = b"b" + bytes(cast("bytes", value))
+    elif hasattr(value, "get_secret_value"):  # all secrets of pydantic have the same text
+        return _digest(cast("Any", value).get_secret_value(), levels - 1)
     else:
         content = _text_of(value).encode(errors="surrogatepass")
     return sha256(content).digest()
+
+
+def _class_name(value: object) -> bytes:
+    """The end of the wire name of an object's class, and a separator. Nothing for a dict."""
+    return b"" if isinstance(value, Mapping) else re.split("[:.]", wire_name(type(value)))[-1].encode() + b"\0"
 
 
 def _fields_of(value: Any) -> Mapping[Any, Any] | None:
@@ -100,6 +111,8 @@ def _fields_of(value: Any) -> Mapping[Any, Any] | None:
         return dict(cast("Mapping[object, object]", value))
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.asdict(value)
+    if hasattr(cls, "_asdict") and issubclass(cls, tuple):
+        return cast("Mapping[str, object]", value._asdict())
     if dataclasses.is_dataclass(cls):
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(cls)}
     if attrs.has(cls):
@@ -119,7 +132,7 @@ def _text_of(value: object) -> str:
         case float():
             return f"n{int(value):x}" if value.is_integer() else f"f{value.hex()}"
         case Decimal() if value.is_finite():
-            return f"m{value.normalize()}"
+            return f"m{value.normalize(_EXACT)}"
         case datetime() if value.utcoffset() is not None:
             return f"t{value - datetime.min.replace(tzinfo=UTC)}"
         case ReplySlot():

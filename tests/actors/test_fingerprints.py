@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
+from typing import NamedTuple
 from uuid import UUID
 
 import attrs
@@ -12,6 +13,7 @@ import msgspec
 import pydantic
 import pytest
 
+from casty_trio import message
 from casty_trio.actors.keyed_asks import AskKey, KeyedMessage, fingerprint
 from casty_trio.errors import DecodeError, EncodeError
 from casty_trio.serialization.codec import Codec
@@ -35,9 +37,19 @@ class ModelPoint(pydantic.BaseModel):
     x: int
 
 
+class TuplePoint(NamedTuple):
+    x: int
+
+
+@message("tests.former_module:DataPoint")
+@dataclass
+class RenamedPoint:
+    x: int
+
+
 def test_equal_values_have_one_fingerprint() -> None:
     groups: list[list[object]] = [
-        [{"x": 1}, DataPoint(1), AttrsPoint(1), StructPoint(1), ModelPoint(x=1)],
+        [DataPoint(1), make_dataclass("DataPoint", ["x"])(1), RenamedPoint(1)],
         [{"a": 1, "b": 2}, {"b": 2, "a": 1}],
         [{0, 8}, {8, 0}, frozenset([8, 0])],
         [[1, 2], (1.0, 2)],
@@ -54,9 +66,22 @@ def test_different_values_have_different_fingerprints() -> None:
     assert len({fingerprint(value) for value in values}) == len(values)
 
 
+@pytest.mark.parametrize(
+    "values",
+    [
+        [{"x": 1}, [1], DataPoint(1), AttrsPoint(1), StructPoint(1), ModelPoint(x=1), TuplePoint(1)],
+        [pydantic.SecretStr("right"), pydantic.SecretStr("wrong")],
+        [Decimal(10**30 + 1), Decimal(10**30 + 2)],
+    ],
+    ids=["classes", "secrets", "long decimals"],
+)
+def test_values_that_look_alike_have_different_fingerprints(values: list[object]) -> None:
+    assert len({fingerprint(value) for value in values}) == len(values)
+
+
 def test_fingerprint_does_not_depend_on_the_process() -> None:
     """Stores keep fingerprints, so a new version of the library must compute the same ones."""
-    assert fingerprint({"names": {"ann", "bob", "cat"}, "at": DataPoint(1)}).hex() == "b0de1e5a62332ebf65da1b39688f4733"
+    assert fingerprint({"names": {"ann", "bob", "cat"}, "at": DataPoint(1)}).hex() == "da79ce7b7bc75c3884e655d2ceb22185"
 
 
 def test_value_that_contains_itself_has_no_fingerprint() -> None:
