@@ -47,7 +47,7 @@ class Method:
                 "name with an underscore if callers must not use it"
             )
         self._function = function
-        self._has_await = not inspect.iscoroutinefunction(function) or _has_await(function)
+        self._has_await = _has_await(function)
         parameters = list(signature_of(function).parameters.values())[1:]
         if any(parameter.kind in VARIADIC for parameter in parameters):
             raise UsageError(f"{self.title}: arguments travel by name, so a method cannot have *args, **kwargs or /")
@@ -205,7 +205,9 @@ class EntityType:
 
 
 def _has_await(function: Any) -> bool:
-    """Whether a coroutine function can be suspended: by ``await``, ``async with`` or ``async for``."""
+    """Whether a method can be suspended: by ``await``, ``async with``, ``async for``, or a coroutine that it returns."""
+    if not function.__code__.co_flags & inspect.CO_COROUTINE:  # `iscoroutinefunction` also accepts marked plain functions
+        return True
     return any("YIELD" in instruction.opname for instruction in dis.get_instructions(function))
 
 

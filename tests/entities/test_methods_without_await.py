@@ -1,5 +1,7 @@
 """A method without an ``await`` runs at once, outside the task of its entity. Every way to wait keeps the time limit."""
 
+import functools
+import inspect
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -48,3 +50,20 @@ async def test_replacement_of_a_method_without_await_may_wait(monkeypatch: pytes
         assert await system.entity(Waiter, "one").answer() == 1
         monkeypatch.setattr(Waiter, "answer", answer_later)
         assert await system.entity(Waiter, "one").answer() == 2
+
+
+async def test_plain_function_that_is_marked_as_a_coroutine_function_may_wait() -> None:
+    async def answer_later(self: Waiter) -> int:
+        await anyio.sleep(0.5)
+        return 2
+
+    @functools.wraps(answer_later)
+    def wrapper(self: Waiter) -> object:
+        return answer_later(self)
+
+    class Decorated(Waiter):
+        later = getattr(inspect, "markcoroutinefunction", lambda function: function)(wrapper)  # since Python 3.12
+
+    async with TestSystem() as system:
+        system.serve(Decorated)
+        assert await system.entity(Decorated, "one").later() == 2
