@@ -18,7 +18,7 @@ from casty_trio.entities.proxy import RemoteMethod, new_proxy, target_of
 from casty_trio.entities.transaction import transaction_of
 from casty_trio.env import Env
 from casty_trio.errors import InvalidCallError, UsageError
-from casty_trio.held_calls import start_holding, stop_holding
+from casty_trio.held_calls import HeldTimer, start_holding, stop_holding
 from casty_trio.model.context import ActorContext, System
 from casty_trio.validation import check_seconds, refuse
 
@@ -176,8 +176,11 @@ class EntityContext:
         """Remove the state, the events and the timers of this entity when the method returns.
 
         A later call finds the initial state. Tells of this method are still sent, and tells for this entity still arrive.
+        So does a timer that the method sets after this call.
         """
-        transaction_of(self._instance, "self.ctx.delete").deletes = True
+        transaction = transaction_of(self._instance, "self.ctx.delete")
+        transaction.deletes = True
+        transaction.held[:] = [call for call in transaction.held if not isinstance(call, HeldTimer)]
 
     def _remote_method(self, member: str, method: object) -> RemoteMethod:
         """Check the method that `tell` or `schedule` has got."""

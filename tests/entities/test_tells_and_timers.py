@@ -202,6 +202,18 @@ async def test_delete_removes_state_events_and_timers_and_sends_its_tells() -> N
         assert await desk.ann.write("new") == 1
 
 
+async def test_delete_removes_the_timers_that_its_method_has_set_before() -> None:
+    async def delete(self: Notebook) -> None:
+        self.ctx.schedule("before", 5, self.write, "before")
+        self.ctx.delete()
+        self.ctx.schedule("after", 5, self.write, "after")
+
+    async with open_desk() as desk:
+        await desk.run(delete)
+        await desk.node.advance(10)
+        assert await desk.ann.read() == ["after"]
+
+
 async def test_delete_has_no_effect_if_the_method_raises() -> None:
     """E1."""
 
