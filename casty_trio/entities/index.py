@@ -23,6 +23,9 @@ INDEXABLE: Final = (str, int, float, bytes, NoneType, Enum, UUID, Decimal, date,
 
 PARAMETERS_OF_FIND: Final = ("prefix", "after")
 
+NO_VALUE: Final = bytes(16)
+"""Takes the place of a digest if the state is None."""
+
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -46,7 +49,11 @@ class EntityIndex:
     def __init__(self, owner: str, state_type: Any, fields: Sequence[str], codec: StateCodec) -> None:
         self._owner = owner
         self._state_type = state_type
-        self._state_class: Any = runtime_class(state_type)
+        members = list(union_members(state_type))
+        others = [each for each in members if strip_annotation(each) is not NoneType]
+        self._may_be_none = len(others) < len(members)
+        self._type_with_fields = others[0] if len(others) == 1 else state_type
+        self._state_class: Any = runtime_class(self._type_with_fields)
         self._codec = codec
         self._types = {field: self._check_field(field) for field in fields}
         self.stored_names: dict[str, str] = {
@@ -55,7 +62,7 @@ class EntityIndex:
 
     def _check_field(self, field: str) -> tuple[Any, ...]:
         """Return the members of the field's type."""
-        state, start = strip_annotation(self._state_type), f"{self._owner} has {field!r} in index="
+        state, start = strip_annotation(self._type_with_fields), f"{self._owner} has {field!r} in index="
         known = {each.name: each.annotation for each in fields_of(state)} if is_data(get_origin(state) or state) else {}
         if field not in known or not field.isidentifier():
             raise UsageError(f"{start}, which is no field of {name_of(state)}: its fields are {', '.join(known) or 'none'}")
@@ -71,7 +78,9 @@ class EntityIndex:
         return members
 
     def values_of(self, state: Any) -> IndexValues:
-        """The index of a state, for its commit."""
+        """The index of a state, for its commit. No search by a field finds the state None."""
+        if state is None:
+            return tuple((name, NO_VALUE) for name in self.stored_names.values())
         read: Any = dict[str, Any].get if self._state_class is dict else getattr
         return tuple((name, _digest(read(state, field))) for field, name in self.stored_names.items())
 
@@ -104,6 +113,8 @@ class EntityIndex:
         """
         self._codec.declare(self._state_type)
         state: object = self._codec.decode(encoded)
+        if state is None and self._may_be_none:
+            return None
         if is_data(self._state_class) and not isinstance(state, self._state_class):
             raise DecodeError(f"its class is {name_of(type(state))}, not {name_of(self._state_type)}")
         return state

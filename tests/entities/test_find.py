@@ -238,6 +238,18 @@ async def test_field_without_an_index_is_refused(entity_system: TestSystem) -> N
         entity_system.find(Order, notes="x")
 
 
+async def test_state_that_may_be_none_has_an_index(entity_system: TestSystem) -> None:
+    class Draft(Entity[OrderState | None], index=["customer"]):
+        async def put(self, state: OrderState | None) -> None:
+            self.state = state
+
+    entity_system.serve(Draft)
+    for name in ("kept", "emptied"):
+        await entity_system.entity(Draft, name).put(OrderState())
+    await entity_system.entity(Draft, "emptied").put(None)
+    assert [found async for found in entity_system.find(Draft, customer=None)] == [("kept", OrderState())]
+
+
 @dataclass
 class Odd:
     prefix: str = ""
