@@ -25,6 +25,7 @@ from casty_trio.logs import Log, LossLog, library_logger
 from casty_trio.model import events
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.events import DeadLetter, EventTypes, MessageDropped
+from casty_trio.model.failures import ClosedDuringAskError
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.codec import Codec
 from casty_trio.settings import Settings
@@ -120,7 +121,7 @@ class ClientRuntime:
                 async with self._nursery.open(), actors.run_actors():
                     yield
             finally:
-                self.asks.fail_all(SystemClosedError("the client has left its block"))
+                self.asks.fail_all(ClosedDuringAskError("the client has left its block"))
 
     @property
     def is_open(self) -> bool:

@@ -47,6 +47,7 @@ from casty_trio.model.address import ActorAddress, format_address
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.entity import shard_of
 from casty_trio.model.events import Connected, Disconnected, TopologySnapshot
+from casty_trio.model.failures import ClosedDuringAskError
 from casty_trio.model.member import Member
 from casty_trio.model.restart_strategies import Backoff
 from casty_trio.transport import messages
@@ -324,7 +325,7 @@ class ContactStream(Stream):
         finally:  # also when cancelled or failed
             self._closing = True
             self._drop_all()
-            self._asks.fail_all(SystemClosedError(self._end_reason))
+            self._asks.fail_all(ClosedDuringAskError(self._end_reason))
             self._wake_senders()
             self.ended.set()
 

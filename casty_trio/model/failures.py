@@ -41,6 +41,10 @@ class ShardMovedError(AskError):
     """The owner of a shard returns an ask that no actor has seen. The node that has sent it routes it again."""
 
 
+class ClosedDuringAskError(SystemClosedError):
+    """A client has ended while an ask waited for its reply. So the message may have been handled."""
+
+
 class UnstorableIdError(SettingsError):
     """The store cannot keep the id of an entity, or an idempotency key. It may come from a user, so it is no bug."""
 
@@ -97,7 +101,8 @@ def may_be_repeated(error: Exception, repeated: int, *, watched: bool) -> bool:
 def was_not_handled(error: Exception) -> bool:
     """Whether the error of an ask proves that no handler has seen its message."""
     unhandled = MailboxFullError | NotConnectedError | OverloadedError | RequestRefusedError | UnknownActorError
-    return type(error) is AskError or isinstance(error, unhandled | SystemClosedError)
+    is_closed = isinstance(error, SystemClosedError) and not isinstance(error, ClosedDuringAskError)
+    return type(error) is AskError or isinstance(error, unhandled) or is_closed
 
 
 def after_repetition(error: AskError) -> AskError:

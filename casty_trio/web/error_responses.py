@@ -28,7 +28,7 @@ from casty_trio.errors import (
     SystemClosedError,
     UnsupportedTypeError,
 )
-from casty_trio.model.failures import UnstorableIdError, was_not_handled
+from casty_trio.model.failures import ClosedDuringAskError, UnstorableIdError, was_not_handled
 from casty_trio.web.json_values import to_json
 
 STATUSES: Final[dict[type[Exception], int]] = {
@@ -46,6 +46,7 @@ STATUSES: Final[dict[type[Exception], int]] = {
     ReplyNotSentError: 502,
     IndexNotReadyError: 503,
     SystemClosedError: 503,
+    ClosedDuringAskError: 504,
     AskError: 504,  # unless the message was not handled
     NotEnoughNodesError: 504,
 }

@@ -10,6 +10,7 @@ from decimal import Decimal
 from ipaddress import IPv4Address
 from typing import Any
 
+import anyio
 import httpx
 import pytest
 from starlette.applications import Starlette
@@ -17,8 +18,20 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from casty_trio import ApplicationError, AskError, Entity, SettingsError, UsageError, errors, web
+from casty_trio import (
+    ApplicationError,
+    AskError,
+    ClusterClient,
+    ClusteredActorSystem,
+    Entity,
+    MemoryStore,
+    SettingsError,
+    UsageError,
+    errors,
+    web,
+)
 from casty_trio.testing import TestSystem
+from casty_trio.web.error_responses import status_of
 
 pytestmark = pytest.mark.anyio
 
@@ -197,3 +210,32 @@ def test_import_without_starlette_names_the_extra() -> None:
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert result.stdout == "core\n"
     assert "pip install 'casty-trio[web]'" in result.stderr.splitlines()[-1]
+
+
+async def test_call_that_is_under_way_when_its_client_ends_has_an_unknown_outcome() -> None:
+    has_begun, may_end = anyio.Event(), anyio.Event()
+    statuses: list[int] = []
+
+    class Slow(Entity[None]):
+        async def work(self) -> None:
+            has_begun.set()
+            await may_end.wait()
+
+    async def call(client: ClusterClient) -> None:
+        with pytest.raises(errors.SystemClosedError) as caught:
+            await client.entity(Slow, "one").work()
+        statuses.append(status_of(caught.value))
+
+    async with (
+        ClusteredActorSystem("shop", "127.0.0.1", 0, store=MemoryStore()) as system,
+        anyio.create_task_group() as tasks,
+    ):
+        system.serve(Slow)
+        assert system.address.port is not None
+        with anyio.CancelScope() as scope:
+            async with ClusterClient([("127.0.0.1", system.address.port)], "shop") as client:
+                tasks.start_soon(call, client)
+                await has_begun.wait()
+                scope.cancel()
+        may_end.set()
+    assert statuses == [504]
