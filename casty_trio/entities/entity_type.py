@@ -5,6 +5,7 @@ from __future__ import annotations
 import dis
 import inspect
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 from types import NoneType
 from typing import Any, Final, TypeVar, get_args, get_origin
 
@@ -194,7 +195,7 @@ class EntityType:
             ) from error
 
     def check_state(self, state: object) -> None:
-        """Raise an `EncodeError` if a method has assigned a value of another class to ``self.state``."""
+        """Raise an `EncodeError` if a method has assigned another class to ``self.state``, or an attribute that is lost."""
         classes = tuple(self._state_classes)
         is_checked = all(isinstance(each, type) and each is not Any for each in classes)
         if is_checked and not isinstance(state, classes) and not (float in classes and isinstance(state, int)):
@@ -202,6 +203,21 @@ class EntityType:
                 f"the state of {self.cls.__name__} is a {name_of(self.state_type)}, and a method has assigned a "
                 f"{name_of(type(state))} to self.state"
             )
+        if lost := _lost_attributes(state):
+            raise EncodeError(
+                f"a method of {self.cls.__name__} has set self.state.{lost[0]}, which would not be stored: correct the "
+                f"name, or add a field with an annotation to {name_of(type(state))}"
+            )
+
+
+def _lost_attributes(state: object) -> list[str]:
+    """The public attributes of a dataclass that are no fields. Those of ``__post_init__`` and caches are computed again."""
+    cls = type(state)
+    fields: Mapping[str, object] | None = getattr(cls, "__dataclass_fields__", None)
+    if fields is None or hasattr(cls, "__post_init__"):
+        return []
+    others = [name for name in getattr(state, "__dict__", ()) if name not in fields and not name.startswith("_")]
+    return [name for name in others if not isinstance(getattr(cls, name, None), cached_property)]
 
 
 def _has_await(function: Any) -> bool:

@@ -112,7 +112,7 @@ class EntityIndex:
             StateVersionError: a newer version of the program has stored it.
         """
         self._codec.declare(self._state_type)
-        state: object = self._codec.decode(encoded)
+        state: object = self._codec.decode(encoded, self._state_type)
         if state is None and self._may_be_none:
             return None
         if is_data(self._state_class) and not isinstance(state, self._state_class):

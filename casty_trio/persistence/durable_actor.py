@@ -770,7 +770,8 @@ class DurableState:
             DecodeError: the stored state cannot be read, or the handler does not accept its class.
         """
         self._keep(encoded, revision)
-        state = self._initial_state() if encoded is None else self._codec.decode(encoded)
+        expected = self._behavior.state_type if isinstance(self._behavior, DurableMethods) else None
+        state = self._initial_state() if encoded is None else self._codec.decode(encoded, expected)
         if not self._is_accepted(state):
             raise DecodeError(
                 f"the annotation of the handler does not allow the class of the stored state, {name_of(type(state))}: "

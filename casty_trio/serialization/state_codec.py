@@ -16,12 +16,13 @@ import msgspec
 
 from casty_trio.errors import CastyError, DecodeError, EncodeError, StateVersionError
 from casty_trio.model.failures import describe_error
+from casty_trio.model.message_types import union_members
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.snapshots import as_builtin
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.refs import RefReader
-from casty_trio.serialization.type_inspection import class_of
+from casty_trio.serialization.type_inspection import class_of, runtime_class
 from casty_trio.serialization.type_names import Upcaster, named_class, upcasters_of, wire_name
 
 RefEncoder: TypeAlias = Callable[[ActorRef[Any]], tuple[int, bytes] | None]
@@ -51,6 +52,13 @@ def stored_name(stored: bytes) -> str:
         return decode_row(stored)[0]
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return ""
+
+
+def _name_after_move(name: str, expected: Any) -> str:
+    """The wire name of the only class in a type that differs from a stored name just by its module; otherwise that name."""
+    classes = [runtime_class(each) for each in union_members(expected)]
+    found = [cls for cls in classes if isinstance(cls, type) and cls.__qualname__ == name.partition(":")[2]]
+    return wire_name(found[0]) if len(found) == 1 else name
 
 
 class StateCodec:
@@ -151,8 +159,12 @@ class StateCodec:
     def _row(self, name: str, body: bytes) -> bytes:
         return encode((name, 1 + len(self._upcasters(name)), msgspec.Raw(body)))
 
-    def decode(self, stored: bytes) -> Any:
+    def decode(self, stored: bytes, expected: Any = None) -> Any:
         """Decode a state or an event.
+
+        Parameters:
+            stored: the encoded value.
+            expected: the declared type of the value, if its classes may have moved to another module.
 
         Raises:
             StateVersionError: a newer version of the program has stored it.
@@ -162,6 +174,8 @@ class StateCodec:
             name, version, body = decode_row(stored)
         except (msgspec.MsgspecError, RecursionError) as error:
             raise DecodeError(f"a stored state is damaged: {error}") from error
+        if expected is not None and self.codec.class_named(name) is None:
+            name = _name_after_move(name, expected)
         upcasters = self._upcasters(name)
         if version > 1 + len(upcasters) and self.codec.class_named(name) is not None:
             raise StateVersionError(
