@@ -12,7 +12,7 @@ from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.history import EntityEvents
 from casty_trio.entities.proxy import new_proxy, target_of
 
-E = TypeVar("E")
+E = TypeVar("E", bound=Entity[Any])
 T = TypeVar("T")
 S = TypeVar("S")
 

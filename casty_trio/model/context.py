@@ -20,6 +20,7 @@ from casty_trio.validation import check_choice, check_count, check_number, check
 if TYPE_CHECKING:
     import logging
 
+    from casty_trio.entities.entity import Entity
     from casty_trio.model.entity import EntityInfo
     from casty_trio.model.events import EventStream
     from casty_trio.model.pubsub import PubSub
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from casty_trio.model.statistics import SystemStatistics
 
 
-E = TypeVar("E")
+E = TypeVar("E", bound="Entity[Any]")
 M = TypeVar("M")
 M_contra = TypeVar("M_contra", contravariant=True)
 N = TypeVar("N")
