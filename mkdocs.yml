@@ -15,6 +15,7 @@ nav:
       - Testing: testing.md
   - Operate:
       - Operations: operations.md
+      - Monitoring: monitoring.md
       - Security: security.md
       - Platforms: platforms.md
       - Performance: performance.md
