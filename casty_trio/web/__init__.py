@@ -1,11 +1,12 @@
-"""Entities behind Starlette or FastAPI: errors as responses, and events as a stream. It needs ``casty-trio[web]``."""
+"""For Starlette and FastAPI: errors as responses, events as a stream, and the admin app. It needs ``casty-trio[web]``."""
 
 from casty_trio.validation import import_extra as _import_extra
 
 _import_extra("web", "starlette")
 _import_extra("web", "sse_starlette")
 
-from casty_trio.web.installation import install  # noqa: E402 - the check above names the extra
+from casty_trio.web.admin.app import admin_app  # noqa: E402 - the check above names the extra
+from casty_trio.web.installation import install  # noqa: E402 - as above
 from casty_trio.web.server_sent_events import event_stream  # noqa: E402 - as above
 
-__all__ = ["event_stream", "install"]
+__all__ = ["admin_app", "event_stream", "install"]
