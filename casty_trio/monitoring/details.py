@@ -1,0 +1,342 @@
+"""The results of an `Inspector`. Unlike reports, they contain ids and states, so only operators may see them.
+
+All records are frozen, and ``msgspec.json.encode`` converts them to JSON. Their sizes are bounded. Nodes are named by their
+ids. Durations are in seconds, and times in seconds since 1970. ``silent`` lists the members that did not answer in time.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+import msgspec
+
+from casty_trio.monitoring.reports import NodeReport
+
+
+class MemberDetail(msgspec.Struct, frozen=True):
+    """One member of the cluster.
+
+    Attributes:
+        node: its node id.
+        address: its host and port.
+        status: its status, such as ``up`` or ``leaving``.
+        roles: its roles.
+        is_reachable: whether the failure detector of the asked node reaches it.
+        is_leader: whether it carries out changes of the membership.
+        report: its measurements; None if it did not answer.
+        shards: the numbers of its shards, for each sharded type.
+    """
+
+    node: str
+    address: str
+    status: str
+    roles: tuple[str, ...] = ()
+    is_reachable: bool = True
+    is_leader: bool = False
+    report: NodeReport | None = None
+    shards: dict[str, tuple[int, ...]] = {}
+
+
+class ClusterDetail(msgspec.Struct, frozen=True):
+    """The cluster with the name ``name``, as the node ``seen_by`` sees it. The members are sorted by their node ids."""
+
+    name: str
+    seen_by: str
+    members: tuple[MemberDetail, ...]
+    silent: tuple[str, ...] = ()
+
+
+class Point(msgspec.Struct, frozen=True):
+    """The work of one type, of all types or of the store during one step of a `History`.
+
+    Attributes:
+        at: the end of the step.
+        calls: handled messages per second; for the store, commits per second.
+        failures: failures per second.
+        p50: the median of the durations of handlers, or of commits; None if there were none.
+        p99: their 99th percentile.
+        queued: the messages in mailboxes at the end of the step; for the store, the changes that were not stored.
+        running: the actors that ran at the end of the step.
+    """
+
+    at: float
+    calls: float = 0.0
+    failures: float = 0.0
+    p50: float | None = None
+    p99: float | None = None
+    queued: int = 0
+    running: int = 0
+
+
+class History(msgspec.Struct, frozen=True):
+    """The last minutes of the cluster, for charts. All series have the same times, and begin with the oldest point.
+
+    Attributes:
+        step: the time between two points.
+        total: all types together.
+        types: each type, by the name in its `TypeReport`.
+        nodes: all types together, for each node.
+        store: the commits.
+        silent: the members that are missing in the sums.
+    """
+
+    step: float
+    total: tuple[Point, ...]
+    types: dict[str, tuple[Point, ...]]
+    nodes: dict[str, tuple[Point, ...]]
+    store: tuple[Point, ...]
+    silent: tuple[str, ...] = ()
+
+
+class Failure(msgspec.Struct, frozen=True):
+    """The last failure of an actor: its time, the exception as text, and the line that has raised it."""
+
+    at: float
+    error: str
+    place: str = ""
+
+
+class Activity(msgspec.Struct, frozen=True):
+    """The present work of one entity or other actor.
+
+    Attributes:
+        node: its node.
+        path: its path.
+        type: the sharded type of an entity; empty for other actors.
+        id: the id of an entity; empty for other actors.
+        status: ``idle``, ``busy``, ``waiting for the store``, ``waiting to restart``, ``stopping`` or ``stopped``.
+        rate: the messages that it has recently handled per second.
+        queued: the messages in its mailbox.
+        busy_for: the age of its running handler; None if none runs.
+        message: the method or the class of the message that it handles; empty if there is none.
+        place: the line at which its handler waits; empty if there is none.
+        failures: its recent failures.
+        last_failure: the last of them.
+    """
+
+    node: str
+    path: str
+    type: str = ""
+    id: str = ""
+    status: str = "idle"
+    rate: float = 0.0
+    queued: int = 0
+    busy_for: float | None = None
+    message: str = ""
+    place: str = ""
+    failures: int = 0
+    last_failure: Failure | None = None
+
+    @property
+    def name(self) -> str:
+        """``TYPE/ID`` for an entity, and the path for another actor."""
+        return f"{self.type}/{self.id}" if self.type else self.path
+
+
+class Top(msgspec.Struct, frozen=True):
+    """The entities and actors that need attention. Each list begins with the worst one.
+
+    Attributes:
+        busiest: those with the highest `Activity.rate`.
+        queued: those with the longest mailboxes.
+        stuck: those whose handler has been running for at least a second.
+        failing: those that have failed in the last minutes.
+        silent: the members whose actors are missing.
+    """
+
+    busiest: tuple[Activity, ...] = ()
+    queued: tuple[Activity, ...] = ()
+    stuck: tuple[Activity, ...] = ()
+    failing: tuple[Activity, ...] = ()
+    silent: tuple[str, ...] = ()
+
+
+class Value(msgspec.Struct, frozen=True):
+    """A state or an event, without its class.
+
+    Attributes:
+        name: the name of its class.
+        json: its fields as dicts, lists, texts and numbers.
+        is_cut: whether it was too large. Then ``json`` is the beginning of its text.
+    """
+
+    name: str
+    json: Any
+    is_cut: bool = False
+
+
+class EventDetail(msgspec.Struct, frozen=True):
+    """A stored event, with its number among those of its entity, and the time of its commit."""
+
+    number: int
+    at: float
+    value: Value
+
+
+class MessageDetail(msgspec.Struct, frozen=True):
+    """A message or a timer in the store.
+
+    Attributes:
+        number: its position, for `Inspector.retry` and `Inspector.discard`.
+        type: the sharded type of its recipient; empty for an actor that is no entity.
+        id: the id of its recipient.
+        text: the method with its arguments, or the class with its fields.
+        timer: the name of its timer; empty for a message of another actor.
+        due_in: the time until it is due; negative if it is overdue.
+        failures: how often its handler has failed.
+        set_aside: the reason for which it was set aside; None if it was not.
+    """
+
+    number: int
+    type: str
+    id: str
+    text: str
+    timer: str = ""
+    due_in: float = 0.0
+    failures: int = 0
+    set_aside: Literal["failures", "poison"] | None = None
+
+
+class EntityDetail(msgspec.Struct, frozen=True):
+    """One entity, which may be running or not.
+
+    Attributes:
+        type: its sharded type.
+        id: its id.
+        shard: the number of its shard; None if no member that has answered hosts the type.
+        node: the owner of the shard; None if there is none.
+        activity: its present work; None if it is not running, or if its node did not answer.
+        message: the message that it handles, with its arguments; empty if there is none.
+        stack: the lines at which its handler waits, the innermost one last.
+        mailbox: the first messages in its mailbox, as texts.
+        state: its last committed state; None if it has none.
+        revision: the number of its last change.
+        events: its latest events, the newest one first.
+        timers: its timers, the next one first.
+        messages: the stored messages that wait for it or were set aside, the oldest one first.
+        store_error: the reason why the store could not be read; then events, timers and messages are missing.
+        silent: the members that did not answer.
+    """
+
+    type: str
+    id: str
+    shard: int | None = None
+    node: str | None = None
+    activity: Activity | None = None
+    message: str = ""
+    stack: tuple[str, ...] = ()
+    mailbox: tuple[str, ...] = ()
+    state: Value | None = None
+    revision: int = 0
+    events: tuple[EventDetail, ...] = ()
+    timers: tuple[MessageDetail, ...] = ()
+    messages: tuple[MessageDetail, ...] = ()
+    store_error: str | None = None
+    silent: tuple[str, ...] = ()
+
+
+class TreeRow(msgspec.Struct, frozen=True):
+    """One actor in a `Tree`.
+
+    Attributes:
+        depth: the number of its ancestors.
+        name: the last part of its path.
+        activity: its present work.
+        entities: for a sharded type, the number of its running entities. They have no rows.
+        omitted: the number of its other children that have no rows, because they are too many.
+    """
+
+    depth: int
+    name: str
+    activity: Activity
+    entities: int | None = None
+    omitted: int = 0
+
+
+class Tree(msgspec.Struct, frozen=True):
+    """The actors of one node, each followed by its descendants. ``omitted`` counts the top-level actors without a row."""
+
+    node: str
+    rows: tuple[TreeRow, ...] = ()
+    omitted: int = 0
+    silent: tuple[str, ...] = ()
+
+
+class DeadLetterDetail(msgspec.Struct, frozen=True):
+    """Dead letters that followed each other, with the same recipient, reason and class.
+
+    Attributes:
+        at: the time of the last one.
+        node: the node that has reported them.
+        recipient: the path of their recipient.
+        reason: the reason why they were not delivered.
+        message: the method or the class of the messages.
+        count: their number.
+    """
+
+    at: float
+    node: str
+    recipient: str
+    reason: str
+    message: str
+    count: int = 1
+
+
+class DeadLetters(msgspec.Struct, frozen=True):
+    """The recent dead letters of all members, the newest one first."""
+
+    letters: tuple[DeadLetterDetail, ...] = ()
+    silent: tuple[str, ...] = ()
+
+
+class SetAside(msgspec.Struct, frozen=True):
+    """Messages that were set aside, the oldest one first.
+
+    Attributes:
+        messages: one page of them.
+        has_more: whether more follow.
+        store_error: the reason why the store could not be read.
+    """
+
+    messages: tuple[MessageDetail, ...] = ()
+    has_more: bool = False
+    store_error: str | None = None
+
+
+class StoredType(msgspec.Struct, frozen=True):
+    """The contents of the store for one type: its states and their bytes, its timers, and its other messages."""
+
+    type: str
+    states: int = 0
+    bytes: int = 0
+    timers: int = 0
+    waiting: int = 0
+    set_aside: int = 0
+
+
+class StoreDetail(msgspec.Struct, frozen=True):
+    """The store of the cluster. The `NodeReport` of each member has its commits.
+
+    Attributes:
+        kind: the name of its class, such as ``PostgresStore``; empty if there is no store.
+        location: its file or its server, without a password.
+        unavailable_on: the members that cannot use it at present.
+        last_error: the last error of one of these members, or else of any member.
+        unstored: the changes that wait for their commit, on all members.
+        oldest_unstored: the age of the oldest of them.
+        types: its contents.
+        is_partial: whether the counting has ended early, because the store is large. Then the counts are lower bounds.
+        store_error: the reason why the store could not be read; then ``types`` is empty.
+        silent: the members that did not answer.
+    """
+
+    kind: str = ""
+    location: str = ""
+    unavailable_on: tuple[str, ...] = ()
+    last_error: str | None = None
+    unstored: int = 0
+    oldest_unstored: float = 0.0
+    types: tuple[StoredType, ...] = ()
+    is_partial: bool = False
+    store_error: str | None = None
+    silent: tuple[str, ...] = ()

@@ -1,0 +1,135 @@
+"""The view into a running cluster that nodes and clients share. The dashboard and the command line use it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import msgspec
+
+from casty_trio.monitoring import requests
+from casty_trio.monitoring.details import (
+    ClusterDetail,
+    DeadLetters,
+    EntityDetail,
+    History,
+    SetAside,
+    StoreDetail,
+    Top,
+    Tree,
+)
+from casty_trio.monitoring.requests import MOST_ROWS, Request
+from casty_trio.validation import check_count, check_given, check_text
+
+T = TypeVar("T")
+
+LAST_NUMBER = 2**63 - 1
+
+
+class Inspector:
+    """Shows what happens in the whole cluster. Get it from ``system.inspector`` or ``client.inspector``.
+
+    Each question is answered within a second. Members that do not answer in time are named in ``silent``. A question
+    starts no entity and changes nothing. The results are the records of `casty_trio.monitoring.details`.
+
+    A client needs ``AccessSettings(client_inspect=...)`` on the nodes. For `retry`, `discard`, `drain` and `down`, it needs
+    ``client_operate``.
+
+    All methods raise:
+
+    - `RequestRefusedError` if the client lacks the permission, or the request names something that does not exist;
+    - another `AskError` if the contact of a client does not answer;
+    - `SettingsError` if an argument is not valid;
+    - `SystemClosedError` if the system or client is not running.
+
+    Examples:
+        >>> for activity in (await system.inspector.top()).stuck:
+        ...     print(activity.name, activity.busy_for, activity.place)
+    """
+
+    def __init__(self, send: Callable[[Request], Awaitable[bytes]]) -> None:
+        self._send = send
+
+    async def cluster(self) -> ClusterDetail:
+        """Return the members, each with its report and its shards."""
+        return await self._ask(requests.GetCluster(), ClusterDetail)
+
+    async def history(self) -> History:
+        """Return the rates, latencies and failures of the last five minutes."""
+        return await self._ask(requests.GetHistory(), History)
+
+    async def top(self, limit: int = 10, *, type: str | None = None) -> Top:  # noqa: A002 - as in the records
+        """Return the busiest, most queued, stuck and failing entities and actors.
+
+        Parameters:
+            limit: the length of each list, at most 100.
+            type: only the entities of this sharded type.
+        """
+        check_count("limit", limit, 1, MOST_ROWS)
+        if type is not None:
+            check_text("type", type)
+        return await self._ask(requests.GetTop(limit, type), Top)
+
+    async def entity(self, type: str, id: str) -> EntityDetail:  # noqa: A002 - as in the records
+        """Return the state and the present work of an entity, also while its handler hangs or the store is unavailable.
+
+        Parameters:
+            type: the name of its sharded type.
+            id: its id.
+        """
+        check_text("type", type)
+        check_given("id", id, str)
+        return await self._ask(requests.GetEntity(type, id), EntityDetail)
+
+    async def tree(self, node: str | None = None) -> Tree:
+        """Return the actors of the member with a node id; by default those of this node, or of the client's contact."""
+        if node is not None:
+            check_text("node", node)
+        return await self._ask(requests.GetTree(node), Tree)
+
+    async def dead_letters(self, limit: int = 100) -> DeadLetters:
+        """Return the latest dead letters, at most 100."""
+        check_count("limit", limit, 1, MOST_ROWS)
+        return await self._ask(requests.GetDeadLetters(limit), DeadLetters)
+
+    async def set_aside(self, limit: int = 100, *, after: int = 0) -> SetAside:
+        """Return the stored messages that were set aside.
+
+        Parameters:
+            limit: the length of the page, at most 100.
+            after: the number of the last message on the page before.
+        """
+        check_count("limit", limit, 1, MOST_ROWS)
+        check_count("after", after, 0, LAST_NUMBER)
+        return await self._ask(requests.GetSetAside(after, limit), SetAside)
+
+    async def store(self) -> StoreDetail:
+        """Return the location, the health and the contents of the store."""
+        return await self._ask(requests.GetStore(), StoreDetail)
+
+    async def retry(self, number: int) -> None:
+        """Let its entity get a message again that was set aside. ``number`` is that of its `MessageDetail`."""
+        check_count("number", number, 0, LAST_NUMBER)
+        await self._send(requests.Resolve(number, retry=True))
+
+    async def discard(self, number: int) -> None:
+        """Delete a message that was set aside. ``number`` is that of its `MessageDetail`."""
+        check_count("number", number, 0, LAST_NUMBER)
+        await self._send(requests.Resolve(number, retry=False))
+
+    async def drain(self, node: str) -> None:
+        """Let the member with a node id hand over its shards, singletons and clients, and leave the cluster.
+
+        The call returns when the member has begun. As after `ClusteredActorSystem.leave`, its process keeps running without
+        a cluster, and never joins again: stop it when it is no longer among the members. The last member is not drained.
+        """
+        check_text("node", node)
+        await self._send(requests.Drain(node))
+
+    async def down(self, node: str) -> None:
+        """Declare the member with a node id down, as `ClusteredActorSystem.down` does. It need not answer."""
+        check_text("node", node)
+        await self._send(requests.Down(node))
+
+    async def _ask(self, request: Request, result: type[T]) -> T:
+        return msgspec.msgpack.decode(await self._send(request), type=result)
