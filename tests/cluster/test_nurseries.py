@@ -30,7 +30,7 @@ async def test_each_service_of_a_node_has_a_nursery_of_its_own() -> None:
             {"topics"},
             {"barriers"},
             {"shared values", "members for shared values", "stored shared values"},
-            {"sharding"},
+            {"sharding", "queries"},
             set(),  # singletons have tasks while they move, or hold a lease
             set(),  # the life cycle has tasks while the node leaves, or joins again
             {"supervisor"},  # its nursery has the actors
