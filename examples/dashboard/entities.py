@@ -1,0 +1,113 @@
+"""The entities of a busy shop. Each node serves all of them."""
+
+import random
+from dataclasses import dataclass, field
+
+import anyio
+
+from casty_trio import ApplicationError, Entity
+
+PRICES = {"tea": 4, "coffee": 7, "honey": 6, "bread": 3, "cheese": 9, "apples": 2, "olives": 5, "pasta": 2}
+
+
+class EmptyCart(ApplicationError):
+    pass
+
+
+class SoldOut(ApplicationError):
+    pass
+
+
+@dataclass
+class Contents:
+    items: list[str] = field(default_factory=list)
+    orders: int = 0
+
+
+class Cart(Entity[Contents], num_shards=30):
+    async def add(self, product: str) -> int:
+        await self.ctx.entity(Stock, product).reserve()
+        self.state.items.append(product)
+        self.ctx.schedule("expiry", 600, self.clear)
+        return len(self.state.items)
+
+    async def total(self) -> int:
+        return sum(PRICES[product] for product in self.state.items)
+
+    async def checkout(self) -> None:
+        if not self.state.items:
+            raise EmptyCart
+        self.state.orders += 1
+        self.ctx.tell(self.ctx.entity(Order, f"{self.ctx.id}-{self.state.orders}").place, self.state.items)
+        self.state.items = []
+        self.ctx.unschedule("expiry")
+
+    async def clear(self) -> None:
+        self.state.items = []
+
+    async def redeem(self, coupon: str) -> int:
+        return int(coupon.removeprefix("SAVE"))  # a bug: it raises a ValueError for other coupons
+
+
+@dataclass
+class Shelf:
+    available: int = 40
+
+
+@dataclass
+class Restocked:
+    count: int
+
+
+class Stock(Entity[Shelf], num_shards=12):
+    async def reserve(self) -> None:
+        if self.state.available == 0:
+            raise SoldOut(self.ctx.id)
+        self.state.available -= 1
+        if self.state.available == 5:
+            self.ctx.schedule("delivery", 8, self.restock, 40)
+
+    async def restock(self, count: int) -> None:
+        self.state.available += count
+        self.ctx.emit(Restocked(count))
+
+
+@dataclass
+class Parcel:
+    items: list[str] = field(default_factory=list)
+    status: str = "new"
+
+
+@dataclass
+class StatusChanged:
+    status: str
+
+
+class Order(Entity[Parcel], num_shards=30):
+    async def place(self, items: list[str]) -> None:
+        await anyio.sleep(random.uniform(0.02, 0.2))  # the request to a payment service
+        self.state.items = items
+        self._change("paid")
+        self.ctx.schedule("shipping", 20, self.ship)
+
+    async def ship(self) -> None:
+        self._change("shipped")
+        self.ctx.schedule("removal", 600, self.remove)
+
+    async def remove(self) -> None:
+        self.ctx.delete()
+
+    def _change(self, status: str) -> None:
+        self.state.status = status
+        self.ctx.emit(StatusChanged(status))
+
+
+@dataclass
+class Requests:
+    count: int = 0
+
+
+class Supplier(Entity[Requests], num_shards=6, timeout=3600):
+    async def quote(self, seconds: float) -> None:
+        await anyio.sleep(seconds)  # the request to the supplier
+        self.state.count += 1
