@@ -60,6 +60,7 @@ markdown_extensions:
   - attr_list
   - pymdownx.details
   - pymdownx.highlight
+  - pymdownx.snippets: { base_path: [.], check_paths: true }
   - pymdownx.superfences
   - pymdownx.tabbed: { alternate_style: true }
   - tables

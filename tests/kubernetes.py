@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import atexit
 import json
-import re
 import secrets
 import ssl
 import time
@@ -22,9 +21,9 @@ from typing import Any, NamedTuple
 import httpx
 import pytest
 import trustme
+import yaml
 
 from casty_trio import RealEnv
-from tests.doc_tables import DOCS
 from tests.etcd import etcd_server, free_ports, running
 
 NEEDS_KUBERNETES = [pytest.mark.servers, pytest.mark.slow, pytest.mark.xdist_group("kubernetes")]
@@ -32,10 +31,19 @@ NEEDS_KUBERNETES = [pytest.mark.servers, pytest.mark.slow, pytest.mark.xdist_gro
 GROUPS = {
     "endpointslices": "apis/discovery.k8s.io",
     "leases": "apis/coordination.k8s.io",
+    "poddisruptionbudgets": "apis/policy",
+    "statefulsets": "apis/apps",
     "roles": "apis/rbac.authorization.k8s.io",
     "rolebindings": "apis/rbac.authorization.k8s.io",
 }
 NUMBERS = count()
+MANIFEST = Path(__file__).parents[1] / "deploy" / "kubernetes.yaml"
+RESTRICTED = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
+
+
+def manifest() -> dict[str, Any]:
+    """The objects of the manifest, by their kinds."""
+    return {each["kind"]: each for each in yaml.safe_load_all(MANIFEST.read_text())}
 
 
 class Pod(RealEnv):
@@ -121,22 +129,23 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 
 class Namespace:
-    """A new namespace with the service account ``shop``. It has the role that the manifest in the manual gives it.
+    """A new namespace with the service account ``shop``. It has the role that the manifest gives it.
 
     Parameters:
         folder: gets the files of the account.
+        labels: those of the namespace.
 
     Attributes:
         options: the arguments with which a discovery or a lease uses the account.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, labels: dict[str, str] | None = None) -> None:
         server = shared_server()
         self.name, self.folder, self._admin = f"test-{next(NUMBERS)}", folder, server.admin
         self.options: dict[str, Any] = {"account": str(folder), "env": Pod("127.0.0.1", server.port), "timeout": 30.0}
-        self._admin.post("/api/v1/namespaces", json={"metadata": {"name": self.name}}).raise_for_status()
+        self._admin.post("/api/v1/namespaces", json={"metadata": {"name": self.name, "labels": labels}}).raise_for_status()
         for kind in ("ServiceAccount", "Role", "RoleBinding"):
-            self.create_from_manual(kind)
+            self.create(manifest()[kind])
         (folder / "namespace").write_text(self.name)
         (folder / "ca.crt").write_bytes(server.authority)
         self.renew_token()
@@ -152,12 +161,11 @@ class Namespace:
         assert response.is_success, response.text
         return response.json()
 
-    def create_from_manual(self, kind: str) -> None:
-        """Create an object of the manifest in docs/platforms.md."""
-        documents = re.split(r"^(?:---|```\w*)$", (DOCS / "platforms.md").read_text(), flags=re.MULTILINE)
-        document = next(each for each in documents if f"\nkind: {kind}\n" in each)
-        headers = {"Content-Type": "application/yaml"}
-        self._admin.post(self._path(f"{kind.lower()}s"), content=document, headers=headers).raise_for_status()
+    def create(self, body: dict[str, Any]) -> None:
+        """Create an object. An unknown field or a warning fails the test."""
+        response = self._admin.post(self._path(f"{body['kind'].lower()}s"), json=body, params={"fieldValidation": "Strict"})
+        assert response.is_success, response.text
+        assert "Warning" not in response.headers, response.headers["Warning"]
 
     def renew_token(self) -> None:
         """Write a new token, as the kubelet does."""

@@ -17,7 +17,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from casty_trio.discovery.lookups import OptionalEnv
+from casty_trio.discovery.lookups import DEFAULT_PORT, OptionalEnv
 from casty_trio.env import Env, RealEnv
 from casty_trio.errors import DiscoveryError
 from casty_trio.validation import (
@@ -38,6 +38,7 @@ PORT: Final = "KUBERNETES_SERVICE_PORT"
 SLICES: Final = "/apis/discovery.k8s.io/v1/namespaces/{}/endpointslices?labelSelector=kubernetes.io%2Fservice-name%3D{}"
 ENDPOINTS: Final = "/api/v1/namespaces/{}/endpoints/{}"
 LONGEST_MESSAGE: Final = 400
+USUAL_PORT_NAME: Final = "casty"
 
 
 def create_tls_context(cafile: str | None = None, cadata: str | None = None) -> ssl.SSLContext:
@@ -184,8 +185,8 @@ class Kubernetes:
 
     Parameters:
         service: the name of the service.
-        port_name: the name of the port in the service; needed if the service has several ports. Pods without this
-            port, such as those of a job with the same labels, are left out.
+        port_name: the name of the port in the service. By default, the port named ``casty``, or else that with the number
+            25520, or else the only one. Pods without this port, such as those of a job with the same labels, are left out.
         port: the port of the nodes, if the service does not have it.
         namespace: the namespace of the service; that of the pod by default.
         resource: ``"endpointslices"``, or ``"endpoints"`` in old clusters.
@@ -199,9 +200,9 @@ class Kubernetes:
         SettingsError: httpx is not installed, or an argument is wrong.
 
     Examples:
-        >>> seeds = discovery.Kubernetes("shop", port_name="casty", ready_only=False)
+        >>> seeds = discovery.Kubernetes("shop", ready_only=False)
         >>> ClusteredActorSystem("shop", pod_ip, 25520, pod_name, seed_nodes=seeds)
-        >>> ClusterClient(discovery.Kubernetes("shop", port_name="casty"), "shop")
+        >>> ClusterClient(discovery.Kubernetes("shop"), "shop")
     """
 
     service: Text
@@ -258,12 +259,16 @@ class Kubernetes:
             if each.port and each.protocol in (None, "TCP") and self.port_name in (None, each.name)
         }
         names = {name for _, _, name in found}
-        if len(names) > 1:
-            raise DiscoveryError(f"the service {self.service} has {len(names)} ports: say which, with port_name")
+        usual = (names & {USUAL_PORT_NAME}) or {name for _, port, name in found if port == DEFAULT_PORT} or names
+        if len(usual) > 1:
+            raise DiscoveryError(
+                f"the service {self.service} has the ports {', '.join(sorted(names))}: "
+                f"name that of the nodes {USUAL_PORT_NAME!r}, or choose it with port_name"
+            )
         if pods and not found:
             wanted = "port" if self.port_name is None else f"port {self.port_name!r}"
             raise DiscoveryError(f"the service {self.service} has no {wanted} in any of its pods")
-        return tuple(sorted((host, port) for host, port, _ in found))
+        return tuple(sorted((host, port) for host, port, name in found if name in usual))
 
 
 def error_text(error: BaseException) -> str:

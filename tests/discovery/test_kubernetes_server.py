@@ -8,7 +8,7 @@ import sniffio
 
 from casty_trio import discovery
 from casty_trio.errors import DiscoveryError
-from tests.kubernetes import NEEDS_KUBERNETES, Namespace, wait_until
+from tests.kubernetes import NEEDS_KUBERNETES, Namespace, manifest, wait_until
 
 pytestmark = NEEDS_KUBERNETES
 
@@ -22,7 +22,7 @@ def namespace(tmp_path: Path) -> Namespace:
 
 
 async def find(namespace: Namespace, /, **arguments: Any) -> list[str]:
-    """Look up the service ``shop``. The manual's role may list EndpointSlices, so Endpoints need another one."""
+    """Look up the service ``shop``. The manifest's role may list EndpointSlices, so Endpoints need another one."""
     if arguments.get("resource") == "endpoints":
         namespace.allow_only("", "endpoints", ["get"])
     return [f"{host}:{port}" for host, port in await discovery.Kubernetes("shop", **namespace.options, **arguments)()]
@@ -56,14 +56,12 @@ def create_slice(namespace: Namespace, ports: object, endpoints: object) -> None
 
 
 @pytest.mark.anyio
-async def test_manifest_of_the_manual_lets_nodes_find_each_other_before_they_are_ready(
-    loop_name: str, namespace: Namespace
-) -> None:
+async def test_manifest_lets_nodes_find_each_other_before_they_are_ready(loop_name: str, namespace: Namespace) -> None:
     assert sniffio.current_async_library() == loop_name
-    namespace.create_from_manual("Service")
+    namespace.create(manifest()["Service"])
     assert await find(namespace) == []
     for number in (2, 1):
-        start_pod(namespace, number, ready=False, casty=25_520)
+        start_pod(namespace, number, ready=False, casty=25_520, http=8558)
     assert await find(namespace) == ["10.1.0.1:25520", "10.1.0.2:25520"]
 
 
@@ -91,10 +89,21 @@ async def test_pods_without_the_port_are_left_out(namespace: Namespace, resource
     start_pod(namespace, 3)
     start_pod(namespace, 4, casty=8)
     assert await find(namespace, resource=resource, port_name="casty") == ["10.1.0.1:7", "10.1.0.4:8"]
-    with pytest.raises(DiscoveryError, match="has 2 ports: say which"):
-        await find(namespace, resource=resource)
+    assert await find(namespace, resource=resource) == ["10.1.0.1:7", "10.1.0.4:8"]
     with pytest.raises(DiscoveryError, match="has no port 'grpc' in any of its pods"):
         await find(namespace, resource=resource, port_name="grpc")
+
+
+async def test_port_with_the_usual_number_is_chosen_among_several(namespace: Namespace) -> None:
+    create_slice(namespace, [{"name": "http", "port": 80}, {"name": "nodes", "port": 25_520}], [{"addresses": ["10.1.0.1"]}])
+    assert await find(namespace) == ["10.1.0.1:25520"]
+    assert await find(namespace, port_name="http") == ["10.1.0.1:80"]
+
+
+async def test_several_unusual_ports_need_a_choice(namespace: Namespace) -> None:
+    create_slice(namespace, [{"name": "http", "port": 80}, {"name": "nodes", "port": 7}], [{"addresses": ["10.1.0.1"]}])
+    with pytest.raises(DiscoveryError, match="has the ports http, nodes: name that of the nodes 'casty', or choose it"):
+        await find(namespace)
 
 
 @pytest.mark.parametrize(
