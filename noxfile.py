@@ -44,9 +44,10 @@ def pyenv_folders() -> Iterator[str]:
             yield str(max(releases, key=lambda release: int(release.name.split(".")[-1])) / "bin")
 
 
-# First on PATH, because pyenv has shims for versions that are not active, and these fail. The last folder has the
+# First on PATH, because pyenv has shims for versions that are not active, and these fail. The last folders have the
 # programs for the session `servers`.
-os.environ["PATH"] = os.pathsep.join([*pyenv_folders(), os.environ["PATH"], str(ROOT / ".nox" / "kubernetes" / "bin")])
+SERVERS = [str(ROOT / ".nox" / folder) for folder in ("kubernetes/bin", "prometheus/usr/bin")]
+os.environ["PATH"] = os.pathsep.join([*pyenv_folders(), os.environ["PATH"], *SERVERS])
 
 
 def group(*names: str) -> list[str]:
@@ -89,11 +90,11 @@ def matrix(session: nox.Session) -> None:
 
 @nox.session(default=False)
 def servers(session: nox.Session) -> None:
-    """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer or Chromium; docs/contributing.md installs these."""
+    """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer, Prometheus or Chromium; see docs/contributing.md."""
     session.install("-e", ".", *group("test"))
-    paths = ["tests/cli", "tests/discovery", "tests/persistence", "tests/web"]
+    paths = ["tests/cli", "tests/deploy", "tests/discovery", "tests/persistence", "tests/web"]
     paths += ["tests/test_leases.py", "tests/test_kubernetes_leases.py"]
-    one_api_server = ["--dist", "loadgroup"]  # one process runs all tests that need Kubernetes
+    one_api_server = ["--dist", "loadgroup"]  # one process runs all tests that need Kubernetes, and one those of Prometheus
     pytest(session, "-m", "servers", *one_api_server, *paths, *session.posargs)
 
 
@@ -291,7 +292,7 @@ def wheel(session: nox.Session) -> None:
     [built] = (folder / "dist").glob("*.whl")
     session.install(str(built), *group("test"))
     session.install("--force-reinstall", "--no-deps", str(built))  # all builds have the same version
-    for name in ("tests", "examples", "docs"):
+    for name in ("tests", "examples", "docs", "deploy"):
         shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md"):
         shutil.copy(ROOT / name, folder)

@@ -1,0 +1,82 @@
+# Alerting rules for Prometheus. Name this file in `rule_files`, or put its groups into the `spec` of a PrometheusRule.
+# The labels `job` and `namespace` tell clusters apart.
+groups:
+  - name: casty_trio
+    rules:
+      - alert: CastySplitCluster
+        expr: |
+          count by (job, namespace, system) (
+            count by (job, namespace, system, cluster_id) (casty_node_info{cluster_id!=""})
+          ) > 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The nodes of {{ $labels.system }} form {{ $value }} clusters. Compare cluster_id in casty_node_info."
+          description: >-
+            An entity may run once in each cluster. Stop the nodes of the smaller one. Then check the network, and that all
+            nodes have the same store, or the same discovery and a required quorum of more than half of them.
+
+      - alert: CastyNodeFrozenOrLost
+        expr: |
+          max by (job, namespace, instance, node) (max_over_time(casty_node_info[1d])) and on (job, instance) up == 0
+        for: 1m
+        labels: { severity: critical, cause: no_answer }
+        annotations:
+          summary: "{{ $labels.node }} does not answer at {{ $labels.instance }}. Look at its process and its log."
+          description: If its event loop is blocked, the log names the actor and the line.
+
+      - alert: CastyNodeFrozenOrLost
+        expr: casty_event_loop_lateness_seconds > 5
+        labels: { severity: warning, cause: late_event_loop }
+        annotations:
+          summary: "The event loop of {{ $labels.instance }} was {{ $value | humanizeDuration }} late. Look at its log."
+          description: >-
+            The log names the actor and the line that has blocked the event loop. If it names none, check whether the process
+            gets enough CPU time.
+
+      - alert: CastyNodeFrozenOrLost
+        expr: max by (job, namespace) (casty_unreachable_members) > 0
+        for: 1m
+        labels: { severity: critical, cause: unreachable }
+        annotations:
+          summary: "Members are unreachable, and were not removed. `casty-trio members` names them."
+          description: Their entities do not answer. If such a node has ended, remove it with `casty-trio down NODE`.
+
+      - alert: CastyStuckEntity
+        expr: casty_oldest_queued_message_age_seconds > 30 or casty_oldest_handler_age_seconds > 300
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            A message to {{ $labels.type }} on {{ $labels.instance }} has waited for {{ $value | humanizeDuration }}.
+            `casty-trio top` names the entity.
+          description: >-
+            A handler hangs, or an entity gets more messages than it can handle. `casty-trio inspect TYPE/ID` shows its
+            mailbox, and the line at which it waits.
+
+      - alert: CastyStalledStore
+        expr: casty_store_oldest_unstored_change_age_seconds > 3 or casty_store_oldest_load_age_seconds > 3
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has waited for its store for {{ $value | humanizeDuration }}. Look at the database."
+          description: Durable entities do not answer meanwhile. `casty-trio top` shows the last error of the store.
+
+      - alert: CastyFailingAsks
+        expr: |
+          sum by (job, namespace) (rate(casty_asks_total{outcome!~"ok|application_error|cancelled"}[2m]))
+            / sum by (job, namespace) (rate(casty_asks_total[2m])) > 0.01
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the asks fail. `casty-trio top` names failing and stuck entities."
+          description: The label `outcome` of casty_asks_total says how they fail.
+
+      - alert: CastyFailingHandlers # tells and timers fail without an ask
+        expr: |
+          sum by (job, namespace, type) (rate(casty_failures_total[2m]))
+            / sum by (job, namespace, type) (rate(casty_handled_messages_total[2m])) > 0.01
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            {{ $value | humanizePercentage }} of the handlers of {{ $labels.type }} fail. `casty-trio top` names the entities.
+          description: The log of the node has the traceback.

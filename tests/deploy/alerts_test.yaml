@@ -1,0 +1,61 @@
+# For `promtool test rules`: the rules with their real durations, in situations that take minutes.
+rule_files: [../../deploy/alerts.yaml]
+evaluation_interval: 15s
+tests:
+  - name: two cluster ids for a minute are a split cluster
+    interval: 15s
+    input_series:
+      - { series: 'casty_node_info{job="a", instance="1", system="shop", cluster_id="aa"}', values: 1x20 }
+      - { series: 'casty_node_info{job="a", instance="2", system="shop", cluster_id="bb"}', values: 1x20 }
+    promql_expr_test:
+      - { eval_time: 45s, expr: 'ALERTS{alertstate="firing"}', exp_samples: [] }
+      - eval_time: 1m
+        expr: count by (alertname, system) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="CastySplitCluster", system="shop"}', value: 1 }]
+
+  - name: a node that has not joined, another system and another namespace are no split cluster
+    interval: 15s
+    input_series:
+      - { series: 'casty_node_info{job="a", instance="1", system="shop", cluster_id="aa"}', values: 1x20 }
+      - { series: 'casty_node_info{job="a", instance="2", system="shop", cluster_id=""}', values: 1x20 }
+      - { series: 'casty_node_info{job="a", instance="3", system="bank", cluster_id="bb"}', values: 1x20 }
+      - { series: 'casty_node_info{job="a", instance="4", system="shop", cluster_id="cc", namespace="test"}', values: 1x20 }
+    promql_expr_test:
+      - { eval_time: 2m, expr: ALERTS, exp_samples: [] }
+
+  - name: a target that is no node does not count as a lost node
+    interval: 15s
+    input_series:
+      - { series: 'casty_node_info{job="a", instance="1", node="n1", cluster_id="aa"}', values: 1 stale }
+      - { series: 'up{job="a", instance="1"}', values: 1 0x20 }
+      - { series: 'up{job="a", instance="2"}', values: 1 0x20 }
+    promql_expr_test:
+      - eval_time: 2m
+        expr: count by (alertname, instance, node) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="CastyNodeFrozenOrLost", instance="1", node="n1"}', value: 1 }]
+
+  - name: a late event loop fires at once, and an unreachable member after a minute
+    interval: 15s
+    input_series:
+      - { series: 'casty_event_loop_lateness_seconds{job="a", instance="1"}', values: 6x3 0x20 }
+      - { series: 'casty_unreachable_members{job="a", instance="1"}', values: 1x20 }
+    promql_expr_test:
+      - eval_time: 15s
+        expr: count by (cause) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{cause="late_event_loop"}', value: 1 }]
+      - eval_time: 1m
+        expr: count by (cause) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{cause="unreachable"}', value: 1 }]
+
+  - name: timeouts are failing asks after five minutes, and application errors are not
+    interval: 15s
+    input_series:
+      - { series: 'casty_asks_total{job="a", outcome="ok"}', values: 0+98x30 }
+      - { series: 'casty_asks_total{job="a", outcome="timeout"}', values: 0+2x30 }
+      - { series: 'casty_asks_total{job="b", outcome="application_error"}', values: 0+100x30 }
+      - { series: 'casty_asks_total{job="b", outcome="timeout"}', values: 0+1x30 }
+    promql_expr_test:
+      - { eval_time: 5m, expr: 'ALERTS{alertstate="firing"}', exp_samples: [] }
+      - eval_time: 6m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="CastyFailingAsks", job="a"}', value: 1 }]
