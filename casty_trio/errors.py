@@ -6,7 +6,7 @@ The groups have the base classes `UsageError`, `AskError` and `LinkError`. Names
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal, TypeAlias
 
 __all__ = [
     "ActorFailedError",
@@ -236,12 +236,29 @@ class SelfAskError(CircularAskError):
     """An actor asks itself, or waits for room in its own mailbox. The wait could only end after its handler has returned."""
 
 
+WaitedFor: TypeAlias = Literal["mailbox", "stash", "handler", "store", "move", "host", "reply", "node", "connection"]
+
+
 class AskTimeoutError(AskError, TimeoutError):
-    """There was no reply within the timeout."""
+    """There was no reply within the timeout. The text says why, as far as that is known.
+
+    A node reports the reason shortly before the timeout. So the message may have been handled since, whatever the reason is.
+
+    Attributes:
+        node: the id of the node that had the message; None outside a cluster, or if it is unknown.
+        waited_for: one of ``"mailbox"``, ``"stash"``, ``"handler"``, ``"store"``, ``"move"``, ``"host"``, ``"reply"``,
+            ``"node"`` and ``"connection"``; None if it is unknown.
+            [Why an ask timed out](operations.md#why-an-ask-timed-out) explains them.
+    """
+
+    node: str | None = None
+    waited_for: WaitedFor | None = None
 
 
 class NotConnectedError(AskTimeoutError):
     """The client had no connection within the timeout, so the message was not sent. It is safe to ask again."""
+
+    waited_for: WaitedFor | None = "connection"
 
 
 class BroadcastAskError(AskError):

@@ -23,13 +23,14 @@ from anyio.lowlevel import checkpoint
 from casty_trio.actors.actor_task import ActorTask, running_task
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk
 from casty_trio.env import running_thread
-from casty_trio.errors import AskError, AskTimeoutError, ReplyNotSentError
+from casty_trio.errors import AskError, ReplyNotSentError
 from casty_trio.event_loop import EventLoop, Parking, current_time, delay_ctrl_c
 from casty_trio.held_calls import (
     HeldCall,
 )
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.deadlines import DeadlineHeap, Expiring, ScheduledCall
+from casty_trio.model.delay import timeout_error
 from casty_trio.model.failures import after_repetition
 from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import describe_recipient
@@ -154,8 +155,9 @@ class AskSlot(ReplySlot):
             self._close()
 
     def expire(self) -> None:
-        recipient = describe_recipient(self.target, self.message)
-        self.fail(AskTimeoutError(f"no reply from {recipient} within {self._timeout:g} s"))
+        if not self.closed:
+            text = f"no reply from {describe_recipient(self.target, self.message)} within {self._timeout:g} s"
+            self.fail(timeout_error(text, self._runtime.delays.explain(self)))
 
     @property
     def asked(self) -> str:
@@ -280,11 +282,12 @@ class Deadlines(Generic[X]):
     def __iter__(self) -> Iterator[X]:
         return iter(self._heap)
 
-    def add(self, entry: X) -> None:
-        """Watch an entry's deadline."""
-        if self._heap.add(entry.deadline, entry) and self._scope is not None:
+    def add(self, entry: X, early: float = 0.0) -> None:
+        """Watch an entry's deadline. It expires ``early`` seconds before that."""
+        deadline = entry.deadline - early
+        if self._heap.add(deadline, entry) and self._scope is not None:
             # A timer of asyncio keeps the context in which it is set, and so it would keep the calling actor alive.
-            Context().run(setattr, self._scope, "deadline", entry.deadline)
+            Context().run(setattr, self._scope, "deadline", deadline)
 
     async def run(self) -> None:
         """Wait for deadlines until cancelled."""

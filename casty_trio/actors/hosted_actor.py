@@ -175,6 +175,10 @@ class HostedActor(ActorPolicy):
 
     # --- The policy ---------------------------------------------------------------------------------------------------
 
+    @property
+    def is_moving(self) -> bool:
+        return self.deferred is not None
+
     def is_suspended(self) -> bool:
         return self._host.is_unconfirmed() and not self.cell.life.is_stopping
 

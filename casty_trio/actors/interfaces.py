@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from casty_trio.event_loop import EventLoop
     from casty_trio.logs import PrefixedLog, RepeatLog
     from casty_trio.model.address import ActorAddress
-    from casty_trio.model.behavior import Durable, Instruction, TaskBehavior
+    from casty_trio.model.behavior import Durable, Instruction, MethodRunner, TaskBehavior
     from casty_trio.model.context import Behavior, System
-    from casty_trio.model.deadlines import Expiring
+    from casty_trio.model.deadlines import Expiring, ScheduledCall
     from casty_trio.model.events import Event
     from casty_trio.model.projection import Projection, ProjectionStatus
     from casty_trio.model.ref import ActorRef
@@ -34,9 +34,11 @@ class DurableActorView(Protocol):
     """The part of `DurableActor` that its cell uses."""
 
     key: tuple[str, str]
+    runner: MethodRunner | None
 
     @property
     def is_storing(self) -> bool: ...
+    def holds_reply(self, slot: Any) -> bool: ...
     def has_timer(self, name: str) -> bool: ...
     def wait_stored(self) -> Coroutine[Any, Any, None]: ...
 
@@ -75,6 +77,8 @@ class RuntimeView(Protocol):
     """The settings, clock, log and services that a system offers to its actors, refs and asks; see `ActorRuntime`."""
 
     all_settings: Settings
+    clustered: bool
+    delays: Any  # the `Delays`
     persistence: PersistenceView | None
     env: Env
     gate: HandlerGate | None
@@ -82,6 +86,7 @@ class RuntimeView(Protocol):
     log: PrefixedLog
     loop: EventLoop
     name: str
+    node_id: str
     repeat_log: RepeatLog
     services: Any  # the `LocalReceptionist`
     settings: ActorSettings
@@ -109,6 +114,7 @@ class RuntimeView(Protocol):
     def offer_services(self, ref: Any, behavior: Behavior[Any], keys: Any) -> None: ...
     def number_ask(self, slot: Any) -> int: ...
     def watch_deadline(self, entry: Expiring) -> None: ...
+    def call_later(self, delay: float, call: Callable[[], object]) -> ScheduledCall: ...
     def address_of(self, path: str, incarnation: int) -> ActorAddress: ...
     def next_incarnation(self) -> int: ...
     def publish(self, event_type: Callable[..., Event], *fields: object) -> None: ...

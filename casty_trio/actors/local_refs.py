@@ -143,6 +143,10 @@ class LocalRef(MailboxRef[M]):
         self._mailbox.sent += sum(type(item) not in UNCOUNTED for item in items)
         self._mailbox.put_front(items)
 
+    def method_of(self, message: object) -> str:
+        durable = self.cell.extras.durable
+        return "" if durable is None or durable.runner is None else durable.runner.describe(message)
+
     def check_queue(self) -> None:
         cell, runtime, queued = self.cell, self.cell.runtime, self.cell.queued
         runtime.slow_actors.watch_queue(cell)

@@ -41,6 +41,11 @@ class ActorPolicy:
         """The seconds after which a handler is cancelled."""
         return math.inf
 
+    @property
+    def is_moving(self) -> bool:
+        """Whether the actor keeps new messages for another node, because its shard moves."""
+        return False
+
     # --- The start ----------------------------------------------------------------------------------------------------
 
     def load(self, load_state: Callable[[], Awaitable[Behavior[Any]]]) -> Awaitable[Behavior[Any]]:

@@ -16,6 +16,8 @@ from casty_trio.model.ref import ActorRef
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.errors import WaitedFor
+    from casty_trio.model.delay import Delay
     from casty_trio.model.keyed_message import AskKey
 
 M = TypeVar("M", contravariant=True)
@@ -45,9 +47,11 @@ class ReplySlot(ActorRef[Any]):
         "deadline",
         "given_id",
         "held_by",
+        "kept_for",
         "key",
         "may_call",
         "repeated",
+        "reported",
         "returnable",
         "sent",
         "urgent",
@@ -67,6 +71,10 @@ class ReplySlot(ActorRef[Any]):
     held_by: object
     """The ref in whose mailbox or stash the message waits, or the `PresentMessage` of the actor that has taken it out;
     unset before that."""
+    kept_for: Callable[[], tuple[WaitedFor, str]] | None
+    """Returns the reason why the message waits in a buffer; None or unset if it is in none. See `actors.delays`."""
+    reported: Delay
+    """The reason for the missing reply that the node with the message has reported; unset before that."""
     carrier: Carrier | None
     """The part of the runtime that is notified when the ask is over: the peer or client that the ask was sent to, or the
     actor that has handled a watched ask; else None."""
@@ -132,6 +140,10 @@ class ReplySlot(ActorRef[Any]):
 
         The ask fails as soon as other tasks run. Until then, the actor may catch the error and send another reply.
         """
+
+    def on_delay(self, delay: Delay) -> None:
+        """Keep the report of the node that has the message, for the error of the timeout."""
+        self.reported = delay.escape()
 
     def on_actor_ended(self, ref: ActorRef[Any], failure: Exception | None) -> None:
         """Fail the ask, because the actor that has handled its message has ended."""
@@ -272,6 +284,10 @@ class MailboxRef(WatchableRef[M]):
             error: the class of the error that the ask gets.
             cause: the failure that ended the actor, if this is the reason.
         """
+
+    @abstractmethod
+    def method_of(self, message: object) -> str:
+        """The method that a message calls, such as ``Cart.add``; empty unless the actor is an entity with methods."""
 
     @abstractmethod
     def check_queue(self) -> None:

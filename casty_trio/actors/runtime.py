@@ -22,6 +22,7 @@ from casty_trio.actors.children import Children
 from casty_trio.actors.circular_asks import refuse_self_wait
 from casty_trio.actors.context import new_cell
 from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetters
+from casty_trio.actors.delays import Delays
 from casty_trio.actors.gate import HandlerGate
 from casty_trio.actors.interfaces import PersistenceView
 from casty_trio.actors.keyed_asks import with_key
@@ -105,6 +106,7 @@ class ActorRuntime:
         self.log: PrefixedLog = PrefixedLog(library_logger("actors"), "node", self.node_id)
         self.repeat_log: RepeatLog = RepeatLog(self.log, current_time, self.call_later)
         self.slow_actors: SlowActors = SlowActors(self)
+        self.delays: Delays = Delays(self)
         self._dead_letters = DeadLetters(
             self.log, LossLog(self.log, self.env.now, self.settings.logged_dead_letters), self.publish
         )

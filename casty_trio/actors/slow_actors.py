@@ -58,6 +58,10 @@ class SlowActors:
         if cell in self._limits:
             self._limits.pop(cell).close()
 
+    def handler_began(self, cell: ActorCell[Any]) -> float | None:
+        """The start of the handler that an actor awaits, in scheduler time; None if it awaits none."""
+        return self._began.get(cell)
+
     def _check_at(self, deadline: float) -> None:
         self._next_check.close()
         self._next_check = ScheduledCall(deadline, self._check_handlers)

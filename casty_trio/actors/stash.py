@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -42,6 +43,11 @@ class ActorStash(context.Stash[M]):
 
     def __len__(self) -> int:
         return len(self._items)
+
+    @property
+    def items(self) -> Sequence[object]:
+        """The messages, as items of a mailbox."""
+        return self._items
 
     @property
     def capacity(self) -> int:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from contextvars import Context
-from pathlib import Path
+from os.path import basename
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -156,6 +156,7 @@ def find_program_line(frame: FrameType) -> FrameType:
 
 
 MOST_NAMED: Final = 10
+WAITS_FOR_STORE: Final = "waits for its store"
 LIBRARIES: Final = frozenset({"trio", "casty_trio", "anyio", "asyncio", "uvloop", "outcome", "contextlib"})
 
 
@@ -189,8 +190,10 @@ def waiting_place(task: ActorTask) -> str:
     otherwise = "at a line of casty_trio"
     for frame, line in task.cell.runtime.loop.waiting_frames(task.native):
         module = module_of(frame)
+        if module == "casty_trio.persistence.store_calls" and not lines:  # the next frames belong to the database driver
+            return WAITS_FOR_STORE
         if module.partition(".")[0] not in LIBRARIES:
-            lines[1:] = [f"{Path(frame.f_code.co_filename).name}:{line}"]
+            lines[1:] = [f"{basename(frame.f_code.co_filename)}:{line}"]
         elif module.startswith("casty_trio.persistence."):
-            otherwise = "waits for its store"
+            otherwise = WAITS_FOR_STORE
     return f"at {', called from '.join(reversed(lines))}" if lines else otherwise

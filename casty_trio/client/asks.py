@@ -26,12 +26,18 @@ from casty_trio.errors import (
     OutcomeUnknownError,
     SystemClosedError,
 )
+from casty_trio.model.delay import Delay, silent_node
 from casty_trio.model.failures import TOO_OLD, after_repetition, may_be_repeated
 from casty_trio.model.restart_strategies import REPEAT_FOR, REPEATED_ASKS
+from casty_trio.transport.connection import Link
+from casty_trio.transport.messages import DelayFrame
 
 
 class AskStream(Protocol):
     """The connection that an ask was written to."""
+
+    @property
+    def link(self) -> Link | None: ...
 
     def cancel(self, ask: int) -> None: ...
 
@@ -79,6 +85,14 @@ class ClientAsk(msgspec.Struct, eq=False):
         if self.asks.open.pop(self.number, None) is not None:
             self.slot.carrier = None
 
+    def explain_delay(self, slot: ReplySlot) -> Delay:
+        """See `actors.delays`."""
+        stream = self.stream
+        if stream is None or stream.link is None or stream.is_waiting(self.number):
+            again = " again" if self.repeated else ""
+            return Delay(None, "connection", f"the message was not sent{again}, because the client had no connection")
+        return getattr(slot, "reported", None) or silent_node(stream.link.peer_name)
+
     def ask_ended(self, slot: ReplySlot) -> None:
         """Tell the node that nobody waits for the reply any more, so that it can skip the message."""
         self.forget()
@@ -86,7 +100,7 @@ class ClientAsk(msgspec.Struct, eq=False):
             return
         is_unsent = not self.repeated and self.stream.is_waiting(self.number)
         if is_unsent and isinstance(slot, AskSlot) and isinstance(slot.error, AskTimeoutError):
-            slot.error = NotConnectedError(f"{slot.error}: the message was not sent, because the client had no connection")
+            slot.error = NotConnectedError(*slot.error.args)
         self.stream.cancel(self.number)
 
 
@@ -124,6 +138,11 @@ class ClientAsks:
             return None if ask.slot.closed else ask
         slot = self._actors.find_ask(number)
         return None if slot is None else ClientAsk(self, number, slot, slot)
+
+    def on_delay(self, frame: DelayFrame) -> None:
+        """Keep the reason why an ask has no reply yet."""
+        if frame.ask in self.open:
+            self.open[frame.ask].slot.on_delay(frame.delay)
 
     def fail_all(self, error: Exception, concerned: Callable[[ClientAsk], bool] = lambda ask: True) -> None:
         """Fail all open asks, or those for which ``concerned`` returns True."""

@@ -720,10 +720,9 @@ class ClientParts:
         if kind == FrameKind.REPLY:
             self._on_reply(link, body)
         elif kind == FrameKind.NACK:
-            nack = messages.unpack(messages.NackFrame, body)
-            ask = self.runtime.asks.find(nack.ask)
-            if ask is not None:
-                ask.fail(messages.nack_error(nack))
+            self._on_nack(messages.unpack(messages.NackFrame, body))
+        elif kind == FrameKind.DELAY:
+            self.runtime.asks.on_delay(messages.unpack(messages.DelayFrame, body))
         elif kind == FrameKind.ACTOR:
             self.incoming.on_frame(link, messages.unpack_actor(body))
         elif kind == FrameKind.PUBLISHED:
@@ -738,6 +737,11 @@ class ClientParts:
             self.listings.on_frame(body)
         else:
             raise ProtocolError(f"a frame of kind {kind} has no meaning for a client")
+
+    def _on_nack(self, nack: messages.NackFrame) -> None:
+        ask = self.runtime.asks.find(nack.ask)
+        if ask is not None:
+            ask.fail(messages.nack_error(nack))
 
     def _on_reply(self, link: Link, body: memoryview) -> None:
         frame = messages.unpack_reply(body)

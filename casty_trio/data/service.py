@@ -737,7 +737,7 @@ class ClientRequests:
                 pass  # the connection ends soon, and the client asks another node
             except Exception as error:  # noqa: BLE001 - no request may end this node
                 slot.connection.fail_ask(slot.number, error)
-                slot.expire()
+                slot.end()
 
     def _check_access(self, request: messages.ValueRequest) -> None:
         allowed = self._runtime.all_settings.access.client_data

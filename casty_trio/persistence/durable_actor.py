@@ -259,7 +259,7 @@ class DurableActor:
         self.key: Key = key
         self.state: DurableState = state
         self.changes: ChangeQueue = changes
-        self._runner = state.runner  # a refused change is reported also after the end of the actor, which deletes ``state``
+        self.runner: MethodRunner | None = state.runner  # also for reports after the actor's end, which deletes ``state``
         self._codec = codec
         self._calls = calls
         self.attempts: Attempts = attempts
@@ -409,7 +409,7 @@ class DurableActor:
         self._report_poison(item.message, f"{name} ({self._describe(item.message)})", RETRY_ADVICE % stored.position, reason)
 
     def _describe(self, message: object) -> str:
-        return name_of(type(message)) if self._runner is None else self._runner.describe(message)
+        return name_of(type(message)) if self.runner is None else self.runner.describe(message)
 
     def _report_poison(self, message: object, name: str, advice: str, reason: str = HARMED_NODE) -> str:
         """Log a poison message, and turn it into a dead letter. Returns the text in the log."""
@@ -653,6 +653,10 @@ class DurableActor:
         change = self.state.renew_snapshot(self.changes.revision)
         if change is not None:
             self._add(change)
+
+    def holds_reply(self, slot: ReplySlot) -> bool:
+        """Whether the message of an ask was handled, and its reply waits for a commit."""
+        return any(each is slot for change in self.changes for each in change.asks)
 
     def has_timer(self, name: str) -> bool:
         """Whether a timer waits in the store, or will wait there after the commit."""

@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 import anyio
 from anyio.lowlevel import checkpoint
+from msgspec.structs import replace
 
 from casty_trio.actors.ask import budget_of, fail_unsent
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk, WatchableRef, Watcher
@@ -40,6 +41,7 @@ from casty_trio.errors import (
 )
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.deadlines import ScheduledCall
+from casty_trio.model.delay import Delay
 from casty_trio.model.events import LinkLost
 from casty_trio.model.failures import after_repetition
 from casty_trio.model.keyed_message import AskKey
@@ -73,6 +75,10 @@ CLIENT_KINDS: Final = frozenset(
     }
 )
 """The frames that clients may send. All others are for nodes alone."""
+
+REPORT_EARLY: Final = 0.5
+"""Seconds before the deadline of an ask at which its asker is told the reason; at most half of its time. The report has to
+arrive before the timeout, and the deadline here is already late by the way of the message."""
 
 NIL: Final = b"\xc0"
 
@@ -173,6 +179,23 @@ class RemoteReplyRef(ReplySlot):
         fail_unsent(self.connection.runtime, self.fail, error)
 
     def expire(self) -> None:
+        """Report the reason for the missing reply if the deadline is only near. End the ask when it has come."""
+        runtime = self.connection.runtime
+        if self.closed or runtime.clock() >= self.deadline:
+            self.end()
+            return
+        runtime.watch_deadline(self)
+        delay = runtime.delays.explain(self)
+        if delay is not None:
+            self.connection.report_delay(self.number, delay)
+
+    def on_delay(self, delay: Delay) -> None:
+        """Pass the report on to the asker, because this node has only forwarded the message."""
+        self.reported: Delay = delay
+        self.connection.report_delay(self.number, delay)
+
+    def end(self) -> None:
+        """End the ask without a notice to the asker, which does not wait any more."""
         self.deadline: float = self.connection.runtime.clock()  # handlers see that no caller waits
         self._close()  # the asker has its own timeout
 
@@ -542,7 +565,8 @@ class PeerConnection:
         if is_query:
             self.queries.add(number)
         if budget is not None:
-            self._watch_deadline(slot)
+            # Queries wait for events, so their timeouts are usual.
+            self._watch_deadline(slot, 0.0 if is_query else REPORT_EARLY if budget > 2 * REPORT_EARLY else budget / 2)
         return slot
 
     def fail_ask(self, number: int, error: Exception) -> None:
@@ -558,6 +582,14 @@ class PeerConnection:
         except LinkFullError as full:
             self.link.abandon(f"{self.link.peer_name} does not read what it is sent: {full}")
 
+    def report_delay(self, number: int, delay: Delay) -> None:
+        """Tell the asker why it has no reply yet, unless messages may need the room on the connection."""
+        if self.peer is None:
+            delay = replace(delay, details="")
+        if self.link.pending_bytes <= self.runtime.all_settings.link.queue // 2:
+            with suppress(LinkClosedError, LinkFullError, MessageTooLargeError):
+                self.link.write(FrameKind.DELAY, messages.pack(messages.DelayFrame(number, delay)))
+
     # --- Asks of this node to actors of a client ----------------------------------------------------------------------
 
     def add_ask_to_client(self, slot: ReplySlot) -> int:
@@ -571,13 +603,17 @@ class PeerConnection:
         """Forget an ask that is over."""
         self.asks_to_client.pop(slot.wire_number, None)
 
+    def explain_delay(self, slot: ReplySlot) -> Delay:
+        """See `actors.delays`. Clients report no reasons."""
+        return Delay(self.runtime.node_id, "reply", f"the message was sent on to the client {self.link.peer_name}")
+
     def end_asks(self) -> None:
         """End the asks of the other end, and those to actors of a client. `Peer.detach` ends those to another node."""
         lost = f"the connection to {self.link.peer_name} ended before a reply came"
         for asked in list(self.asks_to_client.values()):
             asked.fail(OutcomeUnknownError(lost))
         for slot in list(self.incoming_asks.values()):
-            slot.expire()
+            slot.end()
 
 
 FrameHandler: TypeAlias = Callable[[PeerConnection, memoryview], None]

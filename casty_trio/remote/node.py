@@ -157,6 +157,7 @@ class Node:
             FrameKind.CANCEL: self._on_cancel,
             FrameKind.REPLY: on_reply,
             FrameKind.NACK: self._on_nack,
+            FrameKind.DELAY: self._on_delay,
             FrameKind.WAIT_QUERY: self.circular_asks.on_query,
             FrameKind.WATCH: lambda connection, body: connection.peer.watches.on_watch(body),
             FrameKind.UNWATCH: lambda connection, body: connection.peer.watches.on_unwatch(body),
@@ -357,7 +358,13 @@ class Node:
     def _on_cancel(self, connection: PeerConnection, body: memoryview) -> None:
         slot = connection.incoming_asks.get(wire.unpack(wire.CancelFrame, body).ask)
         if slot is not None:
-            slot.expire()
+            slot.end()
+
+    def _on_delay(self, connection: PeerConnection, body: memoryview) -> None:
+        frame = wire.unpack(wire.DelayFrame, body)
+        slot = connection.peer.asks.get(frame.ask)
+        if slot is not None:
+            slot.on_delay(frame.delay)
 
     def _on_nack(self, connection: PeerConnection, body: memoryview) -> None:
         peer, nack = connection.peer, wire.unpack(wire.NackFrame, body)
@@ -452,7 +459,7 @@ class Node:
         """Report a received message that cannot be delivered: to its asker, if there is one, and as a dead letter."""
         if slot is not None:
             slot.connection.fail_ask(slot.number, error)
-            slot.expire()
+            slot.end()
         # The text of a `DecodeError` names the class of the message.
         message = error if isinstance(error, DecodeError) else read_undelivered(self.runtime, self.codec, frame)
         for path, _ in wire.recipients_of(frame):

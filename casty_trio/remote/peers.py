@@ -54,6 +54,7 @@ from casty_trio.held_calls import (
 )
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.address import ActorAddress
+from casty_trio.model.delay import Delay, silent_node
 from casty_trio.model.events import LinkLost, NodeGone
 from casty_trio.model.failures import no_actor_error
 from casty_trio.model.member import Member
@@ -389,6 +390,12 @@ class Peer:
         """A reply ref of this node that the other one sends back."""
         slot = self.asks.get(number)
         return slot if slot is not None else self._peers.ref_without_actor(f"/$asks/{number}")
+
+    def explain_delay(self, slot: ReplySlot) -> Delay:
+        """See `actors.delays`."""
+        if self.held.has_ask(slot.wire_number):
+            return Delay(self.node_id, "connection", "the message waited for a connection to this node")
+        return getattr(slot, "reported", None) or silent_node(self.node_id)
 
     def ask_ended(self, slot: ReplySlot) -> None:
         """Remove an ask that is over. Also remove its message if it is still held, otherwise notify the other node."""

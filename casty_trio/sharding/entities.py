@@ -64,6 +64,7 @@ from casty_trio.sharding.held_messages import (
     EntityMessage,
     OutgoingHandOff,
     content_of,
+    keep_for,
     mailbox_item,
     unwrapped,
 )
@@ -496,6 +497,7 @@ class EntityChildren(Children[ActorCell[Any]]):
                 self.remembering.remember(shard, entity_id)  # `on_stored` follows
             self._unstored.setdefault(entity_id, []).append((entity_id, message, slot))
             self.router.held.load.add(self._unstored[entity_id][-1])
+            keep_for(self._unstored[entity_id][-1], lambda: ("store", "the message waited until the entity's id is stored"))
         else:
             try:
                 self.start(entity_id)
@@ -583,6 +585,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         messages = [message for entity_id in entity_ids for message in self._unstored.pop(entity_id, ())]
         for message in messages:
             self.router.held.load.remove(message)
+            keep_for(message, None)
         return messages
 
     def passivate(self, entity: HostedEntity, *, leave_queued: bool = False) -> None:

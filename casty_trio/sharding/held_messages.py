@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import anyio
@@ -19,11 +20,12 @@ import msgspec
 from msgspec.structs import replace
 
 from casty_trio.actors.actor_task import ActorTask, running_task
+from casty_trio.actors.delays import MOVE
 from casty_trio.actors.mailbox_channel import CLEAN_INTERVAL
 from casty_trio.actors.message_size import MessageLoad
 from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.cluster.service import ClusterService
-from casty_trio.errors import AskError, EncodeError, LinkClosedError, LinkFullError
+from casty_trio.errors import AskError, EncodeError, LinkClosedError, LinkFullError, WaitedFor
 from casty_trio.model.failures import ShardMovedError
 from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.sharding.messages import Epoch, ForwardedMessage, HandOffComplete
@@ -37,6 +39,8 @@ if TYPE_CHECKING:
 EntityMessage: TypeAlias = tuple[str, Any, ReplySlot | None]
 """The id of the entity, the message, and the reply slot of an ask."""
 
+Reason: TypeAlias = Callable[[], tuple[WaitedFor, str]]
+"""Returns the reason why messages wait; see `ReplySlot.kept_for`."""
 
 MAX_HELD_BYTES: Final = 128 * 1024 * 1024
 """The memory with which a `ShardMessageBuffer` is full."""
@@ -69,6 +73,12 @@ def mailbox_item(message: Any, slot: ReplySlot | None) -> Any:
     return message if slot is None else AskedMessage(message, slot)
 
 
+def keep_for(message: EntityMessage | None, reason: Reason | None) -> None:
+    """Note why the message of an ask waits in a buffer, for the error of its timeout. None means that it has left."""
+    if message is not None and message[2] is not None:
+        message[2].kept_for = reason
+
+
 # --- New messages -----------------------------------------------------------------------------------------------------
 
 
@@ -80,6 +90,7 @@ class ShardMessageBuffer:
         now: the clock.
         discard: called with each message that is dropped, and the reason.
         senders: has an entry for each call of `wait_for_room`, with the task of the actor that waits, if there is one.
+        reason: returns why the messages of a shard wait.
 
     Attributes:
         count: the number of messages in the buffer.
@@ -92,6 +103,7 @@ class ShardMessageBuffer:
         now: Callable[[], float],
         discard: Callable[[EntityMessage, str], object],
         senders: dict[object, ActorTask | None],
+        reason: Callable[[int], tuple[WaitedFor, str]],
     ) -> None:
         self.count: int = 0
         self.load: MessageLoad = MessageLoad(capacity, MAX_HELD_BYTES)
@@ -99,6 +111,7 @@ class ShardMessageBuffer:
         self._discard = discard
         self._messages: dict[int, deque[tuple[float, EntityMessage]]] = {}  # each with the time since when it waits
         self._senders = senders
+        self._reason = reason
         self._clean_at = 0.0
 
     def __len__(self) -> int:
@@ -134,6 +147,7 @@ class ShardMessageBuffer:
         self._messages.setdefault(shard, deque()).append((self._now(), message))
         self.count += 1
         self.load.add(message)
+        keep_for(message, partial(self._reason, shard))
 
     def take(self, shard: int, until: float = math.inf) -> deque[EntityMessage]:
         """Remove and return the messages of a shard, in order, without ended asks. Later ones than `until` stay."""
@@ -152,6 +166,7 @@ class ShardMessageBuffer:
             self.count += len(later)
         for message in (*wanted, *ended):
             self.load.remove(message)
+            keep_for(message, None)
         for message in ended:
             self._discard(message, "nobody waits for its reply any more")
         return wanted
@@ -210,6 +225,7 @@ class IncomingHandOff:
             messages = []
         if frame.index == len(messages):
             messages.append(message)
+            keep_for(message, lambda: MOVE)
             self._received[frame.shard] = frame.epoch, messages
 
     def is_complete(self, frame: HandOffComplete) -> bool:
@@ -220,6 +236,8 @@ class IncomingHandOff:
     def take(self, shard: int) -> list[EntityMessage]:
         """Remove and return the messages of a shard, in order."""
         _, messages = self._received.pop(shard, ((0, 0, 0), []))
+        for message in messages:
+            keep_for(message, None)
         return [message for message in messages if message is not None]
 
 
@@ -256,11 +274,15 @@ class OutgoingHandOff:
             slot.fail(ShardMovedError("its shard moves to another node"))
         else:
             self.messages.setdefault(shard, []).append(message)
+            keep_for(message, lambda: MOVE)
 
     def take_back(self, shard: int) -> list[EntityMessage]:
         """Remove and return the messages of a shard: its hand-off is complete or cancelled."""
         self._sent.pop(shard, None)
-        return self.messages.pop(shard, [])
+        messages = self.messages.pop(shard, [])
+        for message in messages:
+            keep_for(message, None)
+        return messages
 
     def take_all(self) -> Iterator[tuple[EntityMessage, bool]]:
         """Remove all messages. Yields each of them, and whether it was sent, so that the new owner may handle it."""

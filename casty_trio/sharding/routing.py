@@ -23,6 +23,7 @@ import anyio
 import msgspec
 
 from casty_trio.actors.actor_task import ActorTask
+from casty_trio.actors.delays import MOVE
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.service import ClusterService
@@ -40,6 +41,7 @@ from casty_trio.errors import (
     ShardCountError,
     StaleOwnerError,
     UnknownActorError,
+    WaitedFor,
 )
 from casty_trio.event_loop import current_time
 from casty_trio.logs import PrefixedLog, ThrottledLogger
@@ -349,7 +351,11 @@ class ShardRouter:
         self.assignments: RegionAssignments = RegionAssignments(0, self.num_shards)
         self.rejection: AskError | ShardCountError | None = None
         self.held: ShardMessageBuffer = ShardMessageBuffer(
-            node.settings.buffer, node.now, lambda message, reason: self._lose(message, AskError(reason)), node.senders
+            node.settings.buffer,
+            node.now,
+            lambda message, reason: self._lose(message, AskError(reason)),
+            node.senders,
+            self._why_held,
         )
         self.check_hosts_at: float = math.inf
         self.dropped: int = 0
@@ -579,6 +585,18 @@ class ShardRouter:
             self.check_hosts_at = self.node.now() + (UNKNOWN_TYPE_TIMEOUT if self.forwards else NO_HOST_TIMEOUT)
             self.node.timer.wake()
         self.held.put(self.shard_of(message[0]), message)
+
+    def _why_held(self, shard: int) -> tuple[WaitedFor, str]:
+        owner = self.assignments.routes[shard]
+        if not self.node.members:
+            return "host", "the message waited, because this node is in no cluster"
+        if self.assignments.has_no_hosts or not self.node.oldest_host(self.role):
+            return "host", "the message waited for a member that hosts its type"
+        if not self.assignments.has_assignments:
+            return "host", "the message waited for the coordinator of its type"
+        if owner in self.node.members and owner not in self.lost_owners:
+            return "connection", f"the message waited for the connection to {self.node.members[owner].node_id}"
+        return MOVE
 
     def _drop(self, message: EntityMessage, reason: str) -> None:
         self.dropped += 1

@@ -44,6 +44,7 @@ from casty_trio.errors import (
     LinkFullError,
     MailboxFullError,
     UsageError,
+    WaitedFor,
 )
 from casty_trio.event_loop import current_time, open_nursery
 from casty_trio.failure_guards import catch_failures
@@ -85,6 +86,8 @@ FORWARD_TIMEOUT: Final = 10.0
 RELOAD_DELAY: Final = 1.0
 """Seconds after which a durable actor that has lost its changes loads its state again. Two clusters that use the same state
 take turns, but not in a tight loop."""
+
+NO_HOST: Final[tuple[WaitedFor, str]] = "host", "the message waited for a node that runs the singleton"
 
 WARN_AFTER: Final = 5.0
 """Seconds for which messages are held before a warning."""
@@ -429,7 +432,9 @@ class SingletonManager:
 
     def _new_buffer(self, capacity: int) -> ShardMessageBuffer:
         """A buffer for messages, which has only one shard here."""
-        return ShardMessageBuffer(capacity, current_time, lambda each, reason: self._refuse(*each[1:], reason), {})
+        return ShardMessageBuffer(
+            capacity, current_time, lambda each, reason: self._refuse(*each[1:], reason), {}, lambda shard: NO_HOST
+        )
 
     @property
     def runs_current_task(self) -> bool:

@@ -55,6 +55,7 @@ class FrameKind:
     SHARDS = 15
     DELIVERED = 16
     WAIT_QUERY = 17
+    DELAY = 18
 
     ENTITY = 32
     ACTOR = 33

@@ -40,6 +40,7 @@ from casty_trio.errors import (
     UnknownActorError,
 )
 from casty_trio.model.address import ActorAddress, quote_name
+from casty_trio.model.delay import Delay
 from casty_trio.model.failures import ShardMovedError, describe_error, escaped
 from casty_trio.model.services import ServiceEntry
 from casty_trio.model.shared_data import Delta, Level, Name, Position, ValueChange
@@ -243,6 +244,13 @@ class NackFrame(msgspec.Struct, array_like=True, frozen=True):
     ask: int
     code: str
     reason: str
+
+
+class DelayFrame(msgspec.Struct, array_like=True, frozen=True):
+    """Reports why an ask of the receiver has no reply yet, shortly before its deadline. The ask stays open."""
+
+    ask: int
+    delay: Delay
 
 
 class WaitQuery(msgspec.Struct, array_like=True, frozen=True):

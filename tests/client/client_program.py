@@ -54,7 +54,8 @@ async def report_errors(client: ClusterClient, carts: Carts, prefix: str, report
         try:
             await client.ask(ref, factory, timeout=timeout)
         except CastyError as error:
-            report(type(error).__name__, str(error).replace(prefix, ""))
+            text = str(error).partition(" on ")[0] if isinstance(error, TimeoutError) else str(error)  # a report may be late
+            report(type(error).__name__, text.replace(prefix, ""))
 
 
 async def report_concurrent_asks(client: ClusterClient, carts: Carts, prefix: str, report: Callable[..., None]) -> None:

@@ -83,6 +83,12 @@ MUTANTS = [
         ("RemoteReplyRef._refuse", "self.fail(...)", "None"),
     ),
     _mutant(
+        "L5-details",
+        "any client learns the methods of other callers, and lines of code",
+        "entities/test_timeouts.py::test_only_clients_that_may_inspect_learn_methods_and_lines",
+        ("PeerConnection.report_delay", "replace(delay, details='')", "delay"),
+    ),
+    _mutant(
         "L6",
         "a watcher receives a notice after it has unwatched",
         "actors/test_watch.py::test_no_terminated_after_unwatch",

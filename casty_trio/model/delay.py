@@ -1,0 +1,48 @@
+"""The reason why an ask has no reply yet. It travels between nodes, and becomes a part of an `AskTimeoutError`."""
+
+from __future__ import annotations
+
+import msgspec
+
+from casty_trio.errors import AskTimeoutError, WaitedFor
+from casty_trio.model.failures import escaped
+
+MOST_CHARACTERS = 300
+"""The length at which each text is cut, so that a `Delay` fits into the smallest frame."""
+
+
+class Delay(msgspec.Struct, frozen=True, array_like=True):
+    """The place at which the message of an ask waits.
+
+    Attributes:
+        node: the id of the node that has the message; None outside a cluster, or if it is unknown.
+        waited_for: see `AskTimeoutError`.
+        text: a clause for the error. Any client may read it.
+        details: the present method or message class of the actor, and its line. Only operators may read them.
+    """
+
+    node: str | None
+    waited_for: WaitedFor
+    text: str
+    details: str = ""
+
+    def escape(self) -> Delay:
+        """Make the texts of a peer safe for errors and logs."""
+        text, details = escaped(self.text, MOST_CHARACTERS), escaped(self.details, MOST_CHARACTERS)
+        return Delay(self.node and escaped(self.node, MOST_CHARACTERS), self.waited_for, text, details)
+
+
+def silent_node(node: str) -> Delay:
+    """The delay of an ask whose node has sent neither a reply nor a reason."""
+    return Delay(node, "node", "the node did not respond: it may be frozen, overloaded or cut off")
+
+
+def timeout_error(text: str, delay: Delay | None) -> AskTimeoutError:
+    """Create the error of an ask, and add the reason to its text."""
+    if delay is None:
+        return AskTimeoutError(text)
+    place = f" on {delay.node}" if delay.node else ""
+    details = f" ({delay.details})" if delay.details else ""
+    error = AskTimeoutError(f"{text}{place}: {delay.text}{details}")
+    error.node, error.waited_for = delay.node, delay.waited_for
+    return error
