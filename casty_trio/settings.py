@@ -31,6 +31,7 @@ from casty_trio.validation import (
     check_choice,
     check_count,
     check_fields,
+    check_flag,
     check_given,
     check_instance,
     check_number,
@@ -51,6 +52,7 @@ __all__ = [
     "ShardingSettings",
     "ShutdownSettings",
     "SingletonSettings",
+    "TraceSettings",
 ]
 
 Overflow = Literal["drop_new", "drop_oldest", "reject"]
@@ -405,6 +407,24 @@ class ClientSettings(SettingsSection):
 
 
 @dataclass(frozen=True, slots=True)
+class TraceSettings(SettingsSection):
+    """Traces with OpenTelemetry. By default, a system makes them if the program has set a tracer provider before its start.
+
+    Attributes:
+        enabled: False switches traces off.
+        provider: an ``opentelemetry.trace.TracerProvider`` that is used in place of the global one.
+    """
+
+    enabled: bool = True
+    provider: object = None
+
+    def __post_init__(self) -> None:
+        check_flag("TraceSettings.enabled", self.enabled)
+        if self.provider is not None and not hasattr(self.provider, "get_tracer"):
+            refuse("TraceSettings.provider", self.provider, "a TracerProvider of OpenTelemetry, or None")
+
+
+@dataclass(frozen=True, slots=True)
 class Settings:
     """All settings of a node or a client. The defaults suit nodes in one data centre or cloud region.
 
@@ -420,6 +440,7 @@ class Settings:
         entities: entities: how they stop, and how remembered ones start again.
         singletons: singletons: how they move between nodes, and their leases.
         client: a client: how it finds nodes, which messages it keeps, and when it gives up.
+        traces: traces with OpenTelemetry.
 
     Raises:
         SettingsError: a section is not of its class.
@@ -441,6 +462,7 @@ class Settings:
     sharding: ShardingSettings = field(default_factory=ShardingSettings)
     receptionist: ReceptionistSettings = field(default_factory=ReceptionistSettings)
     client: ClientSettings = field(default_factory=ClientSettings)
+    traces: TraceSettings = field(default_factory=TraceSettings)
 
     def __post_init__(self) -> None:
         for name, section in _section_classes().items():

@@ -34,6 +34,7 @@ from casty_trio.actors.optional_parts import OptionalParts
 from casty_trio.actors.present_message import PresentMessage
 from casty_trio.actors.refs import AskedMessage, MailboxRef, ReplySlot
 from casty_trio.actors.supervision import Supervision
+from casty_trio.actors.tracing import leave_trace
 from casty_trio.env import real_time
 from casty_trio.errors import ActorFailedError, SystemClosedError
 from casty_trio.event_loop import allow_ctrl_c, current_time, delay_ctrl_c
@@ -192,6 +193,7 @@ class ActorCell(Generic[R]):
     async def run(self) -> None:
         """Run the actor from its first behaviour to its end."""
         task = self.task = ActorTask(self, self.parent)
+        leave_trace()
         try:
             while True:
                 try:
@@ -289,7 +291,12 @@ class ActorCell(Generic[R]):
         if kind is NoMessage:
             return message.pending  # type: ignore[no-any-return] # it is a `NoMessage`
         slot, behavior = self.present.slot, self.behavior
-        result = behavior.handle_signal(message.signal) if kind is WatchNotice else behavior.handler(self.context, message)
+        if kind is WatchNotice:
+            result = behavior.handle_signal(message.signal)
+        elif self.present.cause is None or self.runtime.tracer is None:
+            result = behavior.handler(self.context, message)
+        else:
+            result = self.runtime.tracer.begin_handler(self, self.present.cause).run(behavior.handler, self.context, message)
         pending = None if result is None or result is SAME else self._apply(result)
         if slot is not None and slot.closed and self.extras.used_stash is not None:
             self.extras.used_stash.detach(slot)  # the handler may have stashed the message before it answered

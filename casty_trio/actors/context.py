@@ -163,7 +163,8 @@ class Context(ActorContext[M]):
                 message = on_failure(failure)
                 del failure  # its traceback refers to this frame: leave no cycle
             await checkpoint()  # the actor must not get the result of a cancelled task
-            ref.put(PipedResult(message))
+            tracer = ref.cell.runtime.tracer
+            ref.put(PipedResult(message if tracer is None else tracer.carry(message)))
 
         try:
             self._start_task(pipe, awaitable, math.inf)

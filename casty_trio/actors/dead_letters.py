@@ -16,8 +16,8 @@ from casty_trio.logs import Log, LossLog
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.events import DeadLetter, Event
 from casty_trio.model.failures import escaped
-from casty_trio.model.keyed_message import without_key
 from casty_trio.model.ref import ActorRef
+from casty_trio.model.traced_message import bare_message
 from casty_trio.serialization.refs import EncodedMessage, decode_for_logs
 from casty_trio.transport.messages import RoomQuery, ShardQuery
 
@@ -51,7 +51,7 @@ class DeadLetters:
             late: whether it is a late or second reply. That is harmless, and must not use up the log lines for losses.
         """
         self.sent += sent
-        message = without_key(decode_for_logs(message))
+        message = bare_message(decode_for_logs(message))
         if isinstance(message, MessagesWaiting | RoomQuery | ShardQuery):
             return  # the message itself stays in the store, or with its sender
         self.count += 1

@@ -8,6 +8,7 @@ program gets. It calls no handler: `ActorCell` does that.
 | a plain message | the message |
 | `AskedMessage` | its message; `SKIPPED` if the asker has given up |
 | `KeyedMessage` in an `AskedMessage` | its message; `SKIPPED` unless the actor is durable |
+| `TracedMessage`, also inside any other envelope | its message. The context is left in `PresentMessage.cause` |
 | `AdaptedMessage` | the result of the adapter's function |
 | `Timer`, `PipedResult`, `StoredItem` | its message; `SKIPPED` for a cancelled timer or an outdated stored message |
 | `WatchedActorEnded` | a `WatchNotice`; `SKIPPED` if the watch has ended |
@@ -42,6 +43,7 @@ from casty_trio.model import events
 from casty_trio.model.behavior import STOPPED, Instruction, TaskBehavior
 from casty_trio.model.failures import describe_error, unhandled_error
 from casty_trio.model.keyed_message import KeyedMessage
+from casty_trio.model.traced_message import TraceContext, TracedMessage
 from casty_trio.serialization.refs import EncodedMessage
 
 if TYPE_CHECKING:
@@ -83,6 +85,7 @@ ENVELOPES: frozenset[type[object]] = UNCOUNTED | {
     EncodedMessage,
     KeyedMessage,
     MessagesWaiting,
+    TracedMessage,
 }
 """The types of all items that are no plain messages."""
 
@@ -155,6 +158,8 @@ class Dispatcher:
             return SKIPPED
         if type(message) is AdaptedMessage:
             return self._open_envelope(message)
+        if type(message) is TracedMessage:
+            present.cause, message = message.context, message.message
         self.handled += 1
         present.message = message
         return message
@@ -177,8 +182,10 @@ class Dispatcher:
                 return self._read_stored_messages()
             case AdaptedMessage():
                 self.handled += 1  # also if `adapt` raises
-                self._present.message = item.message  # as in dead letters, without the change by the adapter
-                return item.adapt(item.message)
+                return item.adapt(self._make_present(item.message))  # as in dead letters, it is present without the change
+            case TracedMessage():
+                self.handled += 1
+                return self._make_present(item)
             case _:
                 return self._open_own_message(item)
 
@@ -190,8 +197,13 @@ class Dispatcher:
             self._extras.timers.fired(item)
         if type(item) is not PipedResult:  # an entity that gets results is not idle
             self.own_messages += 1
-        self._present.message = item.message
-        return item.message
+        return self._make_present(item.message, item.cause if type(item) is StoredItem else None)
+
+    def _make_present(self, message: object, cause: TraceContext | None = None) -> object:
+        if type(message) is TracedMessage:
+            cause, message = message.context, message.message
+        self._present.cause, self._present.message = cause, message
+        return message
 
     def _open_notice(self, item: WatchedActorEnded) -> WatchNotice | NoMessage:
         ref = self._extras.watches.end_watch(item.ref)
@@ -227,7 +239,7 @@ class Dispatcher:
     def end_message(self) -> None:
         """The present message was handled: what happens to the actor from now on does not affect its ask."""
         present, slot = self._present, self._present.slot
-        present.slot = present.message = None
+        present.slot = present.message = present.cause = None
         if slot is not None and not slot.closed and slot.held_by is present:  # else its message is in the stash
             self._policy.on_unanswered(slot)
 

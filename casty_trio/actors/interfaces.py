@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from contextvars import Context
 
     from casty_trio.actors.gate import HandlerGate
+    from casty_trio.actors.tracer import Tracer
     from casty_trio.env import Env
     from casty_trio.event_loop import EventLoop
     from casty_trio.logs import PrefixedLog, RepeatLog
@@ -93,6 +94,7 @@ class RuntimeView(Protocol):
     slow_actors: Any  # the `SlowActors`
     system: System
     thread: int
+    tracer: Tracer | None
 
     @property
     def clock(self) -> Callable[[], float]: ...

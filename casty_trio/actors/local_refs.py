@@ -32,7 +32,7 @@ from casty_trio.held_calls import HeldCall
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.events import MailboxHighWater
 from casty_trio.model.keyed_message import KeyedMessage
-from casty_trio.model.ref import ActorRef
+from casty_trio.model.ref import ActorRef, Destination
 
 if TYPE_CHECKING:
     from casty_trio.actors.cell import ActorCell
@@ -66,6 +66,19 @@ class LocalRef(MailboxRef[M]):
         cell = self.cell
         return cell.runtime.address_of(cell.path, self.incarnation)
 
+    @property
+    def _tracer(self) -> object:
+        return self.cell.runtime.tracer
+
+    @property
+    def _destination(self) -> Destination:
+        cell = self.cell
+        if self.forwards_messages:
+            return Destination(cell.name)
+        if cell.policy.is_hosted:
+            return Destination(cell.parent.path[1:], getattr(cell.policy, "entity_id", ""))
+        return Destination(path=cell.path)
+
     def _tell_later(self, message: M) -> HeldCall:
         self.cell.runtime.check_thread()
         return super()._tell_later(message)
@@ -82,6 +95,7 @@ class LocalRef(MailboxRef[M]):
     async def send(self, message: M) -> None:
         self.cell.runtime.check_loop()
         await checkpoint()
+        message = self._traced(message)
         if self._mailbox.make_room():
             self._tell_now(message)
         elif self.cell.task is not None and running_task() is self.cell.task and not waits_in_receive(self.cell):
@@ -249,6 +263,10 @@ class AdapterRef(WatchableRef[M]):
         cell = self._ref.cell
         return cell.runtime.address_of(f"{cell.path}{ADAPTER}", self._incarnation)
 
+    @property
+    def _tracer(self) -> object:
+        return self.cell.runtime.tracer
+
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
         content: object = message
         if slot is not None and isinstance(content, KeyedMessage):  # an adapted message stays on this node, with this slot
@@ -256,7 +274,7 @@ class AdapterRef(WatchableRef[M]):
         self._ref.deliver(AdaptedMessage(self._adapt, content), slot)
 
     async def send(self, message: M) -> None:
-        await self._ref.send(AdaptedMessage(self._adapt, message))
+        await self._ref.send(AdaptedMessage(self._adapt, self._traced(message)))
 
     def belongs_to(self, runtime: object) -> bool:
         return self._ref.belongs_to(runtime)

@@ -13,6 +13,7 @@ from casty_trio.serialization.type_names import message
 if TYPE_CHECKING:
     from casty_trio.model.deadlines import ScheduledCall
     from casty_trio.model.ref import ActorRef
+    from casty_trio.model.traced_message import TraceContext
 
 
 class WatchedActorEnded(msgspec.Struct, eq=False):
@@ -78,11 +79,13 @@ class StoredItem(msgspec.Struct, eq=False):
         begin: called with this item when its turn comes. It returns whether the actor still has to handle the message.
         stored: the row of the store.
         message: the decoded message.
+        cause: the context of the trace that was stored with it.
     """
 
     begin: Callable[[StoredItem], bool]
     stored: Any
     message: object
+    cause: TraceContext | None = None
 
 
 class PipedResult(msgspec.Struct, eq=False):

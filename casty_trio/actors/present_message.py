@@ -9,6 +9,7 @@ from casty_trio.model.failures import describe_error
 
 if TYPE_CHECKING:
     from casty_trio.actors.refs import MailboxRef, ReplySlot
+    from casty_trio.model.traced_message import TraceContext
 
 
 class PresentMessage:
@@ -19,15 +20,19 @@ class PresentMessage:
         message: the message as it was sent; None between two messages, or if the handler has put it into the stash.
         slot: the ask that has brought the message; None for other messages.
         has_earlier: whether the program may still work on earlier messages, as the function of a task behaviour does.
+        cause: the context of the trace that has come with the message; None without one.
+        loaded: when the actor began and ended to load its state, in seconds since 1970, until a trace shows that.
     """
 
-    __slots__ = ("has_earlier", "message", "ref", "slot")
+    __slots__ = ("cause", "has_earlier", "loaded", "message", "ref", "slot")
 
     def __init__(self, ref: MailboxRef[Any]) -> None:
         self.ref: MailboxRef[Any] = ref
         self.message: object = None
         self.slot: ReplySlot | None = None
         self.has_earlier: bool = False
+        self.cause: TraceContext | None = None
+        self.loaded: tuple[float, float] | None = None
 
     def ask_of(self, message: object) -> ReplySlot | None:
         """The ask to which a message of the program belongs. A handler may have derived it from the present one."""

@@ -11,7 +11,7 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from anyio.lowlevel import checkpoint
@@ -34,6 +34,7 @@ from casty_trio.actors.slow_actors import SlowActors
 from casty_trio.actors.subscriptions import LocalReceptionist, SystemEventStream
 from casty_trio.actors.system_shutdown import Shutdown
 from casty_trio.actors.task_behavior import TaskRun
+from casty_trio.actors.tracing import open_tracer
 from casty_trio.actors.tree import draw
 from casty_trio.actors.watchdog import Watchdog, log_busy_actors
 from casty_trio.env import Env, default_env, entered, running_thread
@@ -51,6 +52,9 @@ from casty_trio.model.services import ServiceKey
 from casty_trio.model.statistics import SystemStatistics
 from casty_trio.settings import ASK_TIMEOUT, ActorSettings, Settings, SettingsSection, merge_settings
 from casty_trio.validation import check_instance, check_seconds, message_factory_error
+
+if TYPE_CHECKING:
+    from casty_trio.actors.tracer import Tracer
 
 
 class ActorRuntime:
@@ -77,6 +81,7 @@ class ActorRuntime:
         thread: the thread that has entered the block, and no other, may use the system; 0 before that.
         gate: keeps busy actors from delaying heartbeats; None without a cluster, and in simulations.
         persistence: the durable actors; None without a store.
+        tracer: creates spans while the system runs; None if it makes no traces.
     """
 
     loop: EventLoop
@@ -123,6 +128,7 @@ class ActorRuntime:
         self._was_entered = self._closed = False
         self.thread: int = 0
         self.persistence: PersistenceView | None = None
+        self.tracer: Tracer | None = None
         self.takes_signals: bool = False
         self._incarnation = 0
         self._retired_sent = self._retired_handled = self._cancelled_work = 0
@@ -223,7 +229,8 @@ class ActorRuntime:
                 self.start_service(self.gate.run, "gate")
             self._watchdog = Watchdog(self, is_node=self.clustered)
             try:
-                yield
+                with open_tracer(self.all_settings.traces, self.env, lambda: self.node_id) as self.tracer:
+                    yield
             finally:
                 self._close()
 
@@ -367,6 +374,9 @@ class ActorRuntime:
             self.check_loop()
         if type(timeout) is not float or not timeout >= 0.0:  # a fast check of the usual values
             check_seconds("timeout", timeout)
+        if self.tracer is not None and (traced := self.tracer.ask(ref, msg_factory)) is not None:
+            with traced:
+                return await self.ask(ref, traced, timeout, watch)
         if method_calls.get() is not None:  # nothing that an ask causes may wait for the commit of the asking method
             with leaving_methods_at_once():
                 return await self.ask(ref, msg_factory, timeout, watch)

@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager
 
 import anyio
 
+from casty_trio.actors.tracing import untraced
 from casty_trio.event_loop import Nursery, open_nursery
 from casty_trio.held_calls import method_calls
 
@@ -56,7 +57,7 @@ class ServiceNursery:
 
     async def _run(self, run: Callable[[], Awaitable[object]]) -> None:
         method_calls.set(None)  # the method of an entity may have started this task, for example to open a connection
-        with anyio.CancelScope(shield=True) as scope:
+        with untraced(), anyio.CancelScope(shield=True) as scope:
             if self._is_closed:
                 scope.cancel()
             self._scopes[scope] = None

@@ -67,8 +67,9 @@ class ActorStash(context.Stash[M]):
             return
         slot = self._present.ask_of(message)
         answered = slot is not None and slot.closed and slot.deadline > self._runtime.clock()
+        item = message if self._runtime.tracer is None else self._runtime.tracer.carry(message)
         if slot is None or answered:  # nobody waits, but the message still has to be handled
-            self._items.append(message)
+            self._items.append(item)
             self._present.on_stashed(message)
         else:
             self._asked, slot.returnable = id(slot), False
@@ -77,7 +78,7 @@ class ActorStash(context.Stash[M]):
                 self._ref.remove_watcher(slot)  # the next actor of an entity may handle the message
                 slot.carrier = None
             # If the actor moves, the message gets another slot.
-            self._items.append(AskedMessage(message if slot.key is None else KeyedMessage(slot.key, message), slot))
+            self._items.append(AskedMessage(item if slot.key is None else KeyedMessage(slot.key, item), slot))
         self._mailbox.sent += 1  # the actor sends it to itself, because it will handle it again
         self._ref.check_queue()  # `tell` checks only at some values of ``sent``, which this one may have skipped
 

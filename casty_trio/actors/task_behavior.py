@@ -33,6 +33,7 @@ from casty_trio.validation import check_awaitable
 if TYPE_CHECKING:
     from casty_trio.actors.cell import ActorCell
     from casty_trio.actors.refs import ReplySlot
+    from casty_trio.actors.tracer import OpenSpan
     from casty_trio.model.events import Terminated
 
 UNCAUGHT_END: Final = (
@@ -53,6 +54,7 @@ class TaskRun:
         _has_ended: whether the channel has ended.
         _has_returned: whether the function has ended. A channel that outlives it has no effect on the actor.
         _last_ask: the ask of the message that was received last, if it was open when the function received again.
+        _span: the ``process`` span of the message that was received last, until the function receives again.
         _pause: is set when the present `DispatchPause` is over; None if there is none.
     """
 
@@ -68,6 +70,7 @@ class TaskRun:
         self._has_returned = False
         self._last_ask: ReplySlot | None = None
         self._pause: anyio.Event | None = None
+        self._span: OpenSpan | None = None
 
     async def run(self) -> Instruction | None:
         """Call the function. Returns `STOPPED`, or None if the channel has ended and the cell has to take a signal."""
@@ -83,7 +86,8 @@ class TaskRun:
         task.begin_step()
         try:
             await self._call()
-        except BaseException:
+        except BaseException as error:
+            self._end_span(error)
             self._restore_last_ask()
             raise
         finally:
@@ -208,7 +212,21 @@ class TaskRun:
 
     # --- The steps of the cell ----------------------------------------------------------------------------------------
 
+    def _end_span(self, error: BaseException | None = None) -> None:
+        span, self._span = self._span, None
+        if span is not None:
+            span.end(error)
+        if self._cell.runtime.tracer is not None:
+            self._cell.runtime.tracer.leave_task()
+
+    def _begin_span(self) -> None:
+        tracer, cause = self._cell.runtime.tracer, self._cell.present.cause
+        if tracer is not None and cause is not None:
+            self._span = tracer.begin_handler(self._cell, cause)
+            self._span.enter_task()
+
     def _end_message(self) -> None:
+        self._end_span()
         dispatcher, slot = self._cell.dispatcher, self._cell.present.slot
         if slot is not None:
             self._last_ask = None if slot.closed else slot
@@ -234,6 +252,7 @@ class TaskRun:
                 self._follow(opened.pending)
             else:
                 self._last_ask = None
+                self._begin_span()
                 cell.behavior.notify_observers(opened.signal if isinstance(opened, WatchNotice) else opened)
                 return self._message_for(opened.signal) if isinstance(opened, WatchNotice) else opened
         raise EndOfChannel

@@ -28,7 +28,7 @@ class TimedActor(Protocol):
 
     @property
     def runtime(self) -> Any:
-        """The runtime of the system. Timers call its ``check_thread``, ``clock`` and ``watch_deadline``."""
+        """The runtime of the system. Timers use its ``check_thread``, ``clock``, ``tracer`` and ``watch_deadline``."""
 
 
 class Timer(msgspec.Struct, eq=False):
@@ -122,6 +122,8 @@ class ActorTimers(Timers[M]):
     def _start(self, name: str, delay: float, message: M, interval: float | None) -> None:
         runtime = self._cell.runtime
         runtime.check_thread()
+        if runtime.tracer is not None:
+            message = runtime.tracer.carry(message, delay, is_periodic=interval is not None)
         if not hold(self._start, name, delay, message, interval, kind=HeldTimer):
             self.cancel(name)
             timer = self._running[name] = Timer(self._cell, name, runtime.clock() + delay, message, interval)

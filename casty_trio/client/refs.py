@@ -40,7 +40,7 @@ from casty_trio.logs import ThrottledLogger
 from casty_trio.model.address import ActorAddress, check_name, quote_name
 from casty_trio.model.entity import ShardEnvelope, check_entity_message
 from casty_trio.model.events import Connected
-from casty_trio.model.ref import ActorRef
+from casty_trio.model.ref import ActorRef, Destination
 from casty_trio.model.shared_data import DataAccess, Level, Position, ValueChange, ValueChanges, ValueName, check_level
 from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.serialization import refs as ref_codec
@@ -155,6 +155,10 @@ class ClusterRef(AskableRef[M]):
         self.refs: ClientRefs = refs
         self.runtime: ClientRuntime = refs.runtime
 
+    @property
+    def _tracer(self) -> object:
+        return self.runtime.actors.tracer
+
     @abstractmethod
     def frame(self, message: Any, ask: int, timeout: float | None) -> tuple[int, bytes]:
         """Encode a message as the kind and body of a frame.
@@ -210,7 +214,7 @@ class ClusterRef(AskableRef[M]):
     async def send(self, message: M) -> None:
         self.runtime.check_thread()
         try:
-            kind, body = await self.prepare_send(message)
+            kind, body = await self.prepare_send(self._traced(message))
             await self.route(message, None).send(kind, body)
         except LinkClosedError as error:
             self.runtime.drop(message, str(error))
@@ -238,6 +242,10 @@ class ClientRegionRef(ClusterRef[ShardEnvelope[M]]):
     @property
     def address(self) -> ActorAddress:
         return ActorAddress(self.runtime.system_name, f"/{self.shard_type}")
+
+    @property
+    def _destination(self) -> Destination:
+        return Destination(self.shard_type)
 
     def frame(self, message: Any, ask: int, timeout: float | None) -> tuple[int, bytes]:
         if not isinstance(message, ShardEnvelope):
@@ -272,6 +280,10 @@ class ClientEntityRef(ClusterRef[M]):
     @property
     def address(self) -> ActorAddress:
         return ActorAddress(self.runtime.system_name, f"/{self.shard_type}/{quote_name(self.entity_id)}")
+
+    @property
+    def _destination(self) -> Destination:
+        return Destination(self.shard_type, self.entity_id)
 
     def frame(self, message: Any, ask: int, timeout: float | None) -> tuple[int, bytes]:
         num_shards = self.runtime.num_shards.get(self.shard_type) or self.refs.router.num_shards_of(self.shard_type)
@@ -319,6 +331,10 @@ class ClientRef(ClusterRef[Any]):
     @property
     def address(self) -> ActorAddress:
         return self._address
+
+    @property
+    def _tracer(self) -> object:
+        return None if ref_codec.is_reply(self._address.path) else self.runtime.actors.tracer
 
     def frame(self, message: Any, ask: int, timeout: float | None) -> tuple[int, bytes]:
         name, body = self.refs.encode(message)

@@ -16,6 +16,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 import msgspec
 
 from casty_trio.errors import UsageError
+from casty_trio.model.traced_message import TracedMessage
 from casty_trio.validation import check_count, check_seconds
 
 M_co = TypeVar("M_co", covariant=True)
@@ -60,7 +61,7 @@ def check_entity_message(shard_type: str, entity_id: Any, message: object = None
     """
     if not is_entity_id(entity_id):
         raise UsageError(f"/{shard_type}: an entity id is a text that is not empty, not {entity_id!r:.200}")
-    if isinstance(message, ShardEnvelope):
+    if isinstance(message.message if type(message) is TracedMessage else message, ShardEnvelope):
         path = f"/{shard_type}/{entity_id}"
         raise UsageError(f"{path} is one entity: tell it the message itself; a ShardEnvelope is for /{shard_type}")
 

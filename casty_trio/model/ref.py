@@ -10,9 +10,12 @@ from abc import ABCMeta, abstractmethod
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar, final
 
+import msgspec
+
 from casty_trio.held_calls import HeldCall, held_calls, holding_threads, method_calls
 from casty_trio.model.address import ActorAddress, quote_name
 from casty_trio.model.entity import ShardEnvelope
+from casty_trio.model.traced_message import running_tracers
 from casty_trio.settings import ASK_TIMEOUT
 
 M_contra = TypeVar("M_contra", contravariant=True)
@@ -24,6 +27,20 @@ class _PlainChecks(ABCMeta):
     if not TYPE_CHECKING:  # to checkers nothing changes
         __instancecheck__ = type.__instancecheck__
         __subclasscheck__ = type.__subclasscheck__
+
+
+class Destination(msgspec.Struct, frozen=True):
+    """The recipient of a message, as spans name it.
+
+    Attributes:
+        type: the name of its sharded type or singleton; empty for other actors.
+        entity_id: the id of an entity; empty for other actors.
+        path: the path of an actor without a type.
+    """
+
+    type: str = ""
+    entity_id: str = ""
+    path: str = ""
 
 
 class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
@@ -77,6 +94,8 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
             MailboxFullError: the actor's mailbox is full and was created with ``overflow="reject"``.
             UsageError: the call comes from another thread than that of the system or client, or from a forked process.
         """
+        if running_tracers:
+            message = self._traced(message)
         if (holding_threads or method_calls.get()) and (calls := held_calls()) is not None:  # the first check saves a call
             calls.append(self._tell_later(message))
         else:
@@ -90,6 +109,20 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
         """Return the call that sends a message of a durable handler after the commit. An exception fails the handler."""
         tell: Callable[[Any], object] = self.tell
         return HeldCall(tell, message)
+
+    @property
+    def _tracer(self) -> Any:
+        """The `Tracer` of the ref's system; None without one, or if the recipient cannot open a `TracedMessage`."""
+        return None
+
+    @property
+    def _destination(self) -> Destination:
+        return Destination(path=self.path)
+
+    def _traced(self, message: Any) -> Any:
+        """Record a message of `tell` or `send` in the present trace. Returns it with the context, if there is one."""
+        tracer = self._tracer
+        return message if tracer is None else tracer.tell(self, message)
 
     @abstractmethod
     async def send(self, message: M_contra) -> None:

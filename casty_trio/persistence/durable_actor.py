@@ -80,6 +80,7 @@ from casty_trio.model.behavior import (
 )
 from casty_trio.model.context import Behavior
 from casty_trio.model.failures import unhandled_error
+from casty_trio.model.traced_message import bare_message, split_context
 from casty_trio.persistence.answers import encode_reply, keyed_answer, repeat_reply
 from casty_trio.persistence.attempts import Attempt, Attempts, current_attempt
 from casty_trio.persistence.cleanup import kept_seconds
@@ -155,6 +156,7 @@ class Change(msgspec.Struct, eq=False):
         has_snapshot: whether ``state`` is a snapshot, which may be left out.
         erases_until: see `StateCommit`.
         index: the indexed fields of ``state``; see `StateCommit`.
+        span: the ``commit`` span, if the handler belongs to a trace.
     """
 
     revision: int
@@ -174,6 +176,7 @@ class Change(msgspec.Struct, eq=False):
     has_snapshot: bool = False
     erases_until: int = 0
     index: IndexValues = ()
+    span: Any = None
 
     @property
     def deletes_state(self) -> bool:
@@ -470,9 +473,9 @@ class DurableActor:
         self._report_stored(item, reason)
 
     def _decode_stored(self, encoded: bytes) -> Any:
-        message = self._codec.decode(encoded)
+        message = self._codec.decode_message(encoded)
         if self.state.runner is not None:
-            self.state.runner.check_known(message)
+            self.state.runner.check_known(bare_message(message))
         return message
 
     def _attempt(self, ask_id: AskId | None) -> Attempt | None:
@@ -585,7 +588,7 @@ class DurableActor:
         check_key(self.cell.path, "the id of an entity", key[1])
         if key[0] == self.key[0]:  # this program reads the message, perhaps after a restart
             self._codec.check_declared(call.message)
-        change.messages.append(StoredMessage(*key, self._codec.encode(call.message)))
+        change.messages.append(StoredMessage(*key, self._codec.encode_message(call.message)))
         return HeldCall(call.func, MessagesWaiting(may_start=len(change.messages) <= MOST_STARTED))
 
     def _store_timer(self, change: Change, call: HeldTimer) -> HeldCall:
@@ -598,7 +601,7 @@ class DurableActor:
             return call
         delay, message = call.once
         self._codec.check_declared(message)
-        change.timers[call.name] = StoredMessage(*self.key, self._codec.encode(message), call.name, delay)
+        change.timers[call.name] = StoredMessage(*self.key, self._codec.encode_message(message), call.name, delay)
         return HeldTimer(call.func, call.name, delay, MESSAGES_WAITING, None)
 
     def _change_timers(self, calls: list[HeldCall]) -> list[HeldCall]:
@@ -620,6 +623,8 @@ class DurableActor:
 
     def _add(self, change: Change) -> None:
         self.changes.add(change)
+        if self.cell.runtime.tracer is not None:
+            change.span = self.cell.runtime.tracer.begin_commit(self.cell)
         if self.changes.is_empty:
             self._claim_expires = current_time() + self._claim_lifetime
         self._on_changed(self)
@@ -691,6 +696,8 @@ class DurableActor:
     def on_stored(self, changes: list[Change]) -> None:
         """Make the calls that have waited for these changes."""
         for change in changes:
+            if change.span is not None:
+                change.span.end()
             if change.held:
                 self._context.run(self._make_calls, change.held)
             for answer in change.answers:
@@ -706,6 +713,8 @@ class DurableActor:
                 repeat_or_fail(item.slot, error)
         self.inbox.timers.clear()
         for change in self.changes.lose():
+            if change.span is not None:
+                change.span.end(error)
             for slot in change.asks:
                 repeat_or_fail(slot, error)
             drop_calls(change.held)
@@ -1214,10 +1223,10 @@ class ActorInbox:
     def _decode(self, stored: StoredMessage) -> StoredItem:
         """A message that cannot be decoded fails when its turn comes."""
         try:
-            message: Any = self._decode_message(stored.message)
+            cause, message = split_context(self._decode_message(stored.message))
         except CastyError as error:
-            message = error
-        item = self._unhandled[stored.position] = StoredItem(self._begin, stored, message)
+            cause, message = None, error
+        item = self._unhandled[stored.position] = StoredItem(self._begin, stored, message, cause)
         return item
 
     def _begin(self, item: StoredItem) -> bool:

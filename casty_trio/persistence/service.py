@@ -258,6 +258,9 @@ class PersistenceService:
         self._histories.wake(key)  # a commit of the former owner may have come late
         if behavior.entity_id is not None:
             self._retention.keep(*key, behavior.event_retention)
+        if self._runtime.tracer is not None:
+            now = self._runtime.env.wall_time()
+            cell.present.loaded = now - (current_time() - began), now
         self._runtime.publish(StateRecovered, cell.ref, current_time() - began, events)
         if stored.has_messages:
             await actor.inbox.read()
@@ -429,7 +432,7 @@ class PersistenceService:
         messages: list[Any] = []
         for each in stored:
             try:
-                messages.append(self._message_codec.decode(each.message))
+                messages.append(self._message_codec.decode_message(each.message))
             except CastyError as error:
                 self._runtime.log.error("a stored message for %s cannot be read: %s", cell.path, error)
                 self._runtime.dead_letter(error, cell.ref, "a stored message that cannot be read")

@@ -21,6 +21,7 @@ import msgspec
 from anyio.lowlevel import checkpoint, checkpoint_if_cancelled
 from outcome import Error, Outcome, Value
 
+from casty_trio.actors.tracing import untraced
 from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError
 from casty_trio.event_loop import ParkingLot, current_time
 from casty_trio.failure_guards import catch_failures
@@ -265,7 +266,7 @@ class StoreCalls:
         while True:
             await self.retry(checkpoint)  # connects
             failures: list[Exception] = []
-            with catch_failures(failures.append), anyio.move_on_after(CALL_TIMEOUT):
+            with untraced(), catch_failures(failures.append), anyio.move_on_after(CALL_TIMEOUT):
                 return await call()
             if failures and self._connected and not is_reported:
                 is_reported = True
@@ -320,7 +321,7 @@ class StoreCalls:
         start = self._calls[key] = current_time()
         self._call_started.unpark_all()
         try:
-            with catch_failures(failures.append), anyio.move_on_after(CALL_TIMEOUT):
+            with untraced(), catch_failures(failures.append), anyio.move_on_after(CALL_TIMEOUT):
                 if not self._connected:
                     await self._connect()
                 result = await call()

@@ -282,6 +282,10 @@ class ClientActorRef(WatchableRef[Any]):
         if client is not None:
             client.unwatch((*self.key, self.uid), watcher)
 
+    @property
+    def _tracer(self) -> object:
+        return self._clients.runtime.tracer
+
     def deliver(self, message: Any, slot: ReplySlot | None) -> None:
         self._clients.runtime.check_thread()
         try:
@@ -300,7 +304,7 @@ class ClientActorRef(WatchableRef[Any]):
         self._clients.runtime.check_thread()
         try:
             connection = self._connection()
-            await connection.link.send(FrameKind.ACTOR, self._body(connection, message))
+            await connection.link.send(FrameKind.ACTOR, self._body(connection, self._traced(message)))
         except (LinkClosedError, PeerLimitError) as error:
             await checkpoint()
             self._clients.runtime.dead_letter(message, self, str(error))

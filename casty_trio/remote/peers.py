@@ -117,6 +117,10 @@ class RemoteRef(WatchableRef[Any]):
     def address(self) -> ActorAddress:
         return self._address
 
+    @property
+    def _tracer(self) -> object:
+        return None if refs.is_reply(self._address.path) else self._peers.runtime.tracer
+
     def deliver(self, message: Any, slot: ReplySlot | None) -> None:
         peer, runtime = self._peer, self._peers.runtime
         if running_thread() != runtime.thread:
@@ -146,7 +150,7 @@ class RemoteRef(WatchableRef[Any]):
         self._peers.runtime.check_thread()
         peer = self._peer
         try:
-            name, body = peer.encode(message)
+            name, body = peer.encode(self._traced(message))
             frame = messages.pack_actor(0, None, self._path, name, body, self._target_uid)
             await peer.send(FrameKind.ACTOR, frame, self._uid)
         except LinkClosedError as error:

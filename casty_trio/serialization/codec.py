@@ -25,9 +25,10 @@ from casty_trio.errors import (
     UnsupportedTypeError,
 )
 from casty_trio.model.failures import describe_error, ends_program, escaped
-from casty_trio.model.keyed_message import AskKey, KeyedMessage, without_key
+from casty_trio.model.keyed_message import AskKey, KeyedMessage
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.snapshots import as_builtin
+from casty_trio.model.traced_message import TracedMessage, bare_message, with_context
 from casty_trio.serialization.cattrs_hooks import CattrsHooks, custom_type_test
 from casty_trio.serialization.encoding_errors import MESSAGE_TYPE, name_of, unsupported_type
 from casty_trio.serialization.fingerprints import fingerprint
@@ -60,9 +61,19 @@ TEXT_LIMIT: Final = 500
 KEYED: Final = "$keyed:"
 """The wire name of a `KeyedMessage` is this prefix and the name of its message. Its body is the key and the message."""
 
+TRACED: Final = "$traced:"
+"""The same for a `TracedMessage`, whose body is the context and the message."""
+
+_decode_traced: Final[StrictDecoder[tuple[msgspec.Raw, msgspec.Raw]]] = strict_decoder(
+    tuple[msgspec.Raw, msgspec.Raw], "a message with the context of a trace", DecodeError
+)
+
 _decode_keyed: Final[StrictDecoder[tuple[AskKey, msgspec.Raw]]] = strict_decoder(
     tuple[AskKey, msgspec.Raw], "an idempotency key", DecodeError
 )
+
+_ENVELOPE: Final = re.compile(r"(?:\$keyed:(?:\$traced:)?|\$traced:)(?!\$keyed:|\$traced:)")
+"""Matches the names of envelopes. Each kind occurs once at most, and the key is the outer one."""
 
 _INVALID_VALUE: Final = re.compile(r"(?<=Invalid )((?:enum )?value) (?:.*(?= - at `[^`]*`$)|.*)")
 """Finds the value of a field in the error texts of msgspec."""
@@ -237,6 +248,9 @@ class Codec:
             if isinstance(message, KeyedMessage):
                 name, body = self.encode(message.message, write_ref)
                 return KEYED + name, _encode_keyed(message.key, body)
+            if isinstance(message, TracedMessage):
+                name, body = self.encode(message.message, write_ref)
+                return TRACED + name, encode_message((message.context, msgspec.Raw(body)))
             if (builtin := as_builtin(message)) is not message:
                 return self.encode(builtin, write_ref, stored=stored)
             entry = self._learn(type(message))
@@ -269,9 +283,8 @@ class Codec:
             UnknownTypeNameError: no type with this name is registered.
             DecodeError: the body does not match the type, or is too deep. There are no other exceptions.
         """
-        if name.startswith(KEYED) and not name.startswith(KEYED, len(KEYED)):
-            key, inner = _decode_keyed(body)
-            return KeyedMessage(key, self.decode(name.removeprefix(KEYED), bytes(inner), read_ref))
+        if name.startswith("$") and _ENVELOPE.match(name):
+            return self._decode_envelope(name, body, read_ref)
         before, self._read_ref = self._read_ref, read_ref
         hooks = self._hooks
         hooks.checks_models = not stored
@@ -297,14 +310,21 @@ class Codec:
             self._read_ref = before
             hooks.checks_models = hooks.has_checked = False
 
+    def _decode_envelope(self, name: str, body: bytes | memoryview, read_ref: RefReader) -> Any:
+        if name.startswith(KEYED):
+            key, inner = _decode_keyed(body)
+            return KeyedMessage(key, self.decode(name.removeprefix(KEYED), bytes(inner), read_ref))
+        context, inner = _decode_traced(body)
+        return with_context(context, self.decode(name.removeprefix(TRACED), bytes(inner), read_ref))
+
     def check_copy(self, value: object, name: str, copy: object) -> None:
         """Check that a value with a wire name has survived encoding and decoding.
 
         Raises:
             EncodeError: the copy differs from the value.
         """
-        entry = self._by_name[name.removeprefix(KEYED)]
-        check_copy(without_key(value), without_key(copy), trust_equality=not entry.may_use_hooks)
+        entry = self._by_name[name.removeprefix(KEYED).removeprefix(TRACED)]
+        check_copy(bare_message(value), bare_message(copy), trust_equality=not entry.may_use_hooks)
 
     @property
     def names(self) -> tuple[str, ...]:

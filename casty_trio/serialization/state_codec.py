@@ -3,6 +3,8 @@
 A stored value is the MessagePack array ``[name, version, body]``. Name and body are those of the wire, so a state may
 contain what a message may contain. The version is 1 plus the number of ``upcasters`` that `message` has given to the class.
 
+A message that belongs to a trace has its `TraceContext` as a fourth item.
+
 If a class gets a new field, older values are read with the default of the field. Without a default, decoding them fails
 unless an upcaster adds the field.
 """
@@ -19,6 +21,7 @@ from casty_trio.model.failures import describe_error
 from casty_trio.model.message_types import union_members
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.snapshots import as_builtin
+from casty_trio.model.traced_message import bare_message, split_context, with_context
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.refs import RefReader
@@ -36,8 +39,15 @@ class StoredValue(msgspec.Struct, frozen=True, array_like=True):
     body: msgspec.Raw
 
 
+class StoredTracedMessage(StoredValue, frozen=True):
+    """A stored message. Outside a trace, it has no context."""
+
+    context: msgspec.Raw = msgspec.Raw()
+
+
 encode: Final = msgspec.msgpack.Encoder().encode
 _decode_value: Final = msgspec.msgpack.Decoder(StoredValue).decode
+_decode_message: Final = msgspec.msgpack.Decoder(StoredTracedMessage).decode
 
 
 def decode_row(stored: bytes) -> tuple[str, int, msgspec.Raw]:
@@ -124,7 +134,7 @@ class StateCodec:
         Raises:
             EncodeError: it is neither part of an annotation nor named.
         """
-        cls = type(value)
+        cls = type(cast("object", bare_message(value)))
         if not self.codec.is_declared(cls) and named_class(wire_name(cls)) is not cls:
             raise EncodeError(
                 f"{name_of(cls)} cannot be stored, because a restarted program would not know it: annotate the parameters "
@@ -150,6 +160,17 @@ class StateCodec:
             raise EncodeError(text) from error
         self.codec.check_copy(value, name, copy)
         return self._row(name, body), copy
+
+    def encode_message(self, message: object) -> bytes:
+        """Encode and check a message as `encode` does. It may be a `TracedMessage`."""
+        context, content = split_context(message)
+        stored = self.encode(content)
+        return stored if context is None else encode((*decode_row(stored), context))
+
+    def decode_message(self, stored: bytes) -> Any:
+        """Decode a message as `decode` does. It is a `TracedMessage` if it was stored with a context."""
+        message, context = self.decode(stored), _decode_message(stored).context
+        return with_context(context, message) if len(context) else message
 
     def _encode_body(self, value: object) -> tuple[str, bytes]:
         if not self._foreign:

@@ -49,8 +49,9 @@ from casty_trio.model.entity import EntityStore, ShardEnvelope, check_entity_mes
 from casty_trio.model.events import HandOffAdvanced, ShardHomeChanged
 from casty_trio.model.failures import describe_error
 from casty_trio.model.keyed_message import KeyedMessage
-from casty_trio.model.ref import ActorRef, DaemonsRef
+from casty_trio.model.ref import ActorRef, DaemonsRef, Destination
 from casty_trio.model.statistics import RegionState, ShardingStatistics
+from casty_trio.model.traced_message import TracedMessage
 from casty_trio.sharding.coordinator import describe_config
 from casty_trio.sharding.entities import EntityChildren
 from casty_trio.sharding.held_messages import AcceptedMessage, IncomingHandOff
@@ -118,6 +119,14 @@ class EntityRef(AskableRef[M], LastingRef[M]):
         """The name of the entity's type."""
         return self._region.shard_type
 
+    @property
+    def _tracer(self) -> object:
+        return self._region.node.runtime.tracer
+
+    @property
+    def _destination(self) -> Destination:
+        return Destination(self.shard_type, self.entity_id)
+
     def _tell_later(self, message: M) -> HeldCall:
         self._region.node.runtime.check_thread()
         check_entity_message(self.shard_type, self.entity_id, message)  # it may be stored before it is delivered
@@ -127,7 +136,7 @@ class EntityRef(AskableRef[M], LastingRef[M]):
         self._current_region().deliver(self.entity_id, message, None)
 
     async def send(self, message: M) -> None:
-        await self._current_region().send(self.entity_id, message)
+        await self._current_region().send(self.entity_id, self._traced(message))
 
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
         self._current_region().deliver(self.entity_id, message, slot)
@@ -164,7 +173,7 @@ class RegionRef(LocalRef[ShardEnvelope[M]]):
         self.region.deliver(entity_id, content, None)
 
     async def send(self, message: ShardEnvelope[M]) -> None:
-        await self.region.send(*self.region.open_envelope(message))
+        await self.region.send(*self.region.open_envelope(self._traced(message)))
 
     def deliver(self, message: ShardEnvelope[M], slot: ReplySlot | None) -> None:
         self.region.deliver(*self.region.open_envelope(message), slot)
@@ -284,6 +293,9 @@ class Region:
         if isinstance(message, KeyedMessage):
             key, (recipient, content) = message.key, self.open_envelope(message.message)
             return recipient, KeyedMessage(key, content)
+        if isinstance(message, TracedMessage):
+            context, (recipient, content) = message.context, self.open_envelope(message.message)
+            return recipient, TracedMessage(context, content)
         path, behavior, kind = self.cell.path, self.entities.behavior, type(message).__name__
         if behavior.extract_entity_id is None:
             expected = "messages by .worker(index)" if isinstance(behavior, Daemons) else "ShardEnvelope(entity_id, message)"

@@ -126,7 +126,7 @@ class SingletonRef(LocalRef[M], LastingRef[M]):
 
     async def send(self, message: M) -> None:
         await checkpoint()
-        await self.manager.send(message)
+        await self.manager.send(self._traced(message))
 
 
 class SingletonParentPolicy(ActorPolicy):
