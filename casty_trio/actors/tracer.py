@@ -365,7 +365,7 @@ def _content_of(message: Any) -> tuple[object, str]:
     """A message without its key and its `ShardEnvelope`, and the id in that envelope."""
     entity_id: object = ""
     if isinstance(message, ShardEnvelope):
-        entity_id, message = message.entity_id, cast("ShardEnvelope[Any]", message).message
+        entity_id, message = message.entity_id, cast("ShardEnvelope[object]", message).message
     return message.message if isinstance(message, KeyedMessage) else message, entity_id if isinstance(entity_id, str) else ""
 
 
