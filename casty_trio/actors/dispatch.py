@@ -91,7 +91,9 @@ ENVELOPES: frozenset[type[object]] = UNCOUNTED | {
 
 LEFT: Final = "left in the mailbox when the actor stopped"
 
-NOT_DURABLE: Final = "it is not durable, so it cannot remember an idempotency key: ask without one, or use Behaviors.durable"
+NOT_DURABLE: Final = (
+    "it is not durable, so it cannot remember an idempotency key: ask without one, or use Behaviors.durable_state"
+)
 
 ENDS_CHILDREN: Final = "the actor waits for the end of its children, so it cannot answer them"
 """The reason why an ask of a child fails while its parent stops or restarts."""

@@ -53,7 +53,8 @@ _SILENT: Final = NonRecordingSpan(SpanContext(1, 1, is_remote=False))
 UNTRACED: Final = trace.set_span_in_context(_SILENT, Context({"suppress_instrumentation": True}))
 """Instrumentations obey the key. Spans that others begin have a parent that is not sampled."""
 
-_STATE_ENTRY: Final = re.compile(r"([a-z0-9][a-z0-9_*/@-]{0,255})=([ -+\--<>-~]{0,255}[!-+\--<>-~])")
+_STATE_KEY: Final = r"[a-z][a-z0-9_*/-]{0,255}|[a-z0-9][a-z0-9_*/-]{0,240}@[a-z][a-z0-9_*/-]{0,13}"
+_STATE_ENTRY: Final = re.compile("(" + _STATE_KEY + r")=([ -+\--<>-~]{0,255}[!-+\--<>-~])")
 
 
 def new_tracer(provider: Any, wall_time: Callable[[], float], node_id: Callable[[], str]) -> Tracer | None:
