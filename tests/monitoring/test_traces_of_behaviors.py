@@ -315,13 +315,13 @@ def test_context_travels_from_a_client_to_entities_and_singletons_and_back(how: 
 )
 def test_malformed_context_is_left_out(context: object) -> None:
     """M2."""
-    assert Codec().decode("$traced:int", msgspec.msgpack.encode([context, 5]), lambda *_: pytest.fail()) == 5
+    assert Codec().decode("$traced:int", msgspec.msgpack.encode([context, 5]), lambda *_: pytest.fail("no refs")) == 5
 
 
 @pytest.mark.parametrize("name", ["$traced:$traced:int", "$traced:$keyed:int", "$keyed:$traced:$traced:int"])
 def test_envelopes_cannot_be_nested(name: str) -> None:
     with pytest.raises(DecodeError):
-        Codec().decode(name, msgspec.msgpack.encode([None, [None, [None, 5]]]), lambda *_: pytest.fail())
+        Codec().decode(name, msgspec.msgpack.encode([None, [None, [None, 5]]]), lambda *_: pytest.fail("no refs"))
 
 
 @pytest.mark.parametrize("parent", [PARENT, f"00-{'0' * 32}-{'0' * 16}-ff"])
