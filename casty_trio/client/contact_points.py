@@ -151,7 +151,7 @@ class ContactFinder:
                 answer = await self._dial_all(errors, is_first=is_first)
                 if answer is not None:
                     return answer
-                found = self._discovery is not None and await self._discover(self._discovery, errors)
+                found = self._discovery is not None and await self._discover(self._discovery, errors, is_first=is_first)
                 self._seeds_are_current = True  # after a look-up that has found nothing, the old ones are the best guess
                 refusals = [errors.get(format_address(*contact)) for contact in self.points]
                 if is_first and refusals and all(getattr(error, "code", "") in LASTING_REFUSALS for error in refusals):
@@ -165,7 +165,7 @@ class ContactFinder:
         if not is_first:
             raise self._with_notes(ReconnectTimeoutError(f"there was no contact to {name} for {timeout:g} s"), errors)
         places = ", ".join(format_address(*contact) for contact in self.points)
-        places = places or f"none is known: {errors.get('discovery', 'the discovery was not called')}"
+        places = places or f"none is known: {errors.pop('discovery', 'the discovery was not called')}"
         text = f"no contact point of {name} answered within {timeout:g} s: {places}"
         raise self._with_notes(ConnectError(text), errors)
 
@@ -217,10 +217,10 @@ class ContactFinder:
                 with anyio.move_on_after(ABORT_TIMEOUT, shield=True):  # else a cancellation would leave the next ones open
                     await link.run(lambda kind, body: None)
 
-    async def _discover(self, discovery: Lookup, errors: dict[str, Exception]) -> bool:
+    async def _discover(self, discovery: Lookup, errors: dict[str, Exception], *, is_first: bool) -> bool:
         """Ask the discovery, and return whether it has found a node."""
         timeout = self._settings.discovery_timeout
-        before = errors.setdefault("discovery", DiscoveryError("it has not answered"))
+        errors.setdefault("discovery", DiscoveryError("it has not answered"))
         error = DiscoveryError(f"it did not answer in {timeout:g} s")
         try:
             with anyio.move_on_after(timeout):
@@ -231,9 +231,9 @@ class ContactFinder:
                 error = DiscoveryError("it named nobody")
         except DiscoveryError as failure:
             error = failure
-        if str(before) != str(error):
-            errors["discovery"] = error
-            log.warning("the discovery found no node: %s", error)
+        errors["discovery"] = error
+        if not is_first or anyio.current_time() >= self.lost_at + PATIENCE:  # before that, the `ConnectError` has the reason
+            self._throttled_log.warning(("discovery", str(error)), "the discovery found no node: %s", error)
         return False
 
     async def _back_off(self, least: float = 0.0) -> None:

@@ -124,6 +124,14 @@ def test_error_says_what_is_wrong(call: Run, arguments: list[str], expected: str
     assert expected in text
 
 
+def test_call_without_a_running_node_prints_the_reason_once(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    assert main(["call", "--system", "bank", "--store", str(tmp_path / "no.db"), "--timeout", "0.5", "A/a", "read"]) == 1
+    assert len(capsys.readouterr().err.splitlines()) == 1
+    assert not caplog.messages
+
+
 def test_state_commands_show_the_state_and_a_stored_call(call: Run, store: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert call("Account/fay", "plan") == (0, "null\n")
     assert main(["state", "show", store, "Account/fay"]) == 0

@@ -101,13 +101,13 @@ async def test_error_says_that_nobody_listens_at_a_contact_point(anyio_backend_n
 
 
 def test_error_names_a_discovery_that_does_not_return() -> None:
-    """K1: in a note of `ConnectError`."""
+    """K1."""
 
     async def scenario(sim: Simulation) -> None:
         with pytest.raises(ConnectError) as caught:
             async with make_client(sim, contacts=trio.sleep_forever):
                 pytest.fail("the client connected")
-        assert "discovery: it has not answered" in caught.value.__notes__
+        assert str(caught.value).endswith("none is known: it has not answered")
 
     simulate(scenario, 1)
 

@@ -188,7 +188,7 @@ def test_client_fails_at_its_deadline_if_no_node_is_found() -> None:
     async def scenario(sim: Simulation) -> None:
         with pytest.raises(ConnectError, match="none is known") as caught:
             await ClusterClient(find, NAME, settings=settings, env=sim.env("client-1")).__aenter__()
-        assert caught.value.__notes__ == ["discovery: FakeLookup failed: OSError: no"]
+        assert str(caught.value).endswith("none is known: FakeLookup failed: OSError: no")
 
     assert 9.9 < simulate(scenario, 1).seconds < 10.1
     assert find.calls == 9
@@ -238,7 +238,7 @@ def test_client_reports_an_empty_discovery_at_its_deadline() -> None:
         with pytest.raises(ConnectError, match="none is known") as caught:
             async with ClusterClient(FakeLookup([]), NAME, connect_timeout=2.0, env=sim.env("client-1")):
                 pytest.fail("the client has connected")
-        assert caught.value.__notes__ == ["discovery: it named nobody"]
+        assert str(caught.value).endswith("none is known: it named nobody")
 
     simulate(scenario, 1)
 
