@@ -16,6 +16,7 @@ from casty_trio.errors import (
     ApplicationError,
     AskError,
     CircularAskError,
+    DecodeError,
     EncodeError,
     IndexNotReadyError,
     InvalidCallError,
@@ -25,6 +26,7 @@ from casty_trio.errors import (
     PoisonMessageError,
     ReplyDecodeError,
     ReplyNotSentError,
+    StateVersionError,
     SystemClosedError,
     UnsupportedTypeError,
 )
@@ -42,6 +44,8 @@ STATUSES: Final[dict[type[Exception], int]] = {
     ActorFailedError: 500,
     CircularAskError: 500,
     PoisonMessageError: 500,
+    DecodeError: 500,  # a stored state or event that `find` or `history` cannot read
+    StateVersionError: 500,
     ReplyDecodeError: 502,
     ReplyNotSentError: 502,
     IndexNotReadyError: 503,

@@ -51,7 +51,7 @@ ASK_ERRORS = {
 OTHER_ERRORS = {
     413: ["MessageTooLargeError"],
     422: ["EncodeError", "InvalidCallError"],
-    500: ["UnsupportedTypeError"],
+    500: ["DecodeError", "StateVersionError", "UnsupportedTypeError"],
     503: ["SystemClosedError"],
     504: ["NotEnoughNodesError"],
 }
