@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from casty_trio.actors.present_message import PresentMessage
 from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.actors.watchdog import WAITS_FOR_STORE, waiting_place
@@ -30,9 +32,25 @@ LONG_MAILBOX: Final = 32
 """The number of messages from which one search of a mailbox serves many asks."""
 
 SEARCH_LIFETIME: Final = 0.1
-"""Seconds for which the positions in a long mailbox are used. A search for each of thousands of asks would take seconds."""
+"""Seconds for which the search of a long mailbox is used. A search for each of thousands of asks would take seconds."""
 
 MOVE: Final[tuple[WaitedFor, str]] = "move", "the message waited for a move of its shard"
+
+STASHED: Final = -1
+
+
+class MailboxSearch(msgspec.Struct):
+    """The waiting asks of one actor, and the reason why they wait.
+
+    Attributes:
+        positions: the number of items before each ask, or `STASHED`; by the `id` of the reply ref.
+        activity: the end of `Delay.text`.
+    """
+
+    positions: dict[int, int]
+    waited_for: WaitedFor
+    activity: str
+    details: str
 
 
 class Delays:
@@ -40,7 +58,7 @@ class Delays:
 
     def __init__(self, runtime: RuntimeView) -> None:
         self._runtime = runtime
-        self._positions: dict[int, dict[int, int]] = {}  # by the incarnation of the actor, and the `id` of the reply ref
+        self._searches: dict[int, MailboxSearch] = {}  # by the incarnation of the actor
 
     def explain(self, slot: ReplySlot) -> Delay | None:
         """The reason why an open ask has no reply; None if it is unknown."""
@@ -70,38 +88,42 @@ class Delays:
         return self._here("handler", f"its handler has been running{seconds}", _details(cell, place))
 
     def _before_handler(self, slot: ReplySlot, cell: ActorCell[Any]) -> Delay:
-        position = self._positions_in(cell).get(id(slot))
-        if position == _STASHED:
+        search = self._searches.get(cell.ref.incarnation) or self._search(cell)
+        position = search.positions.get(id(slot))
+        if position == STASHED:
             return self._here("stash", "the message waited in the stash of the actor")
         if position is None and cell.policy.is_moving:
             return self._here(*MOVE)
-        if cell.policy.is_suspended():
-            return self._here("host", "the message waited until the node is sure that it may run the actor")
         ahead = len(cell.mailbox.items) if position is None else position  # it has come since the search, or the actor stops
-        text = f"the message waited in the mailbox behind {ahead} {'other' if ahead == 1 else 'others'}"
-        place = _place_of(cell)
-        if place == WAITS_FOR_STORE:  # a flooded entity also does that most of the time, but it has a message then
-            return self._here("store" if cell.present.message is None else "mailbox", f"{text}, and the actor {place}")
-        if cell.present.message is not None:
-            text += f", and the actor has been handling one message{self._duration(cell)}"
-        elif cell.stopping or cell.behavior.handler is None:
-            text += f", and the actor is {'stopping' if cell.stopping else 'starting'}"
-        return self._here("mailbox", text, _details(cell, place))
+        text = f"the message waited in the mailbox behind {ahead} {'other' if ahead == 1 else 'others'}{search.activity}"
+        return self._here(search.waited_for, text, search.details)
 
-    def _positions_in(self, cell: ActorCell[Any]) -> dict[int, int]:
-        """The number of items before each ask in the mailbox, or `_STASHED`."""
-        positions = self._positions.get(cell.ref.incarnation)
-        if positions is not None:
-            return positions
+    def _search(self, cell: ActorCell[Any]) -> MailboxSearch:
         items, stash = cell.mailbox.items, cell.extras.used_stash
         stashed = () if stash is None else stash.items
         positions = {id(item.slot): place for place, item in enumerate(items) if type(item) is AskedMessage}
-        positions |= {id(item.slot): _STASHED for item in stashed if type(item) is AskedMessage}
+        positions |= {id(item.slot): STASHED for item in stashed if type(item) is AskedMessage}
+        search = MailboxSearch(positions, *self._activity(cell))
         if len(items) + len(stashed) >= LONG_MAILBOX:
-            if not self._positions:
-                self._runtime.call_later(SEARCH_LIFETIME, self._positions.clear)
-            self._positions[cell.ref.incarnation] = positions
-        return positions
+            if not self._searches:
+                self._runtime.call_later(SEARCH_LIFETIME, self._searches.clear)
+            self._searches[cell.ref.incarnation] = search
+        return search
+
+    def _activity(self, cell: ActorCell[Any]) -> tuple[WaitedFor, str, str]:
+        """The reason why an actor does not take its next message; see `MailboxSearch`."""
+        place, has_message = _place_of(cell), cell.present.message is not None
+        if cell.policy.is_suspended() and not has_message:
+            return "host", ", until the node is sure that it may run the actor", ""
+        if place == WAITS_FOR_STORE:  # a flooded entity also does that most of the time, but it has a message then
+            return "mailbox" if has_message else "store", f", and the actor {place}", ""
+        if has_message:
+            activity = f", and the actor has been handling one message{self._duration(cell)}"
+        elif cell.stopping or cell.behavior.handler is None:
+            activity = f", and the actor is {'stopping' if cell.stopping else 'starting'}"
+        else:
+            activity = ""
+        return "mailbox", activity, _details(cell, place)
 
     def _duration(self, cell: ActorCell[Any]) -> str:
         began = self._runtime.slow_actors.handler_began(cell)
@@ -110,9 +132,6 @@ class Delays:
     def _here(self, waited_for: WaitedFor, text: str, details: str = "") -> Delay:
         runtime = self._runtime
         return Delay(runtime.node_id if runtime.clustered else None, waited_for, text, details[:MOST_CHARACTERS])
-
-
-_STASHED: Final = -1
 
 
 def _place_of(cell: ActorCell[Any]) -> str:
