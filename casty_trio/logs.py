@@ -186,17 +186,24 @@ class RepeatLog:
         return False
 
     def allows_failure(self, path: str, failure: BaseException) -> bool:
-        """As `allows`, for the failure of an actor. Each class of exceptions and each raising line is a topic."""
-        lines = [
-            f" at {Path(frame.f_code.co_filename).name}:{line}" for frame, line in traceback.walk_tb(failure.__traceback__)
-        ]
-        return self.allows(f"failures of {family_of(path)} with {type(failure).__name__}{''.join(lines[-1:])}")
+        """As `allows`, for the failure of an actor; see `failure_topic`."""
+        return self.allows(failure_topic(path, failure))
+
+    def is_repeated(self, topic: str) -> bool:
+        """Whether the line that was just allowed is not the first one of its topic in this period."""
+        return len(self._logged.get(topic, ())) > 1
 
     def log_omitted(self) -> None:
         """Log how many lines were left out."""
         omitted, self._omitted = self._omitted, Counter()
         for topic, count in omitted.items():
             self._log.warning("%d more %s were not logged", count, topic)
+
+
+def failure_topic(path: str, failure: BaseException, method: str = "") -> str:
+    """The topic of a failure in a `RepeatLog`. Each method, class of exceptions and raising line has its own."""
+    lines = [f" at {Path(frame.f_code.co_filename).name}:{line}" for frame, line in traceback.walk_tb(failure.__traceback__)]
+    return f"failures of {method or family_of(path)} with {type(failure).__name__}{''.join(lines[-1:])}"
 
 
 def family_of(path: str) -> str:

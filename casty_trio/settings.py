@@ -84,7 +84,7 @@ class ActorSettings(SettingsSection):
         hook_timeout: time after which the ``post_stop`` hooks of an actor are cancelled.
         high_water: number of waiting messages in a mailbox that causes a warning and a `MailboxHighWater` event.
         slow_after: time after which a warning names an actor whose handler still waits, or whose long mailbox has not become
-            shorter; ``math.inf`` disables it.
+            shorter; ``math.inf`` disables it. The method of an entity may also use half of its time limit.
         stash_capacity: maximum number of messages in the stash of an actor.
         logged_dead_letters: number of dead letters that are logged in a minute, late replies aside. Further ones are only
             counted and published.

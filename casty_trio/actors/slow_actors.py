@@ -72,13 +72,21 @@ class SlowActors:
         before, now = self._checked_at, self._runtime.clock()
         self._checked_at, next_due = now, math.inf
         for cell, began in list(self._began.items()):
-            times = (began + step * self._slow_after for step in WARNING_STEPS)
+            slow_after = self._slow_after_of(cell)
+            times = (began + step * slow_after for step in WARNING_STEPS)
             due = next((time for time in times if time > before), math.inf)
             if due <= now:
                 self._warn(cell, "slow handlers", f"has been handling one message for {now - began:.0f} s")
                 due = next((time for time in times if time > now), math.inf)
             next_due = min(next_due, due)
         self._check_at(max(next_due, now + self._slow_after / 10))  # not more often: a check looks at all handlers
+
+    def _slow_after_of(self, cell: ActorCell[Any]) -> float:
+        """The time limit of a method shows how long it is expected to take, so it may use half of that without a warning."""
+        runner = None if cell.extras.durable is None else cell.extras.durable.runner
+        if runner is None or runner.time_limit == math.inf:
+            return self._slow_after
+        return max(self._slow_after, runner.time_limit / 2)
 
     # --- Mailboxes ----------------------------------------------------------------------------------------------------
 
@@ -106,7 +114,8 @@ class SlowActors:
         path = cell.path
         if self._runtime.repeat_log.allows(f"{topic} of {family_of(path)}", once_for=path):
             task = cell.task if cell.busy_since is not None else None
-            place = f" ({waiting_place(task)})" if task is not None else ""
+            method = "" if cell.present.message is None else cell.ref.method_of(cell.present.message)
+            place = f" ({f'{method} {waiting_place(task)}'.lstrip()})" if task is not None else ""
             self._runtime.log.warning("%s %s%s: %d messages wait", path, problem, place, cell.queued)
 
 

@@ -35,10 +35,10 @@ from casty_trio.actors.signals import OverdueHandler, RestartOrder, Signal, Stor
 from casty_trio.errors import NotWatchableError, OutcomeUnknownError, StaleOwnerError
 from casty_trio.event_loop import current_time
 from casty_trio.failure_guards import as_failure, limit_hooks
-from casty_trio.logs import family_of
+from casty_trio.logs import failure_topic, family_of
 from casty_trio.model import events
 from casty_trio.model.behavior import STOPPED, Instruction
-from casty_trio.model.failures import UnstorableIdError, add_note, notify_failure_observers
+from casty_trio.model.failures import UnstorableIdError, add_note, describe_error, notify_failure_observers
 from casty_trio.model.restart_strategies import Directive, FailureDecision, RestartWindow, SupervisionStrategy, decide
 
 if TYPE_CHECKING:
@@ -320,16 +320,24 @@ class Supervision:
         self._present.fail_ask(failure, "failed")
         message, self._present.message = self._present.message, None
         # Otherwise, each `ActorFailed` could cause the next.
-        self.report(failure, f"%s failed, {consequence}", published=not isinstance(message, events.ActorFailed))
+        is_published = not isinstance(message, events.ActorFailed)
+        method = "" if message is None else self._present.ref.method_of(message)
+        place = f" in {method.replace('%', '%%')}" if method else ""
+        self.report(failure, f"%s failed{place}, {consequence}", method=method, published=is_published)
 
-    def report(self, failure: Exception, text: str = "%s failed while it stopped", *, published: bool = True) -> None:
+    def report(
+        self, failure: Exception, text: str = "%s failed while it stopped", *, method: str = "", published: bool = True
+    ) -> None:
         """Log and publish a failure of the actor; ``text`` contains a placeholder for the path."""
         path, log = self._ref.path, self._runtime.log
-        if self._runtime.repeat_log.allows_failure(path, failure):
+        topic = failure_topic(path, failure, method)
+        if self._runtime.repeat_log.allows(topic):
             if isinstance(failure, UnstorableIdError):
                 log.error("%s", failure)
             elif isinstance(failure, StaleOwnerError):  # hundreds may follow a pause of the node
                 log.warning("%s: %s", text % path, failure)
+            elif self._runtime.repeat_log.is_repeated(topic):
+                log.error("%s: %s (traceback above)", text % path, describe_error(failure))
             else:
                 log.error(text, path, exc_info=failure)
         if published:

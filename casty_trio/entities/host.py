@@ -17,6 +17,7 @@ from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.keyed_asks import AskKey
 from casty_trio.actors.refs import ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.actors.watchdog import waiting_place
 from casty_trio.entities.context import EntityContext
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.entity_type import EntityType, Method
@@ -71,6 +72,11 @@ class EntityHost:
         self._instance.ctx = EntityContext(self._instance, actor, gateway, runtime.env)
         construct(self._instance)
         self._outcome: tuple[Reply, Transaction | None] | Exception | None = None  # from `run` to `finish`
+
+    @property
+    def time_limit(self) -> float:
+        """See `MethodRunner`."""
+        return self._type.options.timeout
 
     def check_known(self, message: object) -> None:
         """See `MethodRunner`."""
@@ -154,17 +160,25 @@ class EntityHost:
             current_transaction.reset(transaction_before)
 
     async def _await_in_time(self, method: Method, arguments: dict[str, Any]) -> object:
-        timeout = self._type.options.timeout
+        timeout, task, place = self.time_limit, running_task(), ""
+
+        def cancel() -> None:
+            nonlocal place
+            place = "" if task is None else waiting_place(task)
+            scope.cancel()
+
         with anyio.CancelScope() as scope:
-            limit = self._runtime.call_later(timeout, scope.cancel)
+            limit = self._runtime.call_later(timeout, cancel)
             try:
                 return await getattr(self._instance, method.name)(**arguments)
             finally:
                 limit.close()
-        raise HandlerTimeoutError(
+        error = HandlerTimeoutError(
             f"{method.title} took more than {timeout:g} s, and was cancelled: if it needs more time, raise timeout= in the "
             "keywords of its class"
         )
+        error.add_note(f"It was {place}")  # in the log, and not in the error of the caller
+        raise error
 
     def finish(self, ctx: ActorContext[Call], state: Any, message: Any) -> Behavior[Call]:
         """The handler of the durable actor: send what the method has sent, and return its change.

@@ -261,6 +261,11 @@ class Durable(Behavior[M], Generic[M], frozen=True, eq=False):
 class MethodRunner(Protocol):
     """The part of a durable handler that may await; implemented by `EntityHost`."""
 
+    @property
+    def time_limit(self) -> float:
+        """The seconds after which a method is cancelled."""
+        ...
+
     def check_known(self, message: object) -> None:
         """Raise an `UnknownTypeNameError` for a stored message that only another version of the program can handle."""
 

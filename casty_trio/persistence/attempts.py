@@ -10,6 +10,9 @@ Quorum queues of RabbitMQ have a similar limit of deliveries.
 - **An attempt that the watchdog finds blocking** is recorded by the thread of the watchdog, with the highest count. The
   record is deleted if the handler ends while the node still owns the actor.
 
+The method of an entity may await, so its record stays until it has ended. Only its last attempt runs alone. It lets others
+begin when it has waited for one ask for `FOLLOW_UP` seconds, because the asked entity may be waiting for its turn.
+
 A message with `MOST_ATTEMPTS` recorded attempts is set aside instead of being handled.
 """
 
@@ -24,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 import anyio
 
 from casty_trio.actors.refs import AskId, format_ask_id
+from casty_trio.event_loop import current_time
 from casty_trio.model.failures import describe_error
 from casty_trio.persistence.store import MOST_ATTEMPTS, MessageId, StateClaim, StateStore
 
@@ -37,6 +41,9 @@ FOLLOW_UP: Final = 1.0
 
 Such work would delay all other repeated attempts. So they wait for it only in the last attempt of the message."""
 
+LONGEST_TURN: Final = 30.0
+"""Seconds for which the last attempt of a method makes other repeated attempts wait: the default time limit of methods."""
+
 LOOK_INTERVAL: Final = 0.01
 """Seconds between two checks whether that work has ended."""
 
@@ -45,7 +52,9 @@ class AttemptingActor(Protocol):
     """The part of `DurableActor` that `Attempts` uses."""
 
     attempts: Attempts
+    cell: Any
     changes: Any  # its `ChangeQueue`
+    running: Attempt | None
 
     async def wait_stored(self) -> None: ...
 
@@ -127,14 +136,22 @@ class Attempts:
         return await self._calls.retry(partial(self._calls.store.attempts, message_id))
 
     def _end_later(
-        self, actor: AttemptingActor, message_id: MessageId, goes_on: Callable[[], bool], turn: ExitStack
+        self,
+        actor: AttemptingActor,
+        message_id: MessageId,
+        goes_on: Callable[[], bool],
+        turn: ExitStack,
+        *,
+        awaits_method: bool = True,
     ) -> None:
         """Delete a record in another task, so that the actor continues meanwhile. Then close ``turn``."""
 
         async def end() -> None:
             with turn:
+                await anyio.sleep(LOOK_INTERVAL)  # a system that is cancelled, as in a simulated crash, ends before
+                if awaits_method:
+                    await _wait_for_method(actor, message_id, turn)
                 with anyio.move_on_after(FOLLOW_UP):
-                    await anyio.sleep(LOOK_INTERVAL)  # a system that is cancelled, as in a simulated crash, ends before
                     while goes_on():  # noqa: ASYNC110 - nothing reports the end of an ask, and this is rare
                         await anyio.sleep(LOOK_INTERVAL)
                     await actor.wait_stored()
@@ -163,7 +180,9 @@ class Attempts:
         except Exception as error:  # noqa: BLE001 - the database has its own exceptions
             text = "the message that blocks the event loop cannot be recorded, so it may block other nodes, too: %s"
             self._runtime.log.warning(text, describe_error(error))
-        self._runtime.loop.call_from_thread(self._end_later, actor, message_id, lambda: False, ExitStack())
+        # The record ends with the block: otherwise, one crash while the method awaits would set its message aside.
+        end = partial(self._end_later, actor, message_id, lambda: False, ExitStack(), awaits_method=False)
+        self._runtime.loop.call_from_thread(end)
 
     async def _record_with(self, store: StateStore, claim: StateClaim, message_id: MessageId) -> None:
         try:
@@ -171,6 +190,19 @@ class Attempts:
             await store.record_attempts(claim, message_id, MOST_ATTEMPTS)
         finally:
             await store.close()
+
+
+async def _wait_for_method(actor: AttemptingActor, message_id: MessageId, turn: ExitStack) -> None:
+    """Wait until the method of a message has ended, if one runs. Close ``turn`` before that if others may have to run."""
+    began = current_time()
+    asks: dict[int, tuple[float, object]] = {}  # since when each one is open; the entry keeps its `id` from being used again
+    while actor.running is not None and _id_of(actor.running[1]) == message_id:
+        now = current_time()
+        asks = {key: asks.get(key, (now, ask)) for key, ask in actor.cell.task.asks.items()}
+        asked_at = min((since for since, _ in asks.values()), default=now)
+        if now - began >= LONGEST_TURN or now - asked_at >= FOLLOW_UP:
+            turn.close()
+        await anyio.sleep(min(FOLLOW_UP, max(LOOK_INTERVAL, (now - began) / 20)))
 
 
 def _id_of(message: int | AskId) -> MessageId:

@@ -65,6 +65,7 @@ from casty_trio.held_calls import (
     start_holding,
     stop_holding,
 )
+from casty_trio.logs import family_of
 from casty_trio.model.behavior import (
     ASYNC_HANDLER,
     DELETED,
@@ -218,6 +219,10 @@ def _run_at_once(coroutine: Coroutine[Any, Any, Result]) -> Result:
     raise AssertionError(f"{coroutine!r} waits")
 
 
+def _may_log_set_aside(cell: ActorCell[Any]) -> bool:
+    return cell.runtime.repeat_log.allows(f"messages for {family_of(cell.path)} that were set aside")
+
+
 Handled: TypeAlias = tuple[Change | None, Behavior[Any], list[HeldCall]]
 """The change that a message has caused, the instruction for the runtime, and the calls that wait for the commit."""
 
@@ -241,6 +246,8 @@ class DurableActor:
 
     Attributes:
         inbox: the messages from the store.
+        runner: runs the methods of an entity; None for other behaviours.
+        running: the attempt whose method runs now; None at other times.
     """
 
     def __init__(
@@ -266,6 +273,7 @@ class DurableActor:
         self._codec = codec
         self._calls = calls
         self.attempts: Attempts = attempts
+        self.running: Attempt | None = None
         self._read_from_store = read_messages
         self._read_answer = read_answer
         self._on_changed = on_changed
@@ -417,7 +425,8 @@ class DurableActor:
     def _report_poison(self, message: object, name: str, advice: str, reason: str = HARMED_NODE) -> str:
         """Log a poison message, and turn it into a dead letter. Returns the text in the log."""
         text = f"{self.cell.path}: {name} is set aside, because {reason}. {advice}"
-        self.cell.runtime.log.error("%s", text)
+        if reason == HARMED_NODE or _may_log_set_aside(self.cell):
+            self.cell.runtime.log.error("%s", text)
         self.cell.runtime.dead_letter(message, self.cell.ref, f"set aside, because {reason}")
         return text
 
@@ -436,7 +445,8 @@ class DurableActor:
     ) -> Result:
         """Await the method of an entity, and then take the step. The method sees only changes that are stored."""
         item, refusal = self.inbox.current, ""
-        token = current_attempt.set(self._attempt(ask_id))
+        self.running = self._attempt(ask_id)
+        token = current_attempt.set(self.running)
         try:
             await self.wait_stored()
             if slot is not None and slot.closed:  # the caller has gone before the method has begun
@@ -455,6 +465,7 @@ class DurableActor:
                 self.cell.ref.put_next([MESSAGES_WAITING])
             raise
         finally:
+            self.running = None
             current_attempt.reset(token)
         if self._loss is None:
             return self._step(ctx, message, slot, ask_id)
@@ -1272,7 +1283,8 @@ class ActorInbox:
         change.failed.append(item.stored.position)
         if failures == MOST_FAILURES:
             text = "%s has failed %d times on a stored message, which is set aside. " + RETRY_ADVICE
-            self._cell.runtime.log.error(text, self._cell.path, failures, item.stored.position)
+            if _may_log_set_aside(self._cell):
+                self._cell.runtime.log.error(text, self._cell.path, failures, item.stored.position)
             self._cell.runtime.dead_letter(item.message, self._cell.ref, f"set aside after {failures} failures")
 
     def update_timers(self, change: Change) -> None:

@@ -673,6 +673,7 @@ class PersistenceService:
         while True:
             await self._calls.wait_in_use()  # otherwise, a virtual clock would stop 20 times per second
             now = current_time()
+            self._calls.log_hang()
             if self._calls.problem:
                 error = StoreUnavailableError(self._calls.problem)
                 cells = [*self._loading, *(actor.cell for actor in self._actors.values())]

@@ -50,6 +50,9 @@ a full disk may refuse only commits."""
 HANG: Final = 0.5
 """Seconds without an answer after which `StoreCalls.problem` is set, so that asks fail with this reason."""
 
+LOGGED_HANG: Final = 2.0
+"""Seconds without an answer after which a warning is logged. The call itself fails much later."""
+
 CALL_TIMEOUT: Final = 60.0
 """Seconds after which a call is cancelled. `SqliteStore` and `PostgresStore` have shorter limits of their own."""
 
@@ -246,6 +249,8 @@ class StoreCalls:
         self._works_since = math.inf  # the time of the first success after the last failure; infinity before that
         self._calls: dict[object, float] = {}  # the present calls, each with the time of its start
         self._call_started = ParkingLot()
+        self._hangs_since: float | None = None  # the start of the call that has caused a warning, until all are in time
+        self._is_hang_logged = False
 
     async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
         """Make a call again and again until it succeeds. It must do no harm if it takes effect several times."""
@@ -387,9 +392,25 @@ class StoreCalls:
         waiting = now - min(self._calls.values(), default=now)
         return f"{self.store!r} has not answered for {waiting:.1f} s" if waiting >= HANG else ""
 
+    def log_hang(self) -> None:
+        """Log that a call has had no answer for long, and later its end. Call this regularly after `wait_in_use`."""
+        now = current_time()
+        oldest = min(self._calls.values(), default=now)
+        if self._problem:  # `_failed` has logged it, and `_succeeded` logs its end
+            self._hangs_since = None
+        elif self._hangs_since is None and now - oldest >= LOGGED_HANG:
+            self._hangs_since = oldest
+            self._is_hang_logged = self._runtime.repeat_log.allows("delays of the store")
+            if self._is_hang_logged:
+                self._runtime.log.warning("%r has not answered for %.0f s, so durable actors wait", self.store, now - oldest)
+        elif self._hangs_since is not None and now - oldest < LOGGED_HANG:
+            if self._is_hang_logged:
+                self._runtime.log.info("%r answers again after %.1f s", self.store, now - self._hangs_since)
+            self._hangs_since = None
+
     async def wait_in_use(self) -> None:
-        """Wait for the next call if there is none now, and no problem."""
-        if not (self._calls or self._problem):
+        """Wait for the next call if there is none now, no problem, and nothing to log."""
+        if not (self._calls or self._problem) and self._hangs_since is None:
             await self._call_started.park()
 
     def new_number(self) -> int:

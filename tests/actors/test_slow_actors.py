@@ -130,6 +130,7 @@ async def test_repeated_failures_are_logged_five_times_a_minute_and_then_counted
             ref.tell(KeyError())
             await anyio.sleep(70)
     logged = [type(record.exc_info[1]) for record in caplog.records if record.exc_info]
-    assert logged == [*[ValueError] * 5, KeyError] * 2
+    assert logged == [ValueError, KeyError] * 2
+    assert caplog.messages.count("app: /worker failed, and restarts: ValueError (traceback above)") == 8
     assert warnings(caplog) == [f"app: 45 more failures of /worker with ValueError at {last_line(fail)} were not logged"] * 2
     assert len(published) == 102

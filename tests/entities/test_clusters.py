@@ -149,44 +149,97 @@ def test_calls_in_a_circle_over_two_nodes_fail_at_once() -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize("is_tell", [False, True])
-def test_method_that_ends_its_node_after_an_await_is_set_aside(is_tell: bool) -> None:
+@pytest.mark.parametrize(("is_tell", "seconds"), [(False, 0.5), (False, 5), (True, 5)])
+def test_method_that_ends_its_node_after_an_await_is_set_aside(is_tell: bool, seconds: float) -> None:
     """D9."""
 
     async def scenario(sim: Simulation) -> None:
-        store, host = MemoryStore(), sim.host("n1")
+        host = sim.host("n1")
 
         async def poison(self: Notebook) -> None:
-            await anyio.sleep(0.5)
+            await anyio.sleep(seconds)
             host.crash(reset=True)
 
         async def send(self: Notebook) -> None:
             self.ctx.tell(self.run, 0)
             self.ctx.tell(self.write, "later")
 
-        async def program(env: Any, name: str) -> None:
-            async with ClusteredActorSystem(NAME, name, PORT, name, store=store, env=env) as system:
-                system.serve(Notebook, [poison, send])
-                await anyio.sleep_forever()
+        async with restarting_node(sim, [poison, send]) as client:
+            ann = client.entity(Notebook, "ann", timeout=400)
+            await ann.write("first")
+            if is_tell:
+                await ann.run(1)
+                await anyio.sleep(60)
+            else:
+                with pytest.raises(PoisonMessageError):
+                    await ann.run(0)
+                await ann.write("later")
+            assert (await ann.read(), host.crashes) == (["first", "later"], 3)
 
-        async def supervise() -> None:
-            while True:
-                await host.run(program)
+    run(scenario)
 
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(supervise)
-            async with ClusterClient(system_name=NAME, store=store, env=sim.env("client")) as client:
-                ann = client.entity(Notebook, "ann", timeout=400)
-                await ann.write("first")
-                if is_tell:
-                    await ann.run(1)
-                    await anyio.sleep(30)
-                else:
-                    with pytest.raises(PoisonMessageError):
-                        await ann.run(0)
-                    await ann.write("later")
-                assert (await ann.read(), host.crashes) == (["first", "later"], 3)
-            tasks.cancel_scope.cancel()
+
+@asynccontextmanager
+async def restarting_node(sim: Simulation, scripts: list[Script]) -> AsyncGenerator[ClusterClient]:
+    """Provide the client of the node ``n1``, which starts again after each crash."""
+    store = MemoryStore()
+
+    async def program(env: Any, name: str) -> None:
+        async with ClusteredActorSystem(NAME, name, PORT, name, store=store, env=env) as system:
+            system.serve(Notebook, scripts)
+            await anyio.sleep_forever()
+
+    async def supervise() -> None:
+        while True:
+            await sim.host("n1").run(program)
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(supervise)
+        async with ClusterClient(system_name=NAME, store=store, env=sim.env("client")) as client:
+            yield client
+        tasks.cancel_scope.cancel()
+
+
+def test_slow_method_is_not_blamed_for_the_crashes_of_another_one() -> None:
+    """D9: both are under way during the first two crashes."""
+
+    async def scenario(sim: Simulation) -> None:
+        async def poison(self: Notebook) -> None:
+            await anyio.sleep(3)
+            sim.host("n1").crash(reset=True)
+
+        async with restarting_node(sim, [poison, lambda self: anyio.sleep(6)]) as client, anyio.create_task_group() as tasks:
+            for owner in ("bob", "eve"):
+                tasks.start_soon(client.entity(Notebook, owner, timeout=400).run, 1)
+            with pytest.raises(PoisonMessageError):
+                await client.entity(Notebook, "ann", timeout=400).run(0)
+        assert sim.host("n1").crashes == 3
+
+    run(scenario)
+
+
+def test_last_attempts_of_methods_that_call_other_repeated_entities_do_not_deadlock() -> None:
+    """D9: the first one has the turn, and calls an entity that waits for it."""
+
+    async def scenario(sim: Simulation) -> None:
+        host = sim.host("n1")
+
+        async def call_bob(self: Notebook) -> None:
+            await anyio.sleep(4)
+            await self._other("bob").write("called")
+
+        async def crash_twice(self: Notebook) -> None:
+            await anyio.sleep(3)
+            if host.crashes < 2:
+                host.crash(reset=True)
+
+        async def call(owner: str, script: int) -> None:
+            await client.entity(Notebook, owner, timeout=400).run(script)
+
+        async with restarting_node(sim, [call_bob, crash_twice]) as client, anyio.create_task_group() as tasks:
+            for owner in ("ann", "eve", "dan"):
+                tasks.start_soon(call, owner, 0)
+            await call("bob", 1)
 
     run(scenario)
 

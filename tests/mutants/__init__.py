@@ -330,6 +330,12 @@ MUTANTS = [
         ("PersistenceService._recover", "actor.state.is_outdated(stored.state)", "False"),
     ),
     _mutant(
+        "D9-methods",
+        "a method that awaits for long and then ends its process is never set aside",
+        "entities/test_clusters.py::test_method_that_ends_its_node_after_an_await_is_set_aside",
+        ("_wait_for_method", "actor.running is not None", "False"),
+    ),
+    _mutant(
         "D11-event",
         "on_event gets the original of a new event",
         "persistence/test_snapshots.py::test_on_event_gets_a_new_event_as_a_replay_gives_it",
