@@ -218,18 +218,19 @@ def test_slow_method_is_not_blamed_for_the_crashes_of_another_one() -> None:
     run(scenario)
 
 
-def test_last_attempts_of_methods_that_call_other_repeated_entities_do_not_deadlock() -> None:
-    """D9: the first one has the turn, and calls an entity that waits for it."""
+@pytest.mark.parametrize("seed", [2, 3, 4])
+def test_last_attempts_of_methods_that_call_other_repeated_entities_do_not_deadlock(seed: int) -> None:
+    """D9: one has the turn, and calls an entity that waits for it. The seed decides their order."""
 
     async def scenario(sim: Simulation) -> None:
         host = sim.host("n1")
 
         async def call_bob(self: Notebook) -> None:
-            await anyio.sleep(4)
+            await anyio.sleep(1.5)
             await self._other("bob").write("called")
 
         async def crash_twice(self: Notebook) -> None:
-            await anyio.sleep(3)
+            await anyio.sleep(1)
             if host.crashes < 2:
                 host.crash(reset=True)
 
@@ -237,11 +238,11 @@ def test_last_attempts_of_methods_that_call_other_repeated_entities_do_not_deadl
             await client.entity(Notebook, owner, timeout=400).run(script)
 
         async with restarting_node(sim, [call_bob, crash_twice]) as client, anyio.create_task_group() as tasks:
-            for owner in ("ann", "eve", "dan"):
+            for owner in ("ann", "eve"):
                 tasks.start_soon(call, owner, 0)
             await call("bob", 1)
 
-    run(scenario)
+    run(scenario, seed)
 
 
 class Old(Entity[Page], name="diary", num_shards=1):
