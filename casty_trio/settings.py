@@ -91,6 +91,7 @@ class ActorSettings(SettingsSection):
         blocked_after: time without a checkpoint after which a `LoopBlocked` event names the running actor; ``math.inf``
             disables it. The default, None, is 0.5 on a node and ``math.inf`` in a local system: the check needs a second
             thread, which makes `os.fork` unsafe, and it reports every stop in a debugger.
+        metrics: whether calls are timed. Without it, `ActorSystem.report` has no methods and no queued messages.
     """
 
     batch: PositiveInt = 64
@@ -101,6 +102,7 @@ class ActorSettings(SettingsSection):
     logged_dead_letters: NonNegativeInt = 10
     blocked_after: float | None = None
     slow_after: PositiveSeconds = 10.0
+    metrics: bool = True
 
     def __post_init__(self) -> None:
         check_fields(self)

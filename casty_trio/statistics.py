@@ -15,6 +15,7 @@ from casty_trio.model.statistics import (
     StoreStatistics,
     SystemStatistics,
 )
+from casty_trio.monitoring.reports import Histogram, MemberReport, MethodReport, NodeReport, StoreReport, TypeReport
 from casty_trio.receive_channel import MailboxStatistics
 from casty_trio.transport.connection import LinkStatistics
 
@@ -22,13 +23,19 @@ __all__ = [
     "AccessStatistics",
     "ClientStatistics",
     "DetectorStatistics",
+    "Histogram",
     "LinkStatistics",
     "MailboxStatistics",
+    "MemberReport",
     "MembershipStatistics",
+    "MethodReport",
+    "NodeReport",
     "PeerStatistics",
     "ProjectionStatus",
     "RegionState",
     "ShardingStatistics",
+    "StoreReport",
     "StoreStatistics",
     "SystemStatistics",
+    "TypeReport",
 ]

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, 
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from os import PathLike
 from types import TracebackType
-from typing import Any, Literal, ParamSpec, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeVar, overload
 
 import anyio
 import cattrs
@@ -48,6 +48,8 @@ from casty_trio.model.statistics import (
     StoreStatistics,
     SystemStatistics,
 )
+from casty_trio.monitoring.node_report import report_node, report_system
+from casty_trio.monitoring.reports import NodeReport
 from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.service import PersistenceService
 from casty_trio.persistence.store import StateStore
@@ -69,8 +71,12 @@ from casty_trio.validation import (
     check_instance,
     check_text,
     check_types,
+    import_extra,
     refuse,
 )
+
+if TYPE_CHECKING:
+    from prometheus_client.registry import Collector
 
 M = TypeVar("M")
 R = TypeVar("R")
@@ -125,7 +131,7 @@ class ActorSystem(System):
             self._runtime.persistence = PersistenceService(self._runtime, calls, codec, messages)
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name} with {self.statistics().actors} actors>"
+        return f"<{type(self).__name__} {self.name} with {self._runtime.meters.actors} actors>"
 
     @delay_ctrl_c
     async def __aenter__(self) -> Self:
@@ -437,6 +443,39 @@ class ActorSystem(System):
     def dead_letters(self) -> ActorRef[Any]:
         """A ref that turns every message into a `DeadLetter`. Use it as ``reply_to`` if you do not need the reply."""
         return self._runtime.dead_letters
+
+    def report(self) -> NodeReport:
+        """Return the counters and gauges of the system, by type and method. The call does not visit idle actors.
+
+        Raises:
+            UsageError: the caller is in another thread than the running system.
+
+        Examples:
+            >>> system.report().type("cart").oldest_queued
+            0.002
+        """
+        if self._runtime.running:
+            self._runtime.check_thread()
+        return self._report()
+
+    def metrics_collector(self) -> Collector:
+        """Return a collector for a registry of ``prometheus-client``. Any thread may scrape it.
+
+        A scrape finds no metrics outside the block, and fails if the event loop is blocked for five seconds.
+
+        Raises:
+            SettingsError: ``prometheus-client`` is not installed.
+
+        Examples:
+            >>> prometheus_client.REGISTRY.register(system.metrics_collector())
+        """
+        import_extra("admin", "prometheus_client")
+        from casty_trio.monitoring.prometheus import ReportCollector, report_in_loop
+
+        return ReportCollector(lambda: report_in_loop(self._runtime, self._report))
+
+    def _report(self) -> NodeReport:
+        return report_system(self._runtime)
 
     def statistics(self) -> SystemStatistics:
         """Return the numbers of actors, messages and asks. This call visits every running actor."""
@@ -848,6 +887,9 @@ class ClusteredActorSystem(EntityAccess, ActorSystem):
             UnknownActorError: the type was not spawned on this node.
         """
         return self._cluster.actors.sharding_statistics(shard_type)
+
+    def _report(self) -> NodeReport:
+        return report_node(self._cluster)
 
     def access_statistics(self) -> AccessStatistics:
         """Return the numbers of incoming connections and of refused ones, by reason, and when the certificate expires."""

@@ -21,6 +21,7 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import ActorTask, running_task
+from casty_trio.actors.meters import outcome_of
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk
 from casty_trio.env import running_thread
 from casty_trio.errors import AskError, ReplyNotSentError
@@ -198,6 +199,7 @@ class AskSlot(ReplySlot):
         """
         if not self.closed:  # Ctrl-C, just before the wait
             self._abort()
+        self._runtime.meters.asks["cancelled"] += 1
         if self.carrier is not None:
             self.carrier.ask_ended(self)
 
@@ -207,10 +209,12 @@ class AskSlot(ReplySlot):
         Raises:
             AskError: there is none; the subclass says why.
         """
-        error = self.error
+        error, meters = self.error, self._runtime.meters
         if error is None:
             value, self._value = self._value, None
+            meters.asks[meters.reply_outcomes.get(type(value), "ok")] += 1
             return value
+        meters.asks[outcome_of(error)] += 1
         try:
             raise error
         finally:

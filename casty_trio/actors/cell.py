@@ -9,6 +9,7 @@
 | `supervision` | `supervision` | queues signals, cancels a handler, decides about failures |
 | `children` | `children` | the nursery for children and background tasks |
 | `extras` | `optional_parts` | stash, timers and watches |
+| `meter` | `actor_meter` | counts and times the calls |
 | `policy` | `policy` | everything in which entities, singletons and their parents differ from ordinary actors |
 
 The parts do not import the cell. Its ref (`local_refs`), its context (`context`), `OpenWork` and `TaskRun` are built on it.
@@ -25,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, final
 
 import anyio
 
+from casty_trio.actors.actor_meter import ActorMeter
 from casty_trio.actors.actor_task import ActorTask
 from casty_trio.actors.children import Children
 from casty_trio.actors.current_behavior import CurrentBehavior
@@ -40,7 +42,7 @@ from casty_trio.errors import ActorFailedError, SystemClosedError
 from casty_trio.event_loop import allow_ctrl_c, current_time, delay_ctrl_c
 from casty_trio.failure_guards import as_failure, split_failure
 from casty_trio.model import events
-from casty_trio.model.behavior import NO_WRAPPERS, SAME, STOPPED, UNHANDLED, Blueprint, Instruction, TaskBehavior
+from casty_trio.model.behavior import NO_WRAPPERS, SAME, STOPPED, UNHANDLED, Blueprint, Instruction, Receive, TaskBehavior
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import RuntimeView
@@ -120,6 +122,7 @@ class ActorCell(Generic[R]):
         "last_failure",
         "life",
         "mailbox",
+        "meter",
         "name",
         "parent",
         "policy",
@@ -147,15 +150,17 @@ class ActorCell(Generic[R]):
         self.name: str = name
         self.mailbox: MailboxChannel[Any] = mailbox
         self.policy: ActorPolicy = policy
+        self.meter: ActorMeter = ActorMeter(self, parent.meter or runtime.meters.type_for(name, policy.type_kind))
+        mailbox.meter = self.meter if runtime.meters.is_on else None
         self.ref: R = new_ref(self)
         self.context: ActorContext[Any] = new_context(self)
         self.life: LifeCycle = LifeCycle()
         self.present: PresentMessage = PresentMessage(self.ref)
         self.extras: OptionalParts = OptionalParts(self)
         self.behavior: CurrentBehavior = CurrentBehavior(runtime, self.ref, policy, self.context, behavior, known)
-        self.dispatcher: Dispatcher = Dispatcher(runtime, self.ref, policy, mailbox, self.present, self.extras)
+        self.dispatcher: Dispatcher = Dispatcher(runtime, self.ref, policy, mailbox, self.present, self.extras, self.meter)
         self.supervision: Supervision = Supervision(
-            runtime, self.ref, parent, self.life, self.behavior, self.present, policy.stops_escalation
+            runtime, self.ref, parent, self.life, self.behavior, self.present, self.meter, policy.stops_escalation
         )
         self.children: Children[ActorCell[Any]] | None = None
         self.task: ActorTask | None = None
@@ -259,6 +264,7 @@ class ActorCell(Generic[R]):
         """Continue the batch until it is over, or until a result has to be awaited. Signals come before messages."""
         mailbox, dispatcher, batch, gate = self.mailbox, self.dispatcher, self._batch, self.runtime.gate
         has_bookkeeping = self.policy.is_hosted or mailbox.load is not None
+        meter, methods, is_first = mailbox.meter, self.meter.type.by_class, True
         while batch.left:
             if self.supervision.signals:
                 dispatcher.end_message()
@@ -267,16 +273,21 @@ class ActorCell(Generic[R]):
                 break
             batch.left -= 1
             item = mailbox.take()
-            if has_bookkeeping or type(item) in ENVELOPES:
-                pending = self._handle(item)
+            if is_first or has_bookkeeping or type(item) in ENVELOPES:
+                pending, is_first = self._handle(item), False
             else:  # the same for a plain message, without the calls, which would take a third of its time
                 dispatcher.handled += 1
                 self.present.slot, self.present.message = None, item
                 result = self.behavior.handler(self.context, item)
-                pending = None if result is None or result is SAME else self._apply(result)
+                if result is None or result is SAME:
+                    methods[type(item)].ok += 1
+                    continue
+                pending = self._apply_untimed(item, result)
             if pending is not None:
                 return pending
         dispatcher.end_message()
+        if meter is not None and not (has_bookkeeping or is_first):
+            meter.end_untimed()
         if mailbox.items:
             batch.adapt_limit(self.runtime.clock(), self.runtime.settings.batch)
         batch.end()
@@ -291,6 +302,8 @@ class ActorCell(Generic[R]):
         if kind is NoMessage:
             return message.pending  # type: ignore[no-any-return] # it is a `NoMessage`
         slot, behavior = self.present.slot, self.behavior
+        if self.mailbox.meter is not None:
+            self.meter.begin(self.present.message, has_waited=ask is None)
         if kind is WatchNotice:
             result = behavior.handle_signal(message.signal)
         elif self.present.cause is None or self.runtime.tracer is None:
@@ -300,6 +313,22 @@ class ActorCell(Generic[R]):
         pending = None if result is None or result is SAME else self._apply(result)
         if slot is not None and slot.closed and self.extras.used_stash is not None:
             self.extras.used_stash.detach(slot)  # the handler may have stashed the message before it answered
+        if pending is None:
+            self.meter.end()
+        return pending
+
+    def _apply_untimed(self, message: object, result: Any) -> Pending:
+        """Apply the result for a plain message whose call is not timed. If the result has to be awaited, time it now."""
+        if self.mailbox.meter is None:
+            return self._apply(result)
+        if type(result) is Receive:
+            self.meter.type.by_class[type(message)].ok += 1
+            return self._apply(result)
+        self.meter.on_taken()
+        self.meter.begin(message, has_waited=True)
+        pending = self._apply(result)
+        if pending is None:
+            self.meter.end()
         return pending
 
     def _apply(self, result: Any) -> Pending:
@@ -311,6 +340,7 @@ class ActorCell(Generic[R]):
             self.dispatcher.report_unhandled()
             return None
         if pending is STOPPED:
+            self.meter.end()
             self.present.slot = self.present.message = None  # the handler may have passed the reply ref on
         return pending
 
@@ -325,9 +355,11 @@ class ActorCell(Generic[R]):
             self._batch.left += 1  # so an actor that is suspended again and again still makes progress
             return None
         if type(pending) is TaskBehavior:
+            self.mailbox.stamps_each = True
             return await self.runtime.run_task_behavior(self, pending)
         is_starting = self.behavior.handler is None
         if not is_starting:
+            self.mailbox.stamps_each = True
             slow_actors.begin_handler(self, self.policy.handler_timeout)
         task.begin_step()
         try:
@@ -545,6 +577,6 @@ class ActorCell(Generic[R]):
             raise SystemClosedError(f"{self.path} is stopping: it cannot spawn")
         self.runtime.check_thread()
         if self.children is None:
-            self.children = Children(self.path, self, self.supervision.report)
+            self.children = Children(self.path, self, self.supervision.report, self.meter.type)
             self.children.start_beside(self.parent)
         return self.children

@@ -30,9 +30,11 @@ from casty_trio.model.restart_strategies import RestartWindow, SupervisionStrate
 from casty_trio.validation import check_awaitable
 
 if TYPE_CHECKING:
+    from casty_trio.actors.actor_meter import ActorMeter
     from casty_trio.actors.current_behavior import CurrentBehavior
     from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.actors.life_cycle import LifeCycle
+    from casty_trio.actors.meters import TypeMeter
     from casty_trio.actors.policy import ActorPolicy
 
 
@@ -44,6 +46,7 @@ class Child(Protocol):
     life: LifeCycle
     behavior: CurrentBehavior
     policy: ActorPolicy
+    meter: ActorMeter
     parent: Children[Any]
     children: Children[Any] | None
 
@@ -90,6 +93,7 @@ class Children(Generic[C]):
         path: the path of the parent; empty for the system.
         _owner: the parent; None for the system, and for entities, whose failures never reach their parent.
         _report_failure: reports the failure of a background task that was stopping already.
+        meter: the meter of the type to which the children belong; None for the system.
         cells: the living children, by name.
         context: the `contextvars` context in which all children run; None if each child copies the one of its spawner.
         restart_windows: the restart counters of strategies that count the restarts of all their actors together.
@@ -98,6 +102,7 @@ class Children(Generic[C]):
     path: str
     _owner: C | None = None
     _report_failure: Callable[[Exception], None] | None = None
+    meter: TypeMeter | None = None
     cells: dict[str, C] = field(default_factory=lambda: {})
     context: Context | None = None
     restart_windows: MutableMapping[SupervisionStrategy, RestartWindow] = field(
@@ -156,12 +161,14 @@ class Children(Generic[C]):
             cell.runtime.services.remote.check(cell.ref, cell.behavior.initial, services)
         self._start(_guarded(cell, cell.run), name=cell.path)
         self.cells[cell.name] = cell
+        cell.meter.count_running(1)
         if services:
             cell.runtime.services.offer(cell.ref, services)
 
     def forget(self, cell: C) -> None:
         """Remove a child that has ended; its name is free again."""
-        self.cells.pop(cell.name, None)
+        if self.cells.pop(cell.name, None) is not None:
+            cell.meter.count_running(-1)
 
     def open_work(self, waited: float = 0.0) -> list[BackgroundTask]:
         """The background tasks for which a planned stop still waits after ``waited`` seconds."""

@@ -23,6 +23,7 @@ from casty_trio.transport.messages import RoomQuery, ShardQuery
 
 if TYPE_CHECKING:
     from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.actors.meters import Meters
 
 
 class DeadLetters:
@@ -33,7 +34,8 @@ class DeadLetters:
         sent: the number of messages that were sent to local actors and reached no handler.
     """
 
-    def __init__(self, log: Log, loss_log: LossLog, publish: Callable[..., None]) -> None:
+    def __init__(self, log: Log, loss_log: LossLog, publish: Callable[..., None], meters: Meters) -> None:
+        self._meters = meters
         self._log = log
         self._loss_log = loss_log
         self._publish = publish
@@ -55,6 +57,8 @@ class DeadLetters:
         if isinstance(message, MessagesWaiting | RoomQuery | ShardQuery):
             return  # the message itself stays in the store, or with its sender
         self.count += 1
+        if not isinstance(recipient, ReplySlot):
+            self._meters.type_at(recipient.path).dead_letters += 1
         if isinstance(message, Event):
             return  # else an event that cannot be delivered would cause another one
         kind = type(message).__name__

@@ -47,6 +47,7 @@ from casty_trio.model.traced_message import TraceContext, TracedMessage
 from casty_trio.serialization.refs import EncodedMessage
 
 if TYPE_CHECKING:
+    from casty_trio.actors.actor_meter import ActorMeter
     from casty_trio.actors.actor_task import ActorTask
     from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.actors.optional_parts import OptionalParts
@@ -114,6 +115,7 @@ class Dispatcher:
     _mailbox: MailboxChannel[Any]
     _present: PresentMessage
     _extras: OptionalParts
+    _meter: ActorMeter
     handled: int = 0
     own_messages: int = 0
 
@@ -122,6 +124,8 @@ class Dispatcher:
     def open(self, item: Any) -> object:
         """Make an item that was taken from the mailbox the present message. For the result, see the module."""
         self.end_message()
+        if self._mailbox.meter is not None:
+            self._meter.on_taken()
         if self._policy.is_hosted:
             if (pause := self.pause_if_suspended()) is not None:
                 self._mailbox.put_back([item])
@@ -242,12 +246,15 @@ class Dispatcher:
         """The present message was handled: what happens to the actor from now on does not affect its ask."""
         present, slot = self._present, self._present.slot
         present.slot = present.message = present.cause = None
+        if self._meter.method is not None:
+            self._meter.end()
         if slot is not None and not slot.closed and slot.held_by is present:  # else its message is in the stash
             self._policy.on_unanswered(slot)
 
     def report_unhandled(self) -> None:
         """The handler does not know the present message. Publish it, and fail its ask unless the message is in the stash."""
         present, slot = self._present, self._present.slot
+        self._meter.outcome = "refused"
         if not isinstance(present.message, events.Event):  # otherwise, each `UnhandledMessage` could cause the next
             self._runtime.publish(events.UnhandledMessage, present.message, self._ref)
         if slot is not None and slot.held_by is present and self._extras.durable is None:  # `DurableActor` fails it itself
@@ -256,6 +263,8 @@ class Dispatcher:
     def report_cancelled(self, why: str) -> None:
         """Turn the message whose handler was cancelled into a dead letter, unless it is an ask, which fails instead."""
         message, self._present.message = self._present.message, None
+        if self._meter.method is not None:
+            self._meter.end_with("failed", message)
         is_lost = self._present.slot is None and self._extras.durable is None  # a durable actor reads stored messages again
         if is_lost and message is not None and not isinstance(message, events.Terminated):
             self._runtime.dead_letter(message, self._ref, f"its handler was cancelled: {why}")

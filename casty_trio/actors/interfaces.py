@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from contextvars import Context
 
     from casty_trio.actors.gate import HandlerGate
+    from casty_trio.actors.meters import Meters
     from casty_trio.actors.tracer import Tracer
     from casty_trio.env import Env
     from casty_trio.event_loop import EventLoop
@@ -86,6 +87,7 @@ class RuntimeView(Protocol):
     high_water_mask: int
     log: PrefixedLog
     loop: EventLoop
+    meters: Meters
     name: str
     node_id: str
     repeat_log: RepeatLog

@@ -23,6 +23,7 @@ from casty_trio.event_loop import Parking, current_time, delay_ctrl_c, postpone_
 from casty_trio.model.keyed_message import without_key
 
 if TYPE_CHECKING:
+    from casty_trio.actors.actor_meter import ActorMeter
     from casty_trio.model.context import Mailbox
     from casty_trio.settings import Overflow
 
@@ -109,20 +110,26 @@ class MailboxChannel(Generic[M]):
         sent: the number of messages that were offered or accepted. The actor subtracts those that it does not handle.
         is_awaited: whether the actor is in `wait`, and has not been woken. Then the queue is empty.
         is_closed: whether nobody takes messages any more.
+        appended: the number of items that were added at the end of the queue.
+        meter: records when items arrive; None without an actor, or without metrics.
+        stamps_each: whether `offer` calls the meter also if the queue is not empty.
     """
 
     __slots__ = (
         "_clean_at",
         "_items",
         "_parking",
+        "appended",
         "is_awaited",
         "is_closed",
         "items",
         "load",
+        "meter",
         "overflow",
         "owner",
         "senders",
         "sent",
+        "stamps_each",
         "take",
     )
     owner: MailboxOwner
@@ -137,6 +144,9 @@ class MailboxChannel(Generic[M]):
         self.sent: int = 0
         self.is_awaited: bool = False
         self.is_closed: bool = False
+        self.appended: int = 0
+        self.meter: ActorMeter | None = None
+        self.stamps_each: bool = False
         self._parking: Parking | None = None
         self._clean_at = -math.inf
 
@@ -149,7 +159,10 @@ class MailboxChannel(Generic[M]):
             MailboxFullError: the rule is ``"reject"``.
         """
         if self.load is None and not self.is_closed:  # as in `accept`: this is the path of most messages
-            self._items.append(item)  # first, because it raises near the recursion limit
+            if (self.stamps_each or not self._items) and self.meter is not None:
+                self.meter.stamp()
+            self._items.append(item)  # before the counts, because it raises near the recursion limit
+            self.appended += 1
             self.sent += 1
             if self.is_awaited:
                 self.wake()
@@ -168,7 +181,10 @@ class MailboxChannel(Generic[M]):
         """Queue an internal item or a counted message, also beyond the bound."""
         if not self.is_closed:
             self.reserve(item)
+            if self.meter is not None:
+                self.meter.stamp()
             self._items.append(item)
+            self.appended += 1
             if self.is_awaited:
                 self.wake()
         elif type(item) not in UNCOUNTED:
@@ -251,7 +267,9 @@ class MailboxChannel(Generic[M]):
             self.is_awaited = False
 
     def put_back(self, items: Sequence[M]) -> None:
-        """Put items that still have their places before all others."""
+        """Put items that still have their places before all others. They count as old as the first one of these."""
+        if items and self.meter is not None:
+            (self.meter.arrival if self._items else self.meter.stamp)()
         self._items.extendleft(reversed(items))
         if items:
             self.wake()

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from casty_trio.actors.refs import ReplySlot
     from casty_trio.errors import AskError
     from casty_trio.model.context import Behavior
+    from casty_trio.monitoring.reports import TypeKind
 
 
 class ActorPolicy:
@@ -30,11 +31,13 @@ class ActorPolicy:
         stops_escalation: whether an escalated failure that reaches this actor never goes further, but only stops the actor.
         is_hosted: whether the actor is an entity or a singleton. Only then does the cell ask the policy about each
             message, and another instance may handle the messages that the actor leaves.
+        type_kind: the kind of type under which a top-level actor and its descendants are reported.
     """
 
     __slots__ = ()
     stops_escalation: ClassVar[bool] = False
     is_hosted: ClassVar[bool] = False
+    type_kind: ClassVar[TypeKind] = "actor"
 
     @property
     def handler_timeout(self) -> float:

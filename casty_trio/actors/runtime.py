@@ -27,6 +27,7 @@ from casty_trio.actors.gate import HandlerGate
 from casty_trio.actors.interfaces import PersistenceView
 from casty_trio.actors.keyed_asks import with_key
 from casty_trio.actors.local_refs import LocalRef
+from casty_trio.actors.meters import Meters
 from casty_trio.actors.policy import ORDINARY, ActorPolicy
 from casty_trio.actors.refs import AskableRef, ReplySlot
 from casty_trio.actors.service_nursery import ServiceNursery
@@ -82,6 +83,9 @@ class ActorRuntime:
         gate: keeps busy actors from delaying heartbeats; None without a cluster, and in simulations.
         persistence: the durable actors; None without a store.
         tracer: creates spans while the system runs; None if it makes no traces.
+        meters: the counters for the report.
+        started_at: the scheduler's time when the block was entered.
+        stopped_at: likewise, when it ended.
     """
 
     loop: EventLoop
@@ -112,8 +116,9 @@ class ActorRuntime:
         self.repeat_log: RepeatLog = RepeatLog(self.log, current_time, self.call_later)
         self.slow_actors: SlowActors = SlowActors(self)
         self.delays: Delays = Delays(self)
+        self.meters: Meters = Meters(is_on=self.settings.metrics)
         self._dead_letters = DeadLetters(
-            self.log, LossLog(self.log, self.env.now, self.settings.logged_dead_letters), self.publish
+            self.log, LossLog(self.log, self.env.now, self.settings.logged_dead_letters), self.publish, self.meters
         )
         self.event_stream: SystemEventStream = SystemEventStream(self)
         self._root: Children[ActorCell[Any]] = Children("")
@@ -131,7 +136,9 @@ class ActorRuntime:
         self.tracer: Tracer | None = None
         self.takes_signals: bool = False
         self._incarnation = 0
-        self._retired_sent = self._retired_handled = self._cancelled_work = 0
+        self._retired_sent = self._retired_handled = 0
+        self.started_at: float = 0.0
+        self.stopped_at: float = 0.0
         self._throttled_log = ThrottledLogger(self.log, self.env.now)
         self.dead_letters: ActorRef[Any] = DeadLetterRef(self)
 
@@ -139,6 +146,15 @@ class ActorRuntime:
     def running(self) -> bool:
         """Whether the system is inside its block."""
         return self._was_entered and not self._closed
+
+    @property
+    def loop_lateness(self) -> float:
+        """See `NodeReport`."""
+        return self._watchdog.lateness if self.running else 0.0
+
+    @property
+    def dead_letter_count(self) -> int:
+        return self._dead_letters.count
 
     def rename(self, node_id: str) -> None:
         """Change the id of the node before its start. The default id contains the port, which may not be known earlier."""
@@ -221,6 +237,7 @@ class ActorRuntime:
         enable_loggers()
         self.loop = running_loop()
         self.clock = self.loop.clock
+        self.started_at = self.clock()
         self._ask_turn = AskTurn(self.loop)
         async with self._nursery.open():
             self.start_service(self.asks.run, "asks")
@@ -238,7 +255,7 @@ class ActorRuntime:
         self.repeat_log.log_omitted()
         if self.clustered:
             self.log.info("stopped")
-        self._closed = True
+        self._closed, self.stopped_at = True, self.clock()
         self._watchdog.stop()
         self.deadlines.close()
         for slot in self.asks.close():
@@ -471,7 +488,7 @@ class ActorRuntime:
 
     def report_cancelled_work(self, path: str, work: str, setting: str) -> None:
         """Log and count that an entity or a singleton stops before its work has ended. ``setting`` is its time limit."""
-        self._cancelled_work += 1
+        self.meters.cancelled_work += 1
         text = "%s had to stop, and its work was cancelled (%s); to give it more time in a planned stop, raise %s"
         self._throttled_log.warning(path, text, path, work, setting)
 
@@ -486,7 +503,7 @@ class ActorRuntime:
             queued=sum(cell.queued for cell in cells),
             asks=len(self.asks),
             dead_letters=self._dead_letters.count,
-            cancelled_work=self._cancelled_work,
+            cancelled_work=self.meters.cancelled_work,
         )
 
     def tree(self) -> str:

@@ -10,6 +10,7 @@ comes to rest even if a handler never ends.
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -57,6 +58,11 @@ class SlowActors:
         self._began.pop(cell, None)
         if cell in self._limits:
             self._limits.pop(cell).close()
+
+    @property
+    def handlers(self) -> Mapping[ActorCell[Any], float]:
+        """The actors that await a handler, each with the time of its start. The oldest comes first."""
+        return self._began
 
     def handler_began(self, cell: ActorCell[Any]) -> float | None:
         """The start of the handler that an actor awaits, in scheduler time; None if it awaits none."""

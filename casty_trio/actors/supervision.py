@@ -42,6 +42,7 @@ from casty_trio.model.failures import UnstorableIdError, add_note, describe_erro
 from casty_trio.model.restart_strategies import Directive, FailureDecision, RestartWindow, SupervisionStrategy, decide
 
 if TYPE_CHECKING:
+    from casty_trio.actors.actor_meter import ActorMeter
     from casty_trio.actors.children import Child, Children
     from casty_trio.actors.current_behavior import CurrentBehavior
     from casty_trio.actors.dispatch import Dispatcher
@@ -70,6 +71,7 @@ class Supervision:
     _life: LifeCycle
     _behavior: CurrentBehavior
     _present: PresentMessage
+    _meter: ActorMeter
     _stops_escalation: bool
     signals: deque[Signal] | None = None
     stop_at: float = math.inf
@@ -319,6 +321,7 @@ class Supervision:
         """Report a failure, fail the ask of the present message, and drop the message."""
         self._present.fail_ask(failure, "failed")
         message, self._present.message = self._present.message, None
+        self._meter.end_with("failed", message)
         # Otherwise, each `ActorFailed` could cause the next.
         is_published = not isinstance(message, events.ActorFailed)
         method = "" if message is None else self._present.ref.method_of(message)
@@ -330,6 +333,7 @@ class Supervision:
     ) -> None:
         """Log and publish a failure of the actor; ``text`` contains a placeholder for the path."""
         path, log = self._ref.path, self._runtime.log
+        self._meter.count_failure()
         topic = failure_topic(path, failure, method)
         if self._runtime.repeat_log.allows(topic):
             if isinstance(failure, UnstorableIdError):

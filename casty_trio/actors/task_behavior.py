@@ -253,6 +253,8 @@ class TaskRun:
             else:
                 self._last_ask = None
                 self._begin_span()
+                if cell.mailbox.meter is not None:
+                    cell.meter.begin(cell.present.message, has_waited=True)
                 cell.behavior.notify_observers(opened.signal if isinstance(opened, WatchNotice) else opened)
                 return self._message_for(opened.signal) if isinstance(opened, WatchNotice) else opened
         raise EndOfChannel

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 import anyio
 
 from casty_trio.actors.actor_task import ActorTask, borrowed_context, task_in
+from casty_trio.actors.loop_lateness import LoopLateness
 from casty_trio.event_loop import EventLoop, current_time
 from casty_trio.event_loop.interface import module_of
 from casty_trio.model.events import LoopBlocked
@@ -56,9 +57,15 @@ class Watchdog:
         self._attempt_checks = 0
         self._logged: tuple[float, str, str] | None = None
         self._stop: Callable[[], None] | None = None
+        every = limit / CHECKS_PER_LIMIT
+        self._lateness = LoopLateness(runtime.env.now, every)
         if limit < math.inf:
-            every = limit / CHECKS_PER_LIMIT
             self._stop = runtime.env.observe_thread(every, self._check, f"{runtime.name} (watchdog)")
+
+    @property
+    def lateness(self) -> float:
+        """The longest delay of the loop in the last minute, in seconds; 0 without a thread."""
+        return 0.0 if self._stop is None else self._lateness.longest
 
     def stop(self) -> None:
         """Stop the thread and wait for its end."""
@@ -113,6 +120,7 @@ class Watchdog:
 
     def _answer(self) -> None:
         """The callback in the loop: publishes `LoopBlocked` if a warning was logged."""
+        self._lateness.beat()
         logged, self._logged = self._logged, None
         if logged is not None:
             since, path, where = logged

@@ -71,7 +71,8 @@ class EntityHost:
         self._instance = entity_type.cls.__new__(entity_type.cls)
         self._instance.ctx = EntityContext(self._instance, actor, gateway, runtime.env)
         construct(self._instance)
-        self._outcome: tuple[Reply, Transaction | None] | Exception | None = None  # from `run` to `finish`
+        self._result: tuple[Reply, Transaction | None] | Exception | None = None  # from `run` to `finish`
+        self.outcome: str = "ok"
 
     @property
     def time_limit(self) -> float:
@@ -103,6 +104,7 @@ class EntityHost:
 
     async def run(self, state: Any, message: object, key: AskKey | None, position: int) -> str:
         """See `MethodRunner`."""
+        self.outcome = "ok"
         try:
             if not isinstance(message, Call):
                 raise UsageError(f"{self._type.name} is an entity with methods: call them through system.entity(...)")
@@ -110,7 +112,8 @@ class EntityHost:
                 method = self._type.method(message.method)
                 arguments = method.decode_arguments(message.arguments, stored=position > 0)
             except InvalidCallError as error:
-                self._outcome = Refused(str(error)), None
+                self.outcome = "refused"
+                self._result = Refused(str(error)), None
                 if isinstance(message.reply_to, ReplySlot):
                     message.reply_to.key = None  # the method has not run, so the key stays unused
                 return str(error) if message.reply_to is None else ""
@@ -119,8 +122,8 @@ class EntityHost:
             transaction = Transaction(self._instance, state, call_id, has_key=has_key, position=position)
             return await self._run_transaction(method, arguments, transaction, has_caller=message.reply_to is not None)
         except BaseException as error:
-            self._outcome = as_failure(error)
-            if self._outcome is None:  # the actor is cancelled
+            self._result = as_failure(error)
+            if self._result is None:  # the actor is cancelled
                 raise
             return ""
 
@@ -133,15 +136,16 @@ class EntityHost:
             self._type.check_state(transaction.state)
             if transaction.deletes and transaction.events:
                 raise UsageError(f"{method.title} emits an event and deletes all events: use self.ctx.tell instead")
-            self._outcome = Returned(_encode_result(method, result)), transaction
+            self._result = Returned(_encode_result(method, result)), transaction
         except BaseException as error:
             drop_calls(transaction.held)
             answer = _application_error(error)
             if answer is None:
                 raise
+            self.outcome = "application_error"
             if not has_caller:
                 return f"its method has raised {describe_error(answer)}"
-            self._outcome = self._gateway.errors.encode(answer), None
+            self._result = self._gateway.errors.encode(answer), None
         return ""
 
     async def _await_method(self, method: Method, arguments: dict[str, Any], transaction: Transaction) -> object:
@@ -186,7 +190,7 @@ class EntityHost:
         Raises:
             Exception: the failure of the method.
         """
-        outcome, self._outcome = self._outcome, None
+        outcome, self._result = self._result, None
         assert outcome is not None  # `run` has come first
         if isinstance(outcome, Exception):
             raise outcome

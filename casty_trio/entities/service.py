@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from casty_trio.actors.meters import OTHER, MethodMeter, TypeMeter
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.entity_type import EntityType
@@ -14,13 +15,14 @@ from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.host import sharded_behavior
 from casty_trio.entities.index import EntityIndex
 from casty_trio.entities.json_calls import ArgumentsFromJson, ReplyToJson, encode_arguments, format_reply
-from casty_trio.entities.messages import ReadEvents
+from casty_trio.entities.messages import Call, Raised, ReadEvents, Refused
 from casty_trio.errors import NameInUseError, RequestRefusedError, UsageError
 from casty_trio.model.context import Behavior
 from casty_trio.model.message_types import signature_of
 from casty_trio.model.ref import ActorRef
 from casty_trio.persistence.store import is_storable
 from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.serialization.type_names import wire_name
 from casty_trio.sharding.queries import QueryHandler, ShardQueries
 from casty_trio.transport.messages import ShardQuery
 
@@ -53,6 +55,8 @@ class EntityService:
         self._runtime = runtime
         self._spawn = spawn
         self._queries = queries
+        for reply, outcome in ((Raised, "application_error"), (Refused, "refused")):
+            runtime.meters.reply_outcomes |= {reply: outcome, wire_name(reply): outcome}
 
     def serve(self, cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """See `ClusteredActorSystem.serve`."""
@@ -72,6 +76,7 @@ class EntityService:
 
         self._spawn(sharded_behavior(entity_type, construct, self.gateway, self._runtime), name)
         self.served[name] = entity_type
+        _count_by_method(self._runtime.meters.type_for(name, "sharded"), entity_type)
         self._answer(name, ArgumentsFromJson, partial(encode_arguments, entity_type))
         self._answer(name, ReplyToJson, partial(format_reply, entity_type, self.gateway.errors))
         self._answer(name, ReadEvents, partial(self._read_events, name))
@@ -93,3 +98,15 @@ class EntityService:
         if not is_storable(entity_id) or not 0 <= query.after < 2**63:  # the store would fail, and all actors would wait
             raise RequestRefusedError("the id or the number of an event cannot be stored")
         return await self._runtime.require_persistence().read_history(name, entity_id, query.after, query.seen)
+
+
+def _count_by_method(meter: TypeMeter, entity_type: EntityType) -> None:
+    """Let the calls of a type be counted by method. A caller may send any name, so only those of the class get a meter."""
+    if meter.name == OTHER:
+        return
+    methods = {name: meter.method(name) for name in entity_type.methods}
+
+    def method_of(message: object) -> MethodMeter:
+        return (methods.get(message.method) if isinstance(message, Call) else None) or meter.method(OTHER)
+
+    meter.method_of = method_of

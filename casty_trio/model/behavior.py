@@ -277,6 +277,11 @@ class MethodRunner(Protocol):
         """Return the `StateCommit.index` of a state."""
         ...
 
+    @property
+    def outcome(self) -> str:
+        """The outcome of the last `run`, unless its method has failed; one of the `CALL_OUTCOMES`."""
+        ...
+
     def describe(self, message: object) -> str:
         """Name the method of a message, for the log."""
         ...

@@ -12,24 +12,9 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from casty_trio.model.durations import BUCKETS
+from casty_trio.model.outcomes import ASK_OUTCOMES as ASK_OUTCOMES, CALL_OUTCOMES as CALL_OUTCOMES
 
 TypeKind: TypeAlias = Literal["sharded", "singleton", "actor"]
-
-CALL_OUTCOMES: Final = ("ok", "application_error", "refused", "failed")
-"""The ends of a handler: it has returned, raised an `ApplicationError`, not known the message, or failed."""
-
-ASK_OUTCOMES: Final = (
-    "ok",
-    "application_error",
-    "cancelled",
-    "timeout",
-    "failed",
-    "refused",
-    "overloaded",
-    "store_unavailable",
-    "lost",
-)
-"""The ends of an ask; ``docs/monitoring.md`` names the errors of each."""
 
 FAILED_ASKS: Final = ASK_OUTCOMES[3:]
 """The outcomes that are failures. An `ApplicationError` is an answer, and a caller may cancel for its own reasons."""
@@ -106,8 +91,8 @@ class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
         name: name of the type or singleton, or pattern of the family; ``(other)`` beyond the limit of names.
         kind: ``"sharded"``, ``"singleton"`` or ``"actor"``.
         running: number of running entities, instances of the singleton, or actors of the family.
-        handled: number of messages that were passed to a handler.
-        queued: number of messages that wait in mailboxes.
+        handled: number of ended calls of all methods.
+        queued: number of messages and timers that wait in mailboxes, without stashed ones.
         oldest_queued: age of the oldest of them; 0 if there is none.
         oldest_handler: age of the oldest handler that has not ended; 0 if there is none.
         failures: number of failures of handlers and starts.
@@ -119,6 +104,10 @@ class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
         homeless: number of shards that are moving, or whose host is not known here.
         held: number of messages that wait for these shards, or for the store of remembered entities.
         coordinator: id of the node that assigns the shards; "" if there is none.
+        forwarded: number of messages that were sent to other nodes.
+        dropped: number of messages that were dropped because too many were held.
+        strays: number of messages from other nodes for shards that have left this node. They became dead letters.
+        unremembered: how often an entity could not be remembered here, because the store cannot keep its id.
     """
 
     name: str
@@ -137,6 +126,10 @@ class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
     homeless: int = 0
     held: int = 0
     coordinator: str = ""
+    forwarded: int = 0
+    dropped: int = 0
+    strays: int = 0
+    unremembered: int = 0
 
 
 class StoreReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -106,6 +106,7 @@ from casty_trio.serialization.type_inspection import is_data, runtime_class
 
 if TYPE_CHECKING:
     from casty_trio.actors.cell import ActorCell
+    from casty_trio.actors.meters import MethodMeter
     from casty_trio.actors.refs import AskId, ReplySlot
     from casty_trio.model.ref import ActorRef
     from casty_trio.persistence.store_calls import StoreCalls
@@ -158,6 +159,8 @@ class Change(msgspec.Struct, eq=False):
         erases_until: see `StateCommit`.
         index: the indexed fields of ``state``; see `StateCommit`.
         span: the ``commit`` span, if the handler belongs to a trace.
+        made_at: when the change was queued, in scheduler time.
+        method: the meter for the call that has made the change; None if there is none.
     """
 
     revision: int
@@ -178,6 +181,8 @@ class Change(msgspec.Struct, eq=False):
     erases_until: int = 0
     index: IndexValues = ()
     span: Any = None
+    made_at: float = 0.0
+    method: MethodMeter | None = None
 
     @property
     def deletes_state(self) -> bool:
@@ -448,12 +453,16 @@ class DurableActor:
         self.running = self._attempt(ask_id)
         token = current_attempt.set(self.running)
         try:
-            await self.wait_stored()
+            if self.changes:
+                await self.wait_stored()
+                self.cell.meter.begin_again()
             if slot is not None and slot.closed:  # the caller has gone before the method has begun
+                self.cell.meter.method = None
                 return None
             if self._loss is None:
                 key, position = None if slot is None else slot.key, 0 if item is None else item.stored.position
                 refusal = await runner.run(self.state.value, message, key, position)
+                self.cell.meter.outcome = runner.outcome
             if refusal:
                 self.state.restart()
                 await self._refuse(message, item, refusal)
@@ -633,6 +642,7 @@ class DurableActor:
         return waiting
 
     def _add(self, change: Change) -> None:
+        change.made_at, change.method = self.cell.runtime.clock(), self.cell.meter.method
         self.changes.add(change)
         if self.cell.runtime.tracer is not None:
             change.span = self.cell.runtime.tracer.begin_commit(self.cell)
@@ -706,9 +716,12 @@ class DurableActor:
 
     def on_stored(self, changes: list[Change]) -> None:
         """Make the calls that have waited for these changes."""
+        now = self.cell.runtime.clock()
         for change in changes:
             if change.span is not None:
                 change.span.end()
+            if change.method is not None:
+                change.method.committing.add(now - change.made_at)
             if change.held:
                 self._context.run(self._make_calls, change.held)
             for answer in change.answers:
@@ -1230,6 +1243,7 @@ class ActorInbox:
         if due >= limit and not is_blocked:  # otherwise, a search wakes the actor when the failed message is due
             items.append(MESSAGES_WAITING)
         self._cell.ref.put_next(items)
+        self._cell.meter.backdate(len(items))
 
     def _decode(self, stored: StoredMessage) -> StoredItem:
         """A message that cannot be decoded fails when its turn comes."""

@@ -12,7 +12,7 @@ starts these entities if necessary. If an entity is not durable, its messages ar
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import islice
@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.actors.mailbox import MESSAGES_WAITING
+from casty_trio.actors.meters import Durations
 from casty_trio.actors.refs import AskedMessage
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.errors import (
@@ -123,6 +124,8 @@ class PersistenceService:
 
     Attributes:
         attempts: finds poison messages.
+        commits: the durations of the successful commits.
+        stored: the number of stored changes.
     """
 
     def __init__(
@@ -138,7 +141,7 @@ class PersistenceService:
         self.attempts: Attempts = Attempts(runtime, self._nursery, calls)
         self._histories = Histories(calls, runtime.all_settings.link.max_message)
         self._store = calls.store
-        self._calls = calls
+        self.calls: StoreCalls = calls
         self._runtime = runtime
         self._throttled_log = ThrottledLogger(runtime.log, runtime.env.now)
         self._retention = EventRetention(runtime, self._nursery, calls, self._throttled_log)
@@ -158,34 +161,56 @@ class PersistenceService:
         self._ended_claims: dict[Key, StateClaim] = {}  # of stopped actors, until they are released
         self._unchecked: list[DurableActor] = []  # see `check_claims`
         self._wakeup = anyio.Event()
-        self._commits = self._stored = 0
-        self._commit_time = 0.0
+        self.commits: Durations = Durations()
+        self.stored: int = 0
         runtime.shutdown.add_limited_step("actors", "storing the last changes", self._wait_stored)
 
     def statistics(self) -> StoreStatistics:
         """See `ActorSystem.store_statistics`."""
         waiting = sum(len(actor.changes) for actor in self._changed)
         poison, deleted = self.attempts.poison_messages, self._retention.deleted
-        return StoreStatistics(len(self._actors), waiting, self._commits, self._stored, self._commit_time, poison, deleted)
+        return StoreStatistics(
+            len(self._actors), waiting, sum(self.commits.counts), self.stored, self.commits.sum, poison, deleted
+        )
+
+    @property
+    def actor_count(self) -> int:
+        """The number of running durable actors."""
+        return len(self._actors)
+
+    @property
+    def changed_actors(self) -> Collection[DurableActor]:
+        """The actors with changes that are not stored yet."""
+        return self._changed
+
+    @property
+    def loading_since(self) -> list[float]:
+        """For each actor that waits for its state, when it began to wait, in scheduler time."""
+        return [cell.busy_since for cell in self._loading if cell.busy_since is not None]
+
+    @property
+    def deleted_events(self) -> int:
+        """The number of events that were deleted, because their ``event_retention`` was over."""
+        return self._retention.deleted
 
     async def find(self, query: StateQuery) -> StatePage | list[UnindexedState]:
         """Read a page of states. If the index is incomplete, return at most one state that it lacks instead."""
-        page = await self._calls.retry(partial(self._store.find, query))
+        page = await self.calls.retry(partial(self._store.find, query))
         if page is not None:
             return page
         unindexed = partial(checked_list, self._store.unindexed, of=UnindexedState)
-        return await self._calls.retry(partial(unindexed, query.kind, [field for field, _ in query.values], "", 1))
+        return await self.calls.retry(partial(unindexed, query.kind, [field for field, _ in query.values], "", 1))
 
     def fill_index(self, kind: str, fields: Sequence[str], values_of: Callable[[bytes], IndexValues]) -> None:
         """Add the indexed fields of a type to the rows that lack them, from now on; see `IndexFiller`."""
-        self._nursery.start_soon(IndexFiller(self._calls, self._throttled_log, kind, fields, values_of).run, "index")
+        self._nursery.start_soon(IndexFiller(self.calls, self._throttled_log, kind, fields, values_of).run, "index")
 
     # --- Events -------------------------------------------------------------------------------------------------------
 
     def read_events(self, types: tuple[type, ...], tag: str | None, after: int, follow: bool) -> EventReader[Any]:
         """See `ActorSystem.persisted_events`."""
         check_tag(tag)
-        return EventReader[Any](self._calls, self._codec, types, tag, after, follow, self._throttled_log)
+        return EventReader[Any](self.calls, self._codec, types, tag, after, follow, self._throttled_log)
 
     async def read_history(self, kind: str, entity_id: str, after: int, seen: int | None) -> StoredHistory:
         """See `Histories.read`."""
@@ -202,17 +227,17 @@ class PersistenceService:
         read_after = partial(self.read_events, projection.event_types, projection.tag, follow=True)
         read_after(0)  # checks the classes and the tag now: the actor may start much later
         runtime = self._runtime
-        return projection_actor(name, projection, self._calls, read_after, lambda: runtime.uid if runtime.clustered else 0)
+        return projection_actor(name, projection, self.calls, read_after, lambda: runtime.uid if runtime.clustered else 0)
 
     async def projections(self) -> tuple[ProjectionStatus, ...]:
         """See `ActorSystem.projections`."""
-        return await self._calls.retry(lambda: list_projections(self._store, self._runtime.env.wall_time()))
+        return await self.calls.retry(lambda: list_projections(self._store, self._runtime.env.wall_time()))
 
     async def reset_projection(self, name: str, force: bool) -> None:
         """See `ActorSystem.reset_projection`."""
-        if not force and (problem := await self._calls.retry(partial(problem_of_reset, self._store))):
+        if not force and (problem := await self.calls.retry(partial(problem_of_reset, self._store))):
             raise UsageError(f"{problem}: pass force=True if {name!r} does not need them")
-        if not await self._calls.retry(partial(reset_projection, self._store, name, self._calls.new_number())):
+        if not await self.calls.retry(partial(reset_projection, self._store, name, self.calls.new_number())):
             raise UnknownActorError(f"no projection with the name {name!r} has run on this store")
 
     # --- Actors -------------------------------------------------------------------------------------------------------
@@ -237,7 +262,7 @@ class PersistenceService:
             return Behaviors.receive(actor.handle)
         self._loading[cell] = key
         member = self._runtime.uid if cell.policy.is_hosted else 0
-        claim = StateClaim(*key, self._calls.new_number(), cluster, token, member=member)
+        claim = StateClaim(*key, self.calls.new_number(), cluster, token, member=member)
         try:
             while actor is not None and actor.cell.ended and actor.changes:
                 await actor.wait_stored()  # the last changes of the former actor
@@ -270,14 +295,14 @@ class PersistenceService:
         """Claim the row of an actor. Returns the actor, whose state is not loaded yet, and the row."""
         key = claim.kind, claim.entity_id
         has_stopped_here = self._ended_claims.pop(key, None) is not None
-        stored = await self._calls.claim(cell.path, claim)
+        stored = await self.calls.claim(cell.path, claim)
         actor = DurableActor(
             cell,
             state,
             key,
             ChangeQueue(claim, stored),
             self._message_codec,
-            self._calls,
+            self.calls,
             self.attempts,
             self._reads.get,
             self._answers.get,
@@ -297,7 +322,7 @@ class PersistenceService:
         entity = cell.context.entity
         if not is_storable(entity.entity_id):
             return
-        stored = await self._calls.retry(partial(self._store.read, entity.shard_type, entity.entity_id))
+        stored = await self.calls.retry(partial(self._store.read, entity.shard_type, entity.entity_id))
         if stored is not None and (stored.state is not None or stored.state_revision < stored.revision):
             raise UsageError(
                 f"{cell.path} has a stored state, and its type is not durable here: update this node, or stop all nodes "
@@ -364,7 +389,7 @@ class PersistenceService:
         """Read the next events of one actor after a revision."""
         [(key, revision)] = requests
         call = partial(checked_list, self._store.replay, *key, revision, EVENT_BATCH, of=StoredEvent)
-        return [await self._calls.attempt("replay", call)]
+        return [await self.calls.attempt("replay", call)]
 
     def _update_actor(self, actor: DurableActor) -> None:
         """An actor has new changes, or has ended. An ended actor is forgotten when its changes are stored."""
@@ -386,7 +411,7 @@ class PersistenceService:
         while self._ended_claims:
             claims = [self._ended_claims.pop(key) for key in list(islice(self._ended_claims, BATCH))]
             with suppress(StoreUnavailableError):
-                await self._calls.attempt("release", partial(self._store.release, claims))
+                await self.calls.attempt("release", partial(self._store.release, claims))
             if len(claims) < BATCH:
                 break
 
@@ -402,13 +427,13 @@ class PersistenceService:
         keys, limit = [key for key, _ in requests], max(limit for _, limit in requests)
         found: dict[Key, list[StoredMessage]] = {key: [] for key in keys}
         call = partial(checked_list, self._store.messages, keys, limit, of=StoredMessage)
-        for message in await self._calls.attempt("messages", call):
+        for message in await self.calls.attempt("messages", call):
             found[message.kind, message.entity_id].append(message)
         self._woken.difference_update(keys)
         return list(found.values())
 
     async def _read_answers(self, ask_ids: list[str]) -> list[bytes | None]:
-        return await self._calls.retry(partial(checked_list, self._store.answers, ask_ids, of=bytes | None, rows=ask_ids))
+        return await self.calls.retry(partial(checked_list, self._store.answers, ask_ids, of=bytes | None, rows=ask_ids))
 
     def take_messages(self, ref: LocalRef[Any]) -> Awaitable[None] | None:
         """Read the messages that wait for an actor in the store. The actor awaits the result before it handles others."""
@@ -427,7 +452,7 @@ class PersistenceService:
         """Take the messages of an entity that is not durable, and put them before its other messages."""
         cell.dispatcher.drop_requests()
         take = partial(checked_list, self._store.take_messages, *key, MOST_MESSAGES, of=StoredMessage)
-        stored = await self._calls.retry(take)
+        stored = await self.calls.retry(take)
         self._woken.discard(key)
         messages: list[Any] = []
         for each in stored:
@@ -439,6 +464,7 @@ class PersistenceService:
         if len(stored) >= MOST_MESSAGES:
             messages.append(MESSAGES_WAITING)
         cell.ref.put_next(messages)
+        cell.meter.backdate(len(messages))
 
     def _on_newer(self, position: int, error: CastyError) -> None:
         """An actor cannot read a message of a newer version or an unknown class. Do not wake actors for it."""
@@ -468,7 +494,7 @@ class PersistenceService:
         """
         last, restart_at, woken = None, current_time() + FULL_SEARCH_INTERVAL, 0
         while True:
-            found = await self._calls.retry(partial(checked_list, self._store.waiting, last, BATCH, of=DueMessage))
+            found = await self.calls.retry(partial(checked_list, self._store.waiting, last, BATCH, of=DueMessage))
             for message in found:
                 key = message.kind, message.entity_id
                 if key in self._woken or message.position in self._newer:
@@ -489,7 +515,7 @@ class PersistenceService:
 
     async def _advance_age(self, seen: int, seconds: int) -> int:
         advance = partial(self._store.advance_age, seen, seconds)
-        return await self._calls.retry_in_background(advance, "this node cannot remove old rows from the store")
+        return await self.calls.retry_in_background(advance, "this node cannot remove old rows from the store")
 
     async def skip_time(self, seconds: int) -> None:
         """Let the rows of the store grow older at once, and delete those that have expired. Only for tests with one node."""
@@ -504,7 +530,7 @@ class PersistenceService:
 
     async def _remove_old(self) -> None:
         """Delete the rows that have expired. Millions of them may take a minute, and the searches continue meanwhile."""
-        await self._calls.retry(partial(self._store.forget_answers, ANSWER_AGE))
+        await self.calls.retry(partial(self._store.forget_answers, ANSWER_AGE))
         await self._cleanup.remove_empty_rows()
 
     # --- The store ----------------------------------------------------------------------------------------------------
@@ -521,11 +547,11 @@ class PersistenceService:
                 self._nursery.start_soon(self._release_regularly, "ended claims")
                 yield
         finally:
-            await self._calls.close()
+            await self.calls.close()
 
     async def _call_store(self) -> None:
         """Call the store whenever something waits."""
-        await self._calls.retry(checkpoint)  # opens the store
+        await self.calls.retry(checkpoint)  # opens the store
         while True:
             if self._changed:
                 await self._store_changes(self._changed.next_batch())
@@ -550,7 +576,7 @@ class PersistenceService:
 
     def _next_commits(self, actors: list[DurableActor]) -> list[StateCommit]:
         """One `StateCommit` for each of the first actors, until their changes reach `BATCH_BYTES`."""
-        at, number, size = self._runtime.env.wall_time(), self._calls.new_number(), 0
+        at, number, size = self._runtime.env.wall_time(), self.calls.new_number(), 0
         commits: list[StateCommit] = []
         for actor in actors:
             commit = actor.changes.next_commit(at, number)
@@ -565,14 +591,13 @@ class PersistenceService:
         """Try one commit, and pass the results to the actors."""
         began = current_time()
         try:
-            accepted = await self._calls.attempt_commit(commits)
+            accepted = await self.calls.attempt_commit(commits)
         except RefusalError:
             for actor in actors:
                 actor.changes.refused(was_alone=len(actors) == 1)
             raise
         self._changed.succeeded(actors)
-        self._commits += 1
-        self._commit_time += current_time() - began
+        self.commits.add(current_time() - began)
         for actor, is_accepted in zip(actors, accepted, strict=True):
             if actor.changes.is_lost:  # it was abandoned during the call
                 continue
@@ -583,7 +608,7 @@ class PersistenceService:
 
     async def _renew_claims(self, actors: list[DurableActor]) -> None:
         """Find out whether a failed commit has taken effect, by renewing the claims of its actors."""
-        rows = await self._calls.attempt_claims([actor.changes.renewed_claim() for actor in actors])
+        rows = await self.calls.attempt_claims([actor.changes.renewed_claim() for actor in actors])
         for actor, stored in zip(actors, rows, strict=True):
             if actor.changes.is_lost:  # as in `_commit`
                 continue
@@ -603,7 +628,7 @@ class PersistenceService:
         actors = [actor for actor in actors if self._is_idle(actor)]  # the others notice it at their commit
         claims = [replace(actor.changes.claim, former=actor.changes.claim.number) for actor in actors]
         try:
-            rows = await self._calls.attempt_claims(claims) if claims else []
+            rows = await self.calls.attempt_claims(claims) if claims else []
         except RefusalError:
             return  # these actors notice another owner at their next change
         except StoreUnavailableError:
@@ -633,7 +658,7 @@ class PersistenceService:
 
     def _after_commit(self, actor: DurableActor, changes: list[Change]) -> None:
         del self._changed[actor]
-        self._stored += len(changes)
+        self.stored += len(changes)
         actor.on_stored(changes)
         if any(change.events or change.erases_until for change in changes):
             self._histories.wake(actor.key)
@@ -671,11 +696,11 @@ class PersistenceService:
     async def _watch_asks(self) -> None:
         """While the store is unavailable, fail the asks whose deadline is near, and remove them from the mailboxes."""
         while True:
-            await self._calls.wait_in_use()  # otherwise, a virtual clock would stop 20 times per second
+            await self.calls.wait_in_use()  # otherwise, a virtual clock would stop 20 times per second
             now = current_time()
-            self._calls.log_hang()
-            if self._calls.problem:
-                error = StoreUnavailableError(self._calls.problem)
+            self.calls.log_hang()
+            if self.calls.problem:
+                error = StoreUnavailableError(self.calls.problem)
                 cells = [*self._loading, *(actor.cell for actor in self._actors.values())]
                 present = [cell.present.slot for cell in cells if cell.busy_since is not None]  # such as a search for a key
                 cells = [cell for cell in cells if cell.mailbox.items]
@@ -694,9 +719,10 @@ class PersistenceService:
         try:
             while self._changed or self.attempts.is_ending():  # noqa: ASYNC110 - only once
                 await anyio.sleep(0.01)
-            if not self._calls.problem:
+            if not self.calls.problem:
                 await self._release_claims()
         finally:
             if self._changed:
                 text = "%d unconfirmed changes of durable actors may be lost: %s"
-                self._runtime.log.error(text, self.statistics().waiting, self._calls.problem or "there was no more time")
+                unstored = sum(len(actor.changes) for actor in self._changed)
+                self._runtime.log.error(text, unstored, self.calls.problem or "there was no more time")

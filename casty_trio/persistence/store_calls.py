@@ -228,10 +228,12 @@ class StoreCalls:
 
     Attributes:
         store: the database.
+        last_problem: the reason of the last failure; empty if there was none.
     """
 
     def __init__(self, runtime: ActorRuntime, store: StateStore, *, is_quiet: bool = False) -> None:
         self.store: StateStore = store
+        self.last_problem: str = ""
         self._store_id = ""  # empty until the store has been opened
         self._runtime = runtime
         self._throttled_log = ThrottledLogger(runtime.log, runtime.env.now)
@@ -370,6 +372,7 @@ class StoreCalls:
         """Report the first of several failures, and later ones at growing intervals if they have another reason."""
         self._works_since = math.inf
         is_first, self._problem = not self._problem, describe_error(error)
+        self.last_problem = self._problem
         if is_first:
             self._failed_at = start
         now = current_time()

@@ -22,6 +22,7 @@ from anyio.lowlevel import checkpoint
 from msgspec.structs import replace
 
 from casty_trio.actors.ask import budget_of, fail_unsent
+from casty_trio.actors.meters import outcome_of
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk, WatchableRef, Watcher
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.errors import (
@@ -82,11 +83,14 @@ arrive before the timeout, and the deadline here is already late by the way of t
 
 NIL: Final = b"\xc0"
 
+TIMEOUT_MARGIN: Final = 0.05
+"""Seconds before its deadline from which the cancellation of an ask counts as a timeout. Frames take different times."""
+
 
 class RemoteReplyRef(ReplySlot):
     """The reply ref of an ask that has come in over a connection."""
 
-    __slots__ = ("__weakref__", "_asked", "_secret", "connection", "nested", "number")
+    __slots__ = ("__weakref__", "_asked", "_outcome", "_secret", "connection", "nested", "number")
     held_by: object
 
     def __init__(self, connection: PeerConnection, number: int, deadline: float, asked: tuple[str, ...] = ()) -> None:
@@ -104,6 +108,7 @@ class RemoteReplyRef(ReplySlot):
         self.callee: Callee | None = None
         self._asked = asked
         self._secret = 0
+        self._outcome = "lost"
 
     @property
     def address(self) -> ActorAddress:
@@ -173,6 +178,7 @@ class RemoteReplyRef(ReplySlot):
         if not self.closed:
             is_repeated_here = self.repeated and getattr(self, "sent", None) is not None  # the asker does not see this
             self.connection.fail_ask(self.number, after_repetition(error) if is_repeated_here else error)
+            self._outcome = outcome_of(error)
             self._close()
 
     def fail_unsent(self, error: Exception) -> None:
@@ -196,12 +202,15 @@ class RemoteReplyRef(ReplySlot):
 
     def end(self) -> None:
         """End the ask without a notice to the asker, which does not wait any more."""
-        self.deadline: float = self.connection.runtime.clock()  # handlers see that no caller waits
+        now = self.connection.runtime.clock()
+        self._outcome = "timeout" if now >= self.deadline - TIMEOUT_MARGIN else "cancelled"
+        self.deadline: float = now  # handlers see that no caller waits
         self._close()  # the asker has its own timeout
 
     def _encode(self, message: Any) -> bytes:
         connection = self.connection
         name, body = connection.codec.encode(message, connection.write_ref)
+        self._outcome = connection.runtime.meters.reply_outcomes.get(name, "ok")
         return messages.pack_reply(self.number, name, body)
 
     def _close(self) -> None:
@@ -211,6 +220,8 @@ class RemoteReplyRef(ReplySlot):
         slots = self.connection.incoming_asks
         if slots.get(self.number) is self:
             del slots[self.number]
+            if self.connection.peer is None and self.number not in self.connection.queries:  # a node counts its own asks
+                self.connection.runtime.meters.asks[self._outcome] += 1
             self.connection.queries.discard(self.number)
         if self.carrier is not None:  # the reply may have come in another way
             self.carrier.ask_ended(self)
@@ -562,6 +573,7 @@ class PeerConnection:
         if count >= (self._max_queries if is_query else self._max_asks):
             text = f"{self.runtime.node_id} has {count} asks of this client open already: wait for replies"
             self.fail_ask(number, OverloadedError(text))
+            self.runtime.meters.asks["overloaded"] += 1
             self._node.admission.ask_refused(self.link.peer_name)
             raise OverloadedError(text)  # not in a variable: the cycle with its traceback would keep the received bytes
         slot = self.incoming_asks[number] = self._accepted_ask = RemoteReplyRef(self, number, deadline, asked)

@@ -412,7 +412,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         entity_ref: Callable[[str], ActorRef[Any]],
         on_shard_stopped: Callable[[int], None],
     ) -> None:
-        super().__init__(cell.path)
+        super().__init__(cell.path, meter=cell.meter.type)
         # Entities run in the context of the code that spawns the type, whoever sends the first message.
         self.context: contextvars.Context | None = contextvars.copy_context()
         self.node: NodeContext = node

@@ -199,6 +199,7 @@ class RegionPolicy(ActorPolicy):
     """The policy of the actor that is the parent of a type's entities. Before it ends, it hands the shards off."""
 
     __slots__ = ("region",)
+    type_kind = "sharded"
     region: Region
 
     async def before_close(self, failure: Exception | None) -> None:
@@ -534,6 +535,7 @@ class Region:
                 self._publish_step(shard, "stopped", epoch)
                 entities.outgoing.send(uid, shard, epoch)
             case ForgetShard(shard, is_handed_off):
+                self.cell.meter.type.moves += is_handed_off
                 self._moves.end(shard)
                 entities.abort_shard(shard)
                 for left in entities.outgoing.take_back(shard):

@@ -282,9 +282,8 @@ class ShardingService:
     def _forwarding_region(self, shard_type: str, num_shards: int, role: str = "") -> Region:
         """A region that hosts nothing and forwards messages."""
         behavior = Sharded[Any](lambda _: Behaviors.ignore(), num_shards, (), role, proxy=True)
-        cell = new_cell(
-            self._runtime, Children(""), shard_type, Behaviors.ignore(), policy=RegionPolicy(), new_ref=RegionRef
-        )
+        parent = Children[Any]("", meter=self._runtime.meters.other)  # the name may come from a client
+        cell = new_cell(self._runtime, parent, shard_type, Behaviors.ignore(), policy=RegionPolicy(), new_ref=RegionRef)
         region = Region(self._node, behavior, cell, None, self._region_for)
         region.router.forwards = True
         return region
@@ -308,6 +307,11 @@ class ShardingService:
         """The region of a type, if a program has spawned it here, and it has not ended."""
         region = self._regions.get(shard_type)
         return region if region is not None and not region.over and not region.router.forwards else None
+
+    @property
+    def spawned_regions(self) -> list[Region]:
+        """The regions of all types that a program has spawned here, and that have not ended."""
+        return [region for region in self._running if not region.router.forwards]
 
     @property
     def _running(self) -> list[Region]:

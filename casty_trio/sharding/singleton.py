@@ -133,6 +133,7 @@ class SingletonParentPolicy(ActorPolicy):
     """The policy of the parent of a singleton's actor, on every node that has spawned it. The parent handles no messages."""
 
     __slots__ = ("manager",)
+    type_kind = "singleton"
     manager: SingletonManager
 
     async def before_close(self, failure: Exception | None) -> None:

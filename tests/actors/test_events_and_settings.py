@@ -337,6 +337,14 @@ async def slow_after(settings: ActorSettings) -> object:
     return len(records)
 
 
+async def metrics(settings: ActorSettings) -> object:
+    """The number of calls in the report."""
+    async with ActorSystem(settings=settings) as system:
+        system.spawn(counter(), "counter").tell(1)
+        await wait_all_tasks_blocked()
+        return system.report().type("counter").handled
+
+
 DIFFERENCES: list[tuple[str, Callable[[ActorSettings], Awaitable[object]], Any, object, Any, object]] = [
     ("batch", messages_per_step, 1, 1, 7, 7),
     ("grace", grace_of_stop, 1.5, 1.5, 0.0, 0.0),
@@ -346,6 +354,7 @@ DIFFERENCES: list[tuple[str, Callable[[ActorSettings], Awaitable[object]], Any, 
     ("stash_capacity", stash_capacity, 1, 1, 30, 30),
     ("blocked_after", blocked_after, 0.02, 1, math.inf, 0),
     ("slow_after", slow_after, 0.02, 1, math.inf, 0),
+    ("metrics", metrics, True, 1, False, 0),
     ("logged_dead_letters", logged_dead_letters, 0, 0, 3, 3),
 ]
 

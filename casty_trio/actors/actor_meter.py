@@ -1,0 +1,148 @@
+"""Measures the calls of one actor, and the age of the items in its mailbox.
+
+The items of a mailbox are numbered in the order of their arrival. A *stamp* says when the items from one number on have
+arrived. So the items themselves stay as they are, and the mailbox may remove them or put others in front.
+
+Reading the clock would take a third of the time of a tell to an ordinary actor with plain handlers and an unbounded mailbox.
+So only the first tell of each batch is timed there. The others share its stamp, and are only counted.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Any, final
+
+from casty_trio.actors.mailbox import MessagesWaiting
+
+if TYPE_CHECKING:
+    from casty_trio.actors.cell import ActorCell
+    from casty_trio.actors.meters import MethodMeter, TypeMeter
+
+
+@final
+class ActorMeter:
+    """Adds the calls of one actor to the meter of its type.
+
+    Attributes:
+        cell: the actor.
+        type: the meter of its type.
+        method: the meter for the present call; None if no call is timed now.
+        outcome: the outcome of the present call, unless it fails.
+        failures: the number of failures of this actor.
+    """
+
+    __slots__ = (
+        "_arrived",
+        "_began",
+        "_clock",
+        "_first_stamp",
+        "_later_stamps",
+        "_mailbox",
+        "cell",
+        "failures",
+        "method",
+        "outcome",
+        "type",
+    )
+
+    def __init__(self, cell: ActorCell[Any], type_meter: TypeMeter) -> None:
+        self.cell: ActorCell[Any] = cell
+        self.type: TypeMeter = type_meter
+        self.method: MethodMeter | None = None
+        self.outcome: str = "ok"
+        self.failures: int = 0
+        self._clock = cell.runtime.clock
+        self._mailbox = cell.mailbox
+        self._first_stamp = self._arrived = self._began = 0.0
+        self._later_stamps: deque[tuple[int, float]] | None = None
+
+    def count_running(self, change: int) -> None:
+        """The actor is added to the tree (1), or removed from it (-1)."""
+        self.cell.runtime.meters.actors += change
+        if self.cell.policy.is_hosted or self.type.kind == "actor":
+            self.type.running += change
+        if change < 0:
+            self.type.backlog.pop(self, None)
+
+    # --- The mailbox --------------------------------------------------------------------------------------------------
+
+    def stamp(self) -> None:
+        """Record that the next items of the mailbox arrive now."""
+        mailbox = self._mailbox
+        if not mailbox.items:
+            self._first_stamp, self._later_stamps = self._clock(), None
+            self.type.backlog[self] = None
+        elif self._later_stamps is None:
+            self._later_stamps = deque([(mailbox.appended, self._clock())])
+        else:
+            self.arrival()  # forgets the stamps of dropped items
+            self._later_stamps.append((mailbox.appended, self._clock()))
+
+    def arrival(self, place: int = 0) -> float:
+        """When the first item of the mailbox has arrived, in scheduler time. Place -1 is the item that was just taken."""
+        number, stamps = self._mailbox.appended - len(self._mailbox.items) + place, self._later_stamps
+        while stamps and stamps[0][0] <= number:
+            self._first_stamp = stamps.popleft()[1]
+        return self._first_stamp
+
+    def backdate(self, count: int) -> None:
+        """The first items of the mailbox come from the store. They are as old as the request to read them, or older."""
+        if count and self._mailbox.meter is not None and self.cell.behavior.handler is not None:  # a start has no request
+            stamps = self._later_stamps = self._later_stamps or deque()
+            stamps.appendleft((self._mailbox.appended - len(self._mailbox.items) + count, self._first_stamp))
+            self._first_stamp = self._arrived
+
+    def on_taken(self) -> None:
+        """The actor has taken an item from its mailbox."""
+        self._arrived = self._first_stamp if self._later_stamps is None else self.arrival(-1)
+        if not self._mailbox.items:
+            self._later_stamps = None
+            self.type.backlog.pop(self, None)
+
+    def end_untimed(self) -> None:
+        """A batch of tells has ended. If items are left, the next ones must not share their stamp."""
+        if self._mailbox.items:
+            self.stamp()
+        else:
+            self.type.backlog.pop(self, None)
+
+    # --- Calls --------------------------------------------------------------------------------------------------------
+
+    def begin(self, message: object, *, has_waited: bool) -> None:
+        """Begin to time a call. ``has_waited`` is whether the message belongs to the item of the last `on_taken`."""
+        if type(message) is MessagesWaiting:  # a stored timer is due: the actor only reads it now
+            return
+        find = self.type.method_of
+        self.method = self.type.by_class[type(message)] if find is None else find(message)
+        self._began = self._clock()
+        if not has_waited:
+            self._arrived = self._began
+
+    def begin_again(self) -> None:
+        """Count the time of the present call so far as waiting."""
+        self._began = self._clock()
+
+    def end(self) -> None:
+        """End the present call, if there is one."""
+        method, self.method = self.method, None
+        if method is not None:
+            method.waiting.add(self._began - self._arrived)
+            method.handling.add(self._clock() - self._began)
+            if self.outcome == "ok":
+                method.ok += 1
+            else:
+                method.others[self.outcome] += 1
+        self.outcome = "ok"
+
+    def end_with(self, outcome: str, message: object) -> None:
+        """End the call for the present message, timed or not. ``message`` is None between two messages."""
+        if self.method is not None:
+            self.outcome = outcome
+            self.end()
+        elif message is not None and self._mailbox.meter is not None:
+            self.type.by_class[type(message)].others[outcome] += 1
+
+    def count_failure(self) -> None:
+        """A handler, a start, a hook or a background task has failed."""
+        self.failures += 1
+        self.type.failures += 1

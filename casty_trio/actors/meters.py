@@ -1,0 +1,197 @@
+"""The counters of one system. Actors add to them while they work, so a report does not have to visit the actors.
+
+| Meter | Counts for |
+| --- | --- |
+| `Meters` | the system: its types, and the outcomes of asks |
+| `TypeMeter` | a sharded type, a singleton, or a family of top-level actors, each with all descendants |
+| `MethodMeter` | one method of an entity class, or one class of messages |
+
+`actors.actor_meter` measures the calls of one actor. `monitoring.node_report` reads the meters. All tables have a limit, and
+no name comes from the content of a message.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from casty_trio import errors
+from casty_trio.model.durations import BUCKETS
+from casty_trio.model.outcomes import ASK_OUTCOMES
+
+if TYPE_CHECKING:
+    from casty_trio.actors.actor_meter import ActorMeter
+    from casty_trio.monitoring.reports import TypeKind
+
+OTHER: Final = "(other)"
+"""The name for everything that has none of its own."""
+
+MOST_TYPES: Final = 200
+"""The limit of sharded types, that of singletons, and that of families."""
+
+MOST_CLASSES: Final = 50
+"""The limit of message classes in one type."""
+
+MOST_CLASSES_IN_ALL: Final = 500
+"""The limit of message classes in all types together."""
+
+WORDS: Final = re.compile(r"[A-Za-z]{3,}(?=\d+$)|(?:[A-Za-z]*(?:[-_.]|$))*")
+"""The part of an actor's name before the first word that may be generated."""
+
+ERROR_OUTCOMES: Final[dict[type, str]] = {
+    errors.AskTimeoutError: "timeout",
+    errors.ActorFailedError: "failed",
+    errors.PoisonMessageError: "failed",
+    errors.UnknownActorError: "refused",
+    errors.RequestRefusedError: "refused",
+    errors.KeyReusedError: "refused",
+    errors.MailboxFullError: "overloaded",
+    errors.OverloadedError: "overloaded",
+    errors.StoreUnavailableError: "store_unavailable",
+}
+
+
+def outcome_of(error: Exception) -> str:
+    """The outcome of an ask that has ended with an error."""
+    return next(filter(None, map(ERROR_OUTCOMES.get, type(error).__mro__)), "lost")
+
+
+def name_pattern(name: str) -> str:
+    """The name of the family of a top-level actor.
+
+    Examples:
+        >>> [name_pattern(name) for name in ("mail-sender", "worker-7", "worker7", "user-f3a9-bc", "$12")]
+        ['mail-sender', 'worker-*', 'worker*', 'user-*', '*']
+    """
+    match = WORDS.match(name)
+    words = "" if match is None else match[0]
+    return name if words == name else f"{words}*"
+
+
+class Durations:
+    """Counts durations in the `BUCKETS`."""
+
+    __slots__ = ("counts", "sum")
+
+    def __init__(self) -> None:
+        self.counts: list[int] = [0] * (len(BUCKETS) + 1)
+        self.sum: float = 0.0
+
+    def add(self, seconds: float) -> None:
+        self.counts[bisect_left(BUCKETS, seconds)] += 1
+        self.sum += seconds
+
+
+class MethodMeter:
+    """The ended calls of one method or message class.
+
+    Attributes:
+        ok: the number of calls with this outcome.
+        others: the number of calls for each other outcome.
+    """
+
+    __slots__ = ("committing", "handling", "ok", "others", "waiting")
+
+    def __init__(self) -> None:
+        self.ok: int = 0
+        self.others: Counter[str] = Counter()
+        self.waiting: Durations = Durations()
+        self.handling: Durations = Durations()
+        self.committing: Durations = Durations()
+
+
+class MethodsByClass(dict[type, MethodMeter]):
+    """Finds the meter for a class of messages, and remembers it for a limited number of classes."""
+
+    def __init__(self, find: Callable[[str], MethodMeter]) -> None:
+        super().__init__()
+        self._find = find
+
+    def __missing__(self, cls: type) -> MethodMeter:
+        method = self._find(cls.__name__)
+        if len(self) < 2 * MOST_CLASSES:  # a program may create classes again and again
+            self[cls] = method
+        return method
+
+
+class TypeMeter:
+    """The counters of one sharded type, singleton or family.
+
+    Attributes:
+        methods: the meters by the name of the method or class.
+        by_class: the same meters by the class of the message.
+        method_of: finds the meter for a message to an entity with methods; None for other types.
+        backlog: the actors whose mailboxes contain something. Some may have taken their last item meanwhile.
+    """
+
+    def __init__(self, meters: Meters, name: str, kind: TypeKind) -> None:
+        self.name: str = name
+        self.kind: TypeKind = kind
+        self.running: int = 0
+        self.failures: int = 0
+        self.dead_letters: int = 0
+        self.moves: int = 0
+        self.methods: dict[str, MethodMeter] = {}
+        self.by_class: MethodsByClass = MethodsByClass(self._class_named)
+        self.method_of: Callable[[Any], MethodMeter] | None = None
+        self.backlog: dict[ActorMeter, None] = {}
+        self._meters = meters
+
+    def method(self, name: str) -> MethodMeter:
+        """The meter with a name that the program has declared."""
+        if name not in self.methods:
+            self.methods[name] = MethodMeter()
+        return self.methods[name]
+
+    def _class_named(self, name: str) -> MethodMeter:
+        if name not in self.methods:
+            if len(self.methods) >= MOST_CLASSES or self._meters.classes >= MOST_CLASSES_IN_ALL:
+                return self.method(OTHER)
+            self._meters.classes += 1
+        return self.method(name)
+
+
+class Meters:
+    """The counters of one system.
+
+    Attributes:
+        is_on: whether calls are counted and timed; see `ActorSettings.metrics`.
+        actors: the number of running actors.
+        classes: the number of message classes that have a meter.
+        cancelled_work: see `NodeReport`.
+        asks: the number of ended asks by their outcome.
+        reply_outcomes: the outcomes of the replies that are not ``ok``, by their class and by their wire name.
+        other: the meter for the types beyond the limit.
+    """
+
+    def __init__(self, *, is_on: bool) -> None:
+        self.is_on: bool = is_on
+        self.actors: int = 0
+        self.classes: int = 0
+        self.cancelled_work: int = 0
+        self.asks: dict[str, int] = dict.fromkeys(ASK_OUTCOMES, 0)
+        self.reply_outcomes: dict[object, str] = {}
+        self.other: TypeMeter = TypeMeter(self, OTHER, "actor")
+        self.types: dict[str, TypeMeter] = {}
+        self._count_of_kind = Counter[str]()
+
+    def type_for(self, name: str, kind: TypeKind) -> TypeMeter:
+        """The meter for a new top-level actor."""
+        name = name_pattern(name) if kind == "actor" else name
+        if name not in self.types:
+            if self._count_of_kind[kind] >= MOST_TYPES:
+                return self.types.setdefault(OTHER, self.other)
+            self._count_of_kind[kind] += 1
+            self.types[name] = TypeMeter(self, name, kind)
+        self.types[name].kind = kind  # a stopped actor may have had the name
+        return self.types[name]
+
+    def type_at(self, path: str) -> TypeMeter:
+        """The meter for the path of an actor that need not exist. It adds no type, because anybody may send a path."""
+        name = path[1:].partition("/")[0]
+        if name.startswith("$") and not name[1:].isdigit():  # an ask, or an actor of a client
+            return self.other
+        return self.types.get(name) or self.types.get(name_pattern(name), self.other)

@@ -1,0 +1,19 @@
+"""The outcomes by which calls and asks are counted."""
+
+from typing import Final
+
+CALL_OUTCOMES: Final = ("ok", "application_error", "refused", "failed")
+"""The ends of a handler: it has returned, raised an `ApplicationError`, not known the message, or failed."""
+
+ASK_OUTCOMES: Final = (
+    "ok",
+    "application_error",
+    "cancelled",
+    "timeout",
+    "failed",
+    "refused",
+    "overloaded",
+    "store_unavailable",
+    "lost",
+)
+"""The ends of an ask; ``docs/monitoring.md`` names the errors of each."""

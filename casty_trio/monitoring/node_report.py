@@ -1,0 +1,147 @@
+"""Reads the meters and the services of a system into a `NodeReport`.
+
+It visits only the actors that have something in their mailbox, that await a handler, or that wait for the store.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from casty_trio.actors.meters import Durations, MethodMeter, TypeMeter
+from casty_trio.model.outcomes import CALL_OUTCOMES
+from casty_trio.monitoring.reports import Histogram, MemberReport, MethodReport, NodeReport, StoreReport, TypeReport
+from casty_trio.persistence.service import PersistenceService
+
+if TYPE_CHECKING:
+    from casty_trio.actors.runtime import ActorRuntime
+    from casty_trio.cluster_runtime.runtime import ClusterRuntime
+    from casty_trio.model.events import ClusterState
+    from casty_trio.sharding.region import Region
+
+
+def report_system(runtime: ActorRuntime) -> NodeReport:
+    """The report of a system, without the fields that concern a cluster."""
+    meters, persistence = runtime.meters, runtime.persistence
+    now = runtime.clock() if runtime.running else runtime.stopped_at
+    began: dict[TypeMeter, float] = {}
+    for cell, at in runtime.slow_actors.handlers.items():  # the oldest comes first
+        began.setdefault(cell.meter.type, at)
+    types = [meter for _, meter in sorted(meters.types.items())]
+    return NodeReport(
+        system=runtime.name,
+        node_id=runtime.node_id,
+        uid=runtime.uid,
+        time=runtime.env.wall_time(),
+        uptime=now - runtime.started_at,
+        loop_lateness=runtime.loop_lateness,
+        actors=meters.actors,
+        asks=dict(meters.asks),
+        open_asks=len(runtime.asks),
+        dead_letters=runtime.dead_letter_count,
+        cancelled_work=meters.cancelled_work,
+        store=_report_store(persistence, now) if isinstance(persistence, PersistenceService) else None,
+        types=tuple(_report_type(meter, now, began.get(meter, now), has_calls=meters.is_on) for meter in types),
+    )
+
+
+def report_node(node: ClusterRuntime) -> NodeReport:
+    """The report of a node of a cluster."""
+    report, state = report_system(node.node.runtime), node.cluster.state
+    types = {each.name: each for each in report.types}
+    for region in node.sharding.spawned_regions:
+        name = region.cell.meter.type.name
+        types[name] = _add_region(types[name], region)
+    return replace(
+        report,
+        cluster_id=f"{state.cluster:x}" if state.cluster else "",
+        status=str(node.cluster.self_node.status) if node.node.runtime.running else "",
+        members=_report_members(state),
+        certificate_expires_at=node.node.connector.certificate_expires_at,
+        types=tuple(types.values()),
+    )
+
+
+def _report_members(state: ClusterState) -> tuple[MemberReport, ...]:
+    unreachable = {member.uid for member in state.unreachable}
+    return tuple(
+        MemberReport(
+            node_id=member.node_id,
+            address=f"{member.host}:{member.port}",
+            status=str(member.status),
+            roles=member.roles,
+            reachable=member.uid not in unreachable,
+            is_leader=state.leader is not None and state.leader.uid == member.uid,
+        )
+        for member in state.members
+    )
+
+
+def _report_type(meter: TypeMeter, now: float, handler_began: float, *, has_calls: bool) -> TypeReport:
+    backlog = [actor for actor in meter.backlog if actor.cell.mailbox.items]
+    methods = tuple(_report_method(*each) for each in sorted(meter.methods.items())) if has_calls else ()
+    return TypeReport(
+        name=meter.name,
+        kind=meter.kind,
+        running=meter.running,
+        handled=sum(sum(method.calls.values()) for method in methods),
+        queued=sum(len(actor.cell.mailbox.items) for actor in backlog),
+        oldest_queued=now - min((actor.arrival() for actor in backlog), default=now),
+        oldest_handler=now - handler_began,
+        failures=meter.failures,
+        dead_letters=meter.dead_letters,
+        methods=methods,
+        moves=meter.moves,
+    )
+
+
+def _report_method(name: str, meter: MethodMeter) -> MethodReport:
+    return MethodReport(
+        name=name,
+        calls={outcome: meter.ok if outcome == "ok" else meter.others[outcome] for outcome in CALL_OUTCOMES},
+        waiting=_histogram(meter.waiting),
+        handling=_histogram(meter.handling),
+        committing=_histogram(meter.committing),
+    )
+
+
+def _add_region(report: TypeReport, region: Region) -> TypeReport:
+    """Add the numbers of a region. The types beyond the limit share one report."""
+    router, remembering = region.router, region.entities.remembering
+    coordinator = region.node.members.get(region.node.oldest_host(router.role))
+    return replace(
+        report,
+        num_shards=report.num_shards + router.num_shards,
+        shards=report.shards + len(router.assignments.owned),
+        homeless=report.homeless + router.assignments.routes.count(0),
+        held=report.held + len(router.held),
+        coordinator="" if coordinator is None else coordinator.node_id,
+        forwarded=report.forwarded + router.sent,
+        dropped=report.dropped + router.dropped,
+        strays=report.strays + router.strays,
+        unremembered=report.unremembered + (0 if remembering is None else remembering.unremembered),
+    )
+
+
+def _report_store(service: PersistenceService, now: float) -> StoreReport:
+    calls, loading = service.calls, service.loading_since
+    queues = [actor.changes for actor in service.changed_actors if actor.changes]
+    return StoreReport(
+        name=type(calls.store).__name__,
+        available=not calls.problem,
+        last_error=calls.problem or calls.last_problem,
+        actors=service.actor_count,
+        unstored=sum(map(len, queues)),
+        oldest_unstored=now - min((changes[0].made_at for changes in queues), default=now),
+        loading=len(loading),
+        oldest_loading=now - min(loading, default=now),
+        commits=_histogram(service.commits),
+        stored=service.stored,
+        poison_messages=service.attempts.poison_messages,
+        deleted_events=service.deleted_events,
+    )
+
+
+def _histogram(durations: Durations) -> Histogram:
+    return Histogram(tuple(durations.counts), durations.sum)

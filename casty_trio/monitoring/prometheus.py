@@ -1,0 +1,181 @@
+"""Turns a `NodeReport` into the metrics of Prometheus. Importing this module needs ``prometheus-client``.
+
+Labels come only from the names of types, methods and classes, and from fixed lists.
+``docs/monitoring.md`` lists the metrics.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import accumulate
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+import outcome
+from prometheus_client import Metric, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from prometheus_client.registry import Collector
+
+from casty_trio.actors.meters import OTHER
+from casty_trio.env import running_thread
+from casty_trio.errors import WaitTimeoutError
+from casty_trio.model.durations import BUCKETS
+from casty_trio.model.member import MemberStatus
+from casty_trio.monitoring.reports import Histogram, NodeReport, StoreReport, TypeReport
+
+if TYPE_CHECKING:
+    from casty_trio.actors.runtime import ActorRuntime
+
+CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+"""The media type of `metrics_text`."""
+
+SCRAPE_TIMEOUT: Final = 5.0
+"""Seconds for which a scrape in another thread waits for the event loop."""
+
+Labels: TypeAlias = tuple[str, ...]
+
+_BOUNDS: Final = (*map(str, BUCKETS), "+Inf")
+
+_TYPE_METRICS: Final = (
+    ("queued_messages", "queued", "Messages that wait in mailboxes."),
+    ("oldest_queued_message_age_seconds", "oldest_queued", "Age of the oldest message in a mailbox."),
+    ("oldest_handler_age_seconds", "oldest_handler", "Age of the oldest handler that has not ended."),
+    ("handled_messages_total", "handled", "Ended handlers of all methods and outcomes."),
+    ("failures_total", "failures", "Failures of handlers, starts, hooks and background tasks."),
+)
+
+_SHARD_METRICS: Final = (
+    ("shards", "shards", "Shards on this node."),
+    ("homeless_shards", "homeless", "Shards that move, or whose host is not known here."),
+    ("held_messages", "held", "Messages that wait for homeless shards."),
+    ("shard_moves_total", "moves", "Shards that this node has handed over."),
+)
+
+_STORE_METRICS: Final = (
+    ("store_available", "available", "1, or 0 while the store fails or hangs."),
+    ("store_unstored_changes", "unstored", "Changes that wait for their commit."),
+    ("store_oldest_unstored_change_age_seconds", "oldest_unstored", "Age of the oldest change that is not stored."),
+    ("store_loading_actors", "loading", "Actors that wait for their state."),
+    ("store_oldest_load_age_seconds", "oldest_loading", "Longest wait of an actor for its state."),
+    ("store_stored_changes_total", "stored", "Stored changes."),
+    ("store_poison_messages_total", "poison_messages", "Messages that were set aside."),
+    ("store_deleted_events_total", "deleted_events", "Events whose retention was over."),
+)
+
+_CALL_HISTOGRAMS: Final = (
+    ("waiting", "Time from the arrival of a message until its handler began."),
+    ("handling", "Time in the handler."),
+    ("committing", "Time from the end of the handler until its change was stored."),
+)
+
+
+def metrics_text(report: NodeReport) -> bytes:
+    """Render a report as the body of a response to ``/metrics``."""
+    return generate_latest(ReportCollector(lambda: report))
+
+
+class ReportCollector(Collector):
+    """Gives the metrics of the report that a function returns; none while it returns None."""
+
+    def __init__(self, get_report: Callable[[], NodeReport | None]) -> None:
+        self._get_report = get_report
+
+    def describe(self) -> Iterable[Metric]:
+        """Name one metric, so that a registry refuses a second system, whose series would be the same."""
+        return [GaugeMetricFamily("casty_node_info", "")]
+
+    def collect(self) -> Iterator[Metric]:
+        report = self._get_report()
+        if report is not None:
+            yield from _node_metrics(report)
+            yield from _type_metrics(report.types)
+            if report.store is not None:
+                yield from _store_metrics(report.store)
+
+
+def report_in_loop(runtime: ActorRuntime, report: Callable[[], NodeReport]) -> NodeReport | None:
+    """Get a report in the thread of a system, from any thread. Returns None if the system is not running.
+
+    Raises:
+        WaitTimeoutError: the event loop is blocked.
+    """
+    if not runtime.running:
+        return None
+    if running_thread() == runtime.thread:
+        return report()
+    results = SimpleQueue[outcome.Outcome[NodeReport]]()
+    try:
+        runtime.loop.call_from_thread(lambda: results.put(outcome.capture(report)))
+    except RuntimeError:  # the event loop has ended
+        return None
+    try:
+        return results.get(timeout=SCRAPE_TIMEOUT).unwrap()
+    except Empty:
+        raise WaitTimeoutError(f"the event loop of {runtime.node_id} has not answered for {SCRAPE_TIMEOUT:g} s") from None
+
+
+def _node_metrics(report: NodeReport) -> Iterator[Metric]:
+    identity = report.system, report.node_id, report.cluster_id, report.status
+    yield _metric("node_info", "The node and its cluster.", ("system", "node", "cluster_id", "status"), {identity: 1})
+    members = Counter(member.status for member in report.members)
+    by_status: dict[Labels, float] = {(str(status),): members[str(status)] for status in MemberStatus}
+    yield _metric("members", "Members, as this node sees them.", ("status",), by_status)
+    yield _single("unreachable_members", "Unreachable members.", sum(not each.reachable for each in report.members))
+    yield _single("event_loop_lateness_seconds", "Longest delay of the loop in the last minute.", report.loop_lateness)
+    if report.certificate_expires_at is not None:
+        yield _single(
+            "certificate_expiry_timestamp_seconds", "End of the node's certificate.", report.certificate_expires_at
+        )
+    asks: dict[Labels, float] = {(name,): count for name, count in report.asks.items()}
+    yield _metric("asks_total", "Ended asks of this node's callers and of its clients.", ("outcome",), asks)
+    yield _single("open_asks", "Asks of this node's callers that wait for a reply.", report.open_asks)
+    dead: dict[Labels, float] = {(each.name,): each.dead_letters for each in report.types if each.name != OTHER}
+    dead[OTHER,] = report.dead_letters - sum(dead.values())
+    yield _metric("dead_letters_total", "Messages that no handler has got.", ("type",), dead)
+    yield _single(
+        "cancelled_work_total",
+        "Entities and singletons that had to stop before their work had ended.",
+        report.cancelled_work,
+    )
+
+
+def _type_metrics(types: tuple[TypeReport, ...]) -> Iterator[Metric]:
+    running: dict[Labels, float] = {(each.name, each.kind): each.running for each in types}
+    yield _metric("running_actors", "Running entities, singletons or actors.", ("type", "kind"), running)
+    for table, chosen in ((_TYPE_METRICS, types), (_SHARD_METRICS, [each for each in types if each.kind == "sharded"])):
+        for name, field, text in table:
+            yield _metric(name, text, ("type",), {(each.name,): getattr(each, field) for each in chosen})
+    methods = {(each.name, method.name): method for each in types for method in each.methods}
+    calls: dict[Labels, float] = {(*key, end): count for key, each in methods.items() for end, count in each.calls.items()}
+    yield _metric("calls_total", "Ended handlers.", ("type", "method", "outcome"), calls)
+    for field, text in _CALL_HISTOGRAMS:
+        used: dict[Labels, Histogram] = {
+            key: getattr(each, field) for key, each in methods.items() if getattr(each, field).count
+        }
+        yield _histogram(f"call_{field}_seconds", text, ("type", "method"), used)
+
+
+def _store_metrics(store: StoreReport) -> Iterator[Metric]:
+    for name, field, text in _STORE_METRICS:
+        yield _single(name, text, getattr(store, field))
+    yield _histogram("store_commit_seconds", "Duration of successful commits.", (), {(): store.commits})
+
+
+def _single(name: str, text: str, value: float) -> Metric:
+    return _metric(name, text, (), {(): value})
+
+
+def _metric(name: str, text: str, labels: Labels, values: Mapping[Labels, float]) -> Metric:
+    """A counter if the name ends with ``_total``, otherwise a gauge."""
+    metric = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(f"casty_{name}", text, labels=labels)
+    for key, value in values.items():
+        metric.add_metric(key, value)
+    return metric
+
+
+def _histogram(name: str, text: str, labels: Labels, values: Mapping[Labels, Histogram]) -> Metric:
+    metric = HistogramMetricFamily(f"casty_{name}", text, labels=labels)
+    for key, histogram in values.items():
+        metric.add_metric(key, list(zip(_BOUNDS, accumulate(histogram.counts), strict=True)), histogram.sum)
+    return metric
