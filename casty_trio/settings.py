@@ -25,6 +25,7 @@ from casty_trio.validation import (
     FiniteSeconds,
     Interval,
     NonNegativeInt,
+    Permission,
     PositiveInt,
     PositiveSeconds,
     Seconds,
@@ -161,6 +162,9 @@ class AccessSettings(SettingsSection):
         client_rate: bytes per second that one client may send, 65 536 or more. A burst of one second is allowed; then the
             client has to wait.
         client_data: whether clients may ``"change"`` shared values, only ``"read"`` them, or do nothing (``"none"``).
+        client_inspect: which clients may use the questions of their `Inspector`, and so see all ids, states and messages:
+            none (False), all (True), or those whose certificates have one of these names.
+        client_operate: which clients may also use its actions, such as draining a node.
     """
 
     max_unauthenticated: PositiveInt = 512
@@ -169,11 +173,16 @@ class AccessSettings(SettingsSection):
     client_topics: PositiveInt = 100_000
     client_rate: int = 64 * 1024 * 1024
     client_data: Literal["change", "read", "none"] = "change"
+    client_inspect: Permission = False
+    client_operate: Permission = False
 
     def __post_init__(self) -> None:
         check_fields(self)
         check_count("AccessSettings.client_rate", self.client_rate, _LOWEST_CLIENT_RATE)
         check_choice("AccessSettings.client_data", self.client_data, ("change", "read", "none"))
+        for name in ("client_inspect", "client_operate"):
+            if isinstance(getattr(self, name), list):  # as in a TOML file
+                object.__setattr__(self, name, tuple(getattr(self, name)))
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,8 +48,10 @@ from casty_trio.model.statistics import (
     StoreStatistics,
     SystemStatistics,
 )
+from casty_trio.monitoring.inspector import Inspector
 from casty_trio.monitoring.node_report import report_node, report_system
 from casty_trio.monitoring.reports import NodeReport
+from casty_trio.monitoring.service import InspectionService
 from casty_trio.persistence.locations import parse_store
 from casty_trio.persistence.service import PersistenceService
 from casty_trio.persistence.store import StateStore
@@ -608,6 +610,7 @@ class ClusteredActorSystem(EntityAccess, ActorSystem):
             on_downed=on_downed,
             store=store,
         )
+        self._inspection = InspectionService(self._cluster, store, self.report)
 
     @delay_ctrl_c
     async def __aenter__(self) -> Self:
@@ -632,6 +635,7 @@ class ClusteredActorSystem(EntityAccess, ActorSystem):
     @asynccontextmanager
     async def _live(self) -> AsyncGenerator[None]:
         async with self._cluster.open():
+            self._inspection.start()
             yield
 
     @overload
@@ -816,6 +820,15 @@ class ClusteredActorSystem(EntityAccess, ActorSystem):
             >>> await banned.add("ann")
         """
         return SharedData(self._cluster.data)
+
+    @property
+    def inspector(self) -> Inspector:
+        """The view into the whole cluster: its members, its busiest and its stuck entities, its dead letters and its store.
+
+        Examples:
+            >>> print((await system.inspector.entity("Account", "ann")).state)
+        """
+        return Inspector(self._inspection.answer)
 
     def client_receptionist(self, name: str = "receptionist") -> ClientReceptionist:
         """Return the registry of the actors that clients reach by `ClusterClient.send`, `send_to_all` and `publish`.

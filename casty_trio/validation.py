@@ -158,6 +158,15 @@ def check_port(what: str, value: object, *, least: int = 0) -> None:
     check_count(what, value, least, 65_535)
 
 
+def check_permission(what: str, value: Any) -> None:
+    """Check for a bool, or a tuple of the names of client certificates."""
+    if not isinstance(value, bool | tuple | list):
+        refuse(what, value, "True, False, or a tuple with the names of client certificates, such as ('ann',)")
+    for name in cast("tuple[object, ...]", () if isinstance(value, bool) else value):
+        check_text(f"a name in {what}", name)
+
+
+Permission = Annotated[bool | tuple[str, ...], check_permission]
 Text = Annotated[str, check_text]
 OptionalText = Annotated[str | None, partial(check_instance, kind=str)]
 Flag = Annotated[bool, check_flag]

@@ -68,6 +68,7 @@ class AskSlot(ReplySlot):
     Attributes:
         copy_reply: copies the reply as if it came from another node; None without ``check_serialization=True``.
         asker: the task of the actor that waits for the reply; None if no actor waits.
+        counts: the numbers of asks by outcome, to which this one is added.
     """
 
     __slots__ = (
@@ -80,6 +81,7 @@ class AskSlot(ReplySlot):
         "_value",
         "asker",
         "copy_reply",
+        "counts",
         "error",
         "message",
         "target",
@@ -96,6 +98,7 @@ class AskSlot(ReplySlot):
         self.target: object = target
         self.error: AskError | None = None
         self._runtime = runtime
+        self.counts: dict[str, int] = runtime.meters.asks
         self._timeout = timeout
         self._parking: Parking | None = None
         self.asker: ActorTask | None = None
@@ -199,7 +202,7 @@ class AskSlot(ReplySlot):
         """
         if not self.closed:  # Ctrl-C, just before the wait
             self._abort()
-        self._runtime.meters.asks["cancelled"] += 1
+        self.counts["cancelled"] += 1
         if self.carrier is not None:
             self.carrier.ask_ended(self)
 
@@ -209,12 +212,12 @@ class AskSlot(ReplySlot):
         Raises:
             AskError: there is none; the subclass says why.
         """
-        error, meters = self.error, self._runtime.meters
+        error = self.error
         if error is None:
             value, self._value = self._value, None
-            meters.asks[meters.reply_outcomes.get(type(value), "ok")] += 1
+            self.counts[self._runtime.meters.reply_outcomes.get(type(value), "ok")] += 1
             return value
-        meters.asks[outcome_of(error)] += 1
+        self.counts[outcome_of(error)] += 1
         try:
             raise error
         finally:

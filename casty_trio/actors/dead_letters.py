@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from casty_trio.actors.mailbox import MessagesWaiting
+from casty_trio.actors.recent_problems import RecentProblems
 from casty_trio.actors.refs import AskableRef, ReplySlot
 from casty_trio.errors import UnknownActorError
 from casty_trio.logs import Log, LossLog
@@ -34,8 +35,11 @@ class DeadLetters:
         sent: the number of messages that were sent to local actors and reached no handler.
     """
 
-    def __init__(self, log: Log, loss_log: LossLog, publish: Callable[..., None], meters: Meters) -> None:
+    def __init__(
+        self, log: Log, loss_log: LossLog, publish: Callable[..., None], meters: Meters, recent: RecentProblems
+    ) -> None:
         self._meters = meters
+        self._recent = recent
         self._log = log
         self._loss_log = loss_log
         self._publish = publish
@@ -64,6 +68,9 @@ class DeadLetters:
         kind = type(message).__name__
         if isinstance(message, EncodedMessage):  # its class is unknown here
             kind = escaped(message.name)
+        self._recent.add_letter(
+            "(an ask that has ended)" if late else recipient.path, reason, self._recent.method_of(message) or kind
+        )
         if late:
             self._log.debug("late reply for %s (%s): %s", recipient.path, reason, kind)
         else:

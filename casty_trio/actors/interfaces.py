@@ -90,6 +90,7 @@ class RuntimeView(Protocol):
     meters: Meters
     name: str
     node_id: str
+    recent_problems: Any  # the `RecentProblems`
     repeat_log: RepeatLog
     services: Any  # the `LocalReceptionist`
     settings: ActorSettings

@@ -29,6 +29,7 @@ from casty_trio.actors.keyed_asks import with_key
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.meters import Meters
 from casty_trio.actors.policy import ORDINARY, ActorPolicy
+from casty_trio.actors.recent_problems import RecentProblems
 from casty_trio.actors.refs import AskableRef, ReplySlot
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.actors.slow_actors import SlowActors
@@ -37,7 +38,7 @@ from casty_trio.actors.system_shutdown import Shutdown
 from casty_trio.actors.task_behavior import TaskRun
 from casty_trio.actors.tracing import open_tracer
 from casty_trio.actors.tree import draw
-from casty_trio.actors.watchdog import Watchdog, log_busy_actors
+from casty_trio.actors.watchdog import LIBRARIES, Watchdog, log_busy_actors
 from casty_trio.env import Env, default_env, entered, running_thread
 from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
 from casty_trio.event_loop import EventLoop, current_time, open_nursery, running_loop
@@ -117,8 +118,13 @@ class ActorRuntime:
         self.slow_actors: SlowActors = SlowActors(self)
         self.delays: Delays = Delays(self)
         self.meters: Meters = Meters(is_on=self.settings.metrics)
+        self.recent_problems: RecentProblems = RecentProblems(self.env.wall_time, LIBRARIES)
         self._dead_letters = DeadLetters(
-            self.log, LossLog(self.log, self.env.now, self.settings.logged_dead_letters), self.publish, self.meters
+            self.log,
+            LossLog(self.log, self.env.now, self.settings.logged_dead_letters),
+            self.publish,
+            self.meters,
+            self.recent_problems,
         )
         self.event_stream: SystemEventStream = SystemEventStream(self)
         self._root: Children[ActorCell[Any]] = Children("")
@@ -135,8 +141,7 @@ class ActorRuntime:
         self.persistence: PersistenceView | None = None
         self.tracer: Tracer | None = None
         self.takes_signals: bool = False
-        self._incarnation = 0
-        self._retired_sent = self._retired_handled = 0
+        self._incarnation = self._retired_sent = self._retired_handled = 0
         self.started_at: float = 0.0
         self.stopped_at: float = 0.0
         self._throttled_log = ThrottledLogger(self.log, self.env.now)
@@ -155,6 +160,11 @@ class ActorRuntime:
     @property
     def dead_letter_count(self) -> int:
         return self._dead_letters.count
+
+    @property
+    def top_level(self) -> Children[ActorCell[Any]]:
+        """The actors at the top of the tree."""
+        return self._root
 
     def rename(self, node_id: str) -> None:
         """Change the id of the node before its start. The default id contains the port, which may not be known earlier."""

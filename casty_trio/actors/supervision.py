@@ -334,6 +334,7 @@ class Supervision:
         """Log and publish a failure of the actor; ``text`` contains a placeholder for the path."""
         path, log = self._ref.path, self._runtime.log
         self._meter.count_failure()
+        self._runtime.recent_problems.add_failure(path, failure)
         topic = failure_topic(path, failure, method)
         if self._runtime.repeat_log.allows(topic):
             if isinstance(failure, UnstorableIdError):

@@ -21,14 +21,14 @@ import msgspec
 from casty_trio.cli.imports import import_object, with_traceback
 from casty_trio.data import storage
 from casty_trio.data.storage import decode_values
-from casty_trio.entities.messages import Call
 from casty_trio.env import Env
-from casty_trio.errors import CastyError, DecodeError, SettingsError
-from casty_trio.model.address import ActorAddress, format_address
+from casty_trio.errors import CastyError, SettingsError
+from casty_trio.model.address import format_address
 from casty_trio.model.failures import describe_error
 from casty_trio.model.shared_data import Entries, Entry, EntryId, ValueName
 from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.model.snapshots import MapSnapshot, SetSnapshot
+from casty_trio.monitoring.stored_values import as_text, plain_value
 from casty_trio.persistence import records
 from casty_trio.persistence.copying import copy_store
 from casty_trio.persistence.directory import existing_table, rotate_secret
@@ -37,16 +37,12 @@ from casty_trio.persistence.postgres_store import PostgresStore
 from casty_trio.persistence.projections import list_projections, problem_of_reset, reset_projection
 from casty_trio.persistence.sqlite_store import SqliteStore
 from casty_trio.persistence.store import MOST_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
-from casty_trio.serialization import refs, state_codec
-from casty_trio.serialization.type_names import wire_name
 from casty_trio.transport.session import LEAST_BYTES, secret_text
 from casty_trio.validation import check_given
 
 T = TypeVar("T")
 
 BATCH: Final = 1_000
-
-CALL: Final = wire_name(Call)
 
 PROGRESS_INTERVAL: Final = 2.0
 """Seconds between two lines about the progress of a copy."""
@@ -320,27 +316,6 @@ def resolve_messages(options: argparse.Namespace, env: Env, *, retry: bool) -> N
         raise SettingsError(f"{options.store} has no message {' or '.join(missing)} that was set aside")
 
 
-def plain_value(stored: bytes) -> dict[str, Any]:
-    """Decode a stored state or event without its class: the name of the class, its version, and plain JSON values.
-
-    Examples:
-        >>> plain_value(msgspec.msgpack.encode(("int", 1, 5)))
-        {'class': 'int', 'version': 1, 'value': 5}
-
-    Raises:
-        DecodeError: it is damaged.
-    """
-    try:
-        name, version, body = state_codec.decode_row(stored)
-        decode = msgspec.msgpack.Decoder(ext_hook=_show_ref).decode
-        value = decode(body)
-        if name == CALL:
-            value["arguments"] = {parameter: decode(argument) for parameter, argument in value["arguments"].items()}
-    except msgspec.MsgspecError as error:
-        raise DecodeError(f"a stored state is damaged: {error}") from error
-    return {"class": name, "version": version, "value": _as_json(value)}
-
-
 def use_store(options: argparse.Namespace, use: Callable[[StateStore], Awaitable[T]], *, writes: bool = False) -> T:
     """Open the store of a command line, use it, and close it. This neither creates nor migrates tables."""
     store = create_store(options.store)
@@ -431,34 +406,6 @@ def _key(row: StateSummary | StoredEvent | StoredMessage) -> dict[str, str]:
     return {"type": row.kind, "id": row.entity_id}
 
 
-def as_text(value: dict[str, Any]) -> str:
-    """One line: the class and its fields, or a method and its arguments."""
-    if value["class"] == CALL:
-        arguments = (f"{name}={json.dumps(each, ensure_ascii=False)}" for name, each in value["value"]["arguments"].items())
-        return f"{value['value']['method']}({', '.join(arguments)})"
-    version = f" (version {value['version']})" if value["version"] > 1 else ""
-    return f"{value['class']}{version} {json.dumps(value['value'], ensure_ascii=False)}"
-
-
 def write_json(value: object) -> None:
     """Print a value as JSON, for programs."""
     sys.stdout.write(json.dumps(value, indent=2, ensure_ascii=False) + "\n")
-
-
-def _show_ref(code: int, payload: memoryview) -> str:
-    if code == refs.ENTITY:
-        return "/".join(refs.unpack_entity(payload))
-    if code == refs.BROADCAST:
-        return refs.unpack_broadcast(payload)
-    address: ActorAddress = refs.unpack_address(payload)
-    return address.uri
-
-
-def _as_json(value: Any) -> Any:
-    """Convert decoded MessagePack to values that JSON has."""
-    if type(value) is dict:
-        fields = cast("dict[object, object]", value)
-        return {key if isinstance(key, str) else json.dumps(_as_json(key)): _as_json(fields[key]) for key in fields}
-    if type(value) is list or type(value) is tuple:
-        return [_as_json(part) for part in cast("list[Any]", value)]
-    return value if value is None or isinstance(value, str | int | float) else msgspec.to_builtins(value)

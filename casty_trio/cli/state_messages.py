@@ -11,10 +11,11 @@ from typing import Any
 
 import msgspec
 
-from casty_trio.cli.state import BATCH, STORE, as_text, parse_entity, plain_value, use_store, write_rows
+from casty_trio.cli.state import BATCH, STORE, parse_entity, use_store, write_rows
 from casty_trio.data import storage
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError
+from casty_trio.monitoring.stored_values import as_text, plain_value
 from casty_trio.persistence import records
 from casty_trio.persistence.store import MOST_ATTEMPTS, MOST_FAILURES, StateStore, StateSummary, StoredMessage
 

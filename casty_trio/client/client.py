@@ -53,6 +53,8 @@ from casty_trio.model.pubsub import Topic, actor_path, topic_name
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import Listing, ServiceEntry, ServiceKey
 from casty_trio.model.shared_data import SharedData
+from casty_trio.monitoring import requests
+from casty_trio.monitoring.inspector import Inspector
 from casty_trio.persistence.directory import StoreDirectory
 from casty_trio.persistence.store import StateStore
 from casty_trio.serialization.codec import Codec, Serializer, as_converter
@@ -478,6 +480,22 @@ class ClusterClient(EntityAccess, Asker):
             >>> print(await banned.read())
         """
         return SharedData(self._parts.data)
+
+    @property
+    def inspector(self) -> Inspector:
+        """The view into the whole cluster, through the contact. The nodes have to permit it; see `AccessSettings`.
+
+        Examples:
+            >>> print((await client.inspector.entity("Account", "ann")).state)
+        """
+        return Inspector(self._inspect)
+
+    async def _inspect(self, request: requests.Request) -> bytes:
+        runtime = self._parts.runtime
+        contact = ClientRef(self._parts.refs, ActorAddress(runtime.system_name, requests.PATH))
+        timeout = requests.ACTION_TIMEOUT if isinstance(request, requests.Action) else requests.QUESTION_TIMEOUT
+        reply: bytes = await runtime.ask(contact, lambda _: requests.ask_for(request), timeout, watch=False)
+        return reply
 
     # --- Local actors -----------------------------------------------------------------------------------------------------
 

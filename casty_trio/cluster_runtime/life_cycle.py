@@ -154,11 +154,20 @@ class MemberLifeCycle:
         """Leave the cluster, and wait until the others have agreed; see `ClusteredActorSystem.leave`."""
         if self.ended is None:
             self._runtime.check_running()
-            if not self._leave_requested:  # in its own task, because the node goes on leaving if the caller is cancelled
-                self._leave_requested = True
-                self._nursery.start_soon(self._leave, "leaving")
+            self.begin_leaving()
         await self._wait_ended()
         await checkpoint()
+
+    def begin_leaving(self) -> None:
+        """Leave the cluster in a task of its own. If this node is downed meanwhile and joins again, it leaves at once."""
+        if self.ended is None and not self._leave_requested:
+            self._leave_requested = True
+            self._nursery.start_soon(self._leave, "leaving")
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether this node has begun to leave, or has left."""
+        return self._leave_requested or self._handed_over or self._handing_over.locked()
 
     async def _leave(self) -> None:
         self._leave_requested = True

@@ -157,8 +157,8 @@ def certificate_uri(system: str, role: str, name: str = "") -> str:
     Parameters:
         system: the name of the cluster.
         role: ``"node"`` or ``"client"``.
-        name: the id of a node, if the certificate is for that node alone. For clients it is only a label, because they
-            choose their own ids.
+        name: the id of a node, if the certificate is for that node alone. For a client, it is the name to which
+            `AccessSettings` can grant permissions.
 
     Examples:
         >>> certificate_uri("shop", "node", "node-1")

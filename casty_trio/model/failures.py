@@ -73,6 +73,17 @@ def escaped(text: str, limit: int = 200) -> str:
     return short if len(text) <= limit and len(short) <= limit else short[:limit] + "..."
 
 
+def shortened(text: str, limit: int = 300) -> str:
+    """Cut a text after ``limit`` characters. The result can be encoded as UTF-8.
+
+    Examples:
+        >>> shortened("too long", 3)
+        'too...'
+    """
+    short = text if len(text) <= limit else text[:limit] + "..."
+    return short if short.isascii() else short.encode(errors="backslashreplace").decode()
+
+
 def add_note(error: BaseException, note: str) -> None:
     """Add a note to an exception if its class allows it: a frozen dataclass does not."""
     with suppress(Exception):

@@ -205,12 +205,14 @@ class EntityDetail(msgspec.Struct, frozen=True):
         id: its id.
         shard: the number of its shard; None if no member that has answered hosts the type.
         node: the owner of the shard; None if there is none.
-        activity: its present work; None if it is not running, or if its node did not answer.
+        activity: its present work; None if its node did not answer, or if it neither runs nor has failed recently.
         message: the message that it handles, with its arguments; empty if there is none.
         stack: the lines at which its handler waits, the innermost one last.
         mailbox: the first messages in its mailbox, as texts.
-        state: its last committed state; None if it has none.
+        state: its state after its last message, without the changes of a running method; None if it has none.
         revision: the number of its last change.
+        state_revision: the revision to which ``state`` belongs. It is lower if ``state`` is the snapshot of an
+            event-sourced entity that is not running.
         events: its latest events, the newest one first.
         timers: its timers, the next one first.
         messages: the stored messages that wait for it or were set aside, the oldest one first.
@@ -228,6 +230,7 @@ class EntityDetail(msgspec.Struct, frozen=True):
     mailbox: tuple[str, ...] = ()
     state: Value | None = None
     revision: int = 0
+    state_revision: int = 0
     events: tuple[EventDetail, ...] = ()
     timers: tuple[MessageDetail, ...] = ()
     messages: tuple[MessageDetail, ...] = ()
@@ -325,7 +328,8 @@ class StoreDetail(msgspec.Struct, frozen=True):
         unstored: the changes that wait for their commit, on all members.
         oldest_unstored: the age of the oldest of them.
         types: its contents.
-        is_partial: whether the counting has ended early, because the store is large. Then the counts are lower bounds.
+        is_partial: whether the store is so large that it is not counted completely, or not yet. Then the counts are lower
+            bounds.
         store_error: the reason why the store could not be read; then ``types`` is empty.
         silent: the members that did not answer.
     """

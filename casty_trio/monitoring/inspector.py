@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-import msgspec
-
+from casty_trio.model.entity import is_entity_id
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.details import (
     ClusterDetail,
@@ -19,7 +18,7 @@ from casty_trio.monitoring.details import (
     Tree,
 )
 from casty_trio.monitoring.requests import MOST_ROWS, Request
-from casty_trio.validation import check_count, check_given, check_text
+from casty_trio.validation import check_count, check_text, refuse
 
 T = TypeVar("T")
 
@@ -78,7 +77,8 @@ class Inspector:
             id: its id.
         """
         check_text("type", type)
-        check_given("id", id, str)
+        if not is_entity_id(id):
+            refuse("id", id, "a text that is not empty")
         return await self._ask(requests.GetEntity(type, id), EntityDetail)
 
     async def tree(self, node: str | None = None) -> Tree:
@@ -132,4 +132,4 @@ class Inspector:
         await self._send(requests.Down(node))
 
     async def _ask(self, request: Request, result: type[T]) -> T:
-        return msgspec.msgpack.decode(await self._send(request), type=result)
+        return requests.unpack(await self._send(request), result)

@@ -1,22 +1,32 @@
 """The requests that an `Inspector` sends to the path `/$inspection` of a node. Their replies are encoded records.
 
 A client sends a request to its contact. The contact, or the node on which the inspector is used, asks each member for its
-`Part` of the answer, and joins the parts.
+part of the answer, and joins the parts.
 """
 
 from __future__ import annotations
 
-from typing import Annotated, Final, TypeAlias
+import zlib
+from typing import Annotated, Final, TypeAlias, TypeVar
 
 import msgspec
 from msgspec import Meta
 
+from casty_trio.errors import ReplyDecodeError
 from casty_trio.serialization.type_names import message
+from casty_trio.transport.messages import ShardQuery
+
+T = TypeVar("T")
 
 PATH: Final = "/$inspection"
 
 MOST_ROWS: Final = 100
 """The largest ``limit`` of a request."""
+
+QUESTION_TIMEOUT: Final = 3.0
+"""Seconds that a client waits for its contact, which needs less than one unless it is frozen."""
+
+ACTION_TIMEOUT: Final = 10.0
 
 Limit: TypeAlias = Annotated[int, Meta(ge=1, le=MOST_ROWS)]
 Position: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -80,8 +90,33 @@ Request: TypeAlias = Question | Action
 
 
 @message("casty_trio.Inspect")
-class Inspect(msgspec.Struct, frozen=True):
-    """An encoded `Request`. With ``is_part``, the node answers for itself alone; only nodes may send that."""
+class Inspect(ShardQuery, frozen=True):
+    """An encoded `Request`. With ``is_part``, the node answers for itself alone; only nodes may send that.
+
+    Like other queries, it becomes no dead letter if it is lost.
+    """
 
     request: bytes
     is_part: bool = False
+
+
+def ask_for(request: Request, *, is_part: bool = False) -> Inspect:
+    """The message that carries a request."""
+    return Inspect(msgspec.msgpack.encode(request), is_part)
+
+
+def pack(reply: object) -> bytes:
+    """Encode a reply. It is compressed, because reports consist mostly of names and zeros, and a message has a limit."""
+    return zlib.compress(msgspec.msgpack.encode(reply), 1)
+
+
+def unpack(reply: bytes, cls: type[T]) -> T:
+    """Decode a reply.
+
+    Raises:
+        ReplyDecodeError: it comes from a node with another version.
+    """
+    try:
+        return msgspec.msgpack.decode(zlib.decompress(reply), type=cls)
+    except (zlib.error, msgspec.MsgspecError) as error:
+        raise ReplyDecodeError(f"the answer to an inspection cannot be decoded: {error}") from error

@@ -816,6 +816,15 @@ class DurableState:
             )
         self.value = state
 
+    def encoded(self) -> bytes | None:
+        """The state after the last message, without the changes of a running method; None if it cannot be encoded."""
+        if self._encoded is not None and not self._events:
+            return self._encoded
+        try:
+            return self._codec.encode(self.value if self.is_event_sourced else self._behavior.initial_state, check=False)
+        except EncodeError:
+            return None
+
     def is_outdated(self, encoded: bytes | None) -> bool:
         """Whether a stored state is a snapshot that has to be built again."""
         return is_outdated(self._codec, self._behavior, encoded)

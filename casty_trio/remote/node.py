@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
@@ -115,6 +115,7 @@ class Node:
         clients: the actors of clients.
         nursery: runs the tasks of the connections.
         handlers: the handlers of frames, by their kind. Each service of the cluster adds its own.
+        endpoints: the receivers of asks for paths without an actor. Clients reach them, too.
         protocol_errors: how many connections were closed because of what the peer has sent.
     """
 
@@ -163,6 +164,7 @@ class Node:
             FrameKind.UNWATCH: lambda connection, body: connection.peer.watches.on_unwatch(body),
             FrameKind.TERMINATED: self._on_terminated,
         }
+        self.endpoints: dict[str, Callable[[PeerConnection, object, RemoteReplyRef], None]] = {}
         runtime.shutdown.add_step("connections", self._close_connections)
 
     def attach(self, cluster: ClusterHooks) -> None:
@@ -408,10 +410,16 @@ class Node:
     def _on_no_message(
         self, connection: PeerConnection, frame: wire.ActorFrame, slot: RemoteReplyRef | None, target: ActorRef[Any] | None
     ) -> None:
-        """Refuse a message for an unknown actor; or end an ask, if the frame says that there will be no reply.
+        """Handle a frame that no actor gets: pass it to an endpoint, refuse it, or end the ask that it names.
 
-        Such a frame comes from a client whose actor was asked, or for a reply ref that was passed on.
+        The last kind says that there will be no reply. It comes from a client whose actor was asked, or for a reply ref
+        that was passed on.
         """
+        if slot is not None and frame.path in self.endpoints:
+            connection.queries.add(slot.number)  # so it is not counted among the asks of the program
+            if (message := self.decode(connection, frame, slot)) is not REFUSED:
+                self.endpoints[frame.path](connection, message, slot)
+            return
         if frame.name != wire.FAILED:
             error = no_actor_error(self.node_id, frame.path, frame.incarnation)
             if connection.peer is None:  # nodes do not tell clients which actors run

@@ -30,7 +30,7 @@ from casty_trio import (
 )
 from casty_trio.cli import state
 from casty_trio.cli.commands import main
-from casty_trio.cli.state import plain_value
+from casty_trio.monitoring.stored_values import plain_value
 from casty_trio.persistence.store import MOST_FAILURES, StateClaim, StateCommit, StateSummary, StoredMessage
 from casty_trio.serialization.state_codec import encode
 from casty_trio.stores import StateStore

@@ -823,6 +823,22 @@ MUTANTS = [
         ("DataService.wait_confirmed", "dict(self._replica.versions)", "dict([self.last_edit])"),
     ),
     _mutant(
+        "M3",
+        "a client that may inspect may also act",
+        "monitoring/test_cluster_inspection.py::test_client_needs_one_permission_to_inspect_and_another_to_act",
+        (
+            "InspectionService._check_permission",
+            "allows(access.client_inspect) and (not is_action)",
+            "access.client_inspect",
+        ),
+    ),
+    _mutant(
+        "M3-silent",
+        "an answer waits for a frozen member",
+        "monitoring/test_cluster_inspection.py::test_silent_member_delays_no_answer_and_changes_no_counter",
+        ("ClusterView._part", "timeout", "5.0"),
+    ),
+    _mutant(
         "V5",
         "the entries of a client decide about the kind of a name",
         "data/test_kinds.py::test_client_cannot_take_a_name_from_the_nodes",

@@ -27,9 +27,9 @@ from casty_trio import (
     PostgresStore,
     SqliteStore,
 )
-from casty_trio.cli.state import plain_value
 from casty_trio.errors import PoisonMessageError
 from casty_trio.events import DeadLetter
+from casty_trio.monitoring.stored_values import plain_value
 from casty_trio.persistence.store import MOST_ATTEMPTS, MessageId
 from casty_trio.settings import ActorSettings
 from casty_trio.stores import StateClaim, StateStore

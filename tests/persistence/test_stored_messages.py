@@ -27,7 +27,7 @@ from casty_trio import (
     ShardEnvelope,
     UsageError,
 )
-from casty_trio.cli.state import plain_value
+from casty_trio.monitoring.stored_values import plain_value
 from casty_trio.persistence import durable_actor, service
 from casty_trio.persistence.store import MOST_FAILURES, DueMessage, StateClaim, StateCommit, StoredMessage
 from casty_trio.serialization import type_names

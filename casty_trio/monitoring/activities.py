@@ -1,0 +1,278 @@
+"""Describes the actors of this node: the work of one, the tree, and those that need attention.
+
+Handling a message costs nothing for this. The rate of an actor is the difference between its count of handled messages
+and a *mark* of that count. A node with few actors takes marks all the time. A node with many does so only while somebody
+asks, so the first question waits a moment.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable
+from itertools import islice
+from typing import Any, Final, TypeAlias
+from urllib.parse import unquote
+
+import anyio
+from anyio.lowlevel import checkpoint
+from msgspec.structs import replace
+
+from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.children import Children
+from casty_trio.actors.life_cycle import RESTARTING, STARTING
+from casty_trio.actors.local_refs import LocalRef
+from casty_trio.actors.mailbox import PipedResult, StoredItem
+from casty_trio.actors.recent_problems import LONGEST_PATH, RecentFailure
+from casty_trio.actors.refs import AdaptedMessage, AskedMessage
+from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.actors.timers import Timer
+from casty_trio.actors.watchdog import LIBRARIES, WAITS_FOR_STORE, waiting_place
+from casty_trio.entities.messages import Call
+from casty_trio.event_loop.interface import module_of
+from casty_trio.failure_guards import catch_failures
+from casty_trio.model.failures import shortened
+from casty_trio.model.keyed_message import KeyedMessage
+from casty_trio.model.traced_message import TracedMessage
+from casty_trio.monitoring.details import Activity, Failure, Top, Tree, TreeRow
+from casty_trio.monitoring.stored_values import LONGEST_MESSAGE, call_text
+from casty_trio.serialization.refs import decode_for_logs
+from casty_trio.sharding.entities import EntityChildren
+from casty_trio.sharding.held_messages import AcceptedMessage
+
+Cell: TypeAlias = ActorCell[Any]
+
+CELLS_AT_ONCE: Final = 10_000
+"""The number of actors that are examined in one turn of the event loop. This takes a few milliseconds."""
+
+ALWAYS_MARKED: Final = 20_000
+"""The number of actors up to which a node takes marks even if nobody asks."""
+
+MARKED_FOR: Final = 60.0
+"""Seconds after a question for which a node with more actors takes marks."""
+
+SHORTEST_WINDOW: Final = 0.1
+"""The shortest time over which a rate is measured, in seconds."""
+
+STUCK_AFTER: Final = 1.0
+"""Seconds after which a handler counts as stuck."""
+
+MOST_ROWS: Final = 500
+MOST_CHILDREN: Final = 100
+MOST_FRAMES: Final = 20
+MOST_QUEUED: Final = 10
+
+ENVELOPES: Final = (
+    AskedMessage,
+    KeyedMessage,
+    TracedMessage,
+    AcceptedMessage,
+    AdaptedMessage,
+    StoredItem,
+    PipedResult,
+    Timer,
+)
+
+
+class Activities:
+    """The actors of one node, as operators see them.
+
+    Parameters:
+        runtime: the actors.
+        is_sharded: whether a top-level name is that of a sharded type.
+    """
+
+    def __init__(self, runtime: ActorRuntime, is_sharded: Callable[[str], bool]) -> None:
+        self._runtime = runtime
+        self._is_sharded = is_sharded
+        self._marks: deque[tuple[float, dict[int, int]]] = deque(maxlen=2)  # the time, and the counts by incarnation
+        self._asked_at = -math.inf
+        runtime.recent_problems.method_of = _method_of
+
+    # --- Rates --------------------------------------------------------------------------------------------------------
+
+    async def mark(self, actors: int, *, was_idle: bool) -> None:
+        """Begin the next window for rates. ``was_idle`` is whether no message was handled since the last call."""
+        now = self._runtime.clock()
+        if actors > ALWAYS_MARKED and now > self._asked_at + MARKED_FOR:
+            self._marks.clear()
+        elif was_idle and self._marks:
+            self._marks.append((now, self._marks[-1][1]))
+        else:
+            await self._take_marks()
+
+    async def _take_marks(self) -> None:
+        now, counts = self._runtime.clock(), dict[int, int]()
+        async for cells in self._walk():
+            counts |= {cell.ref.incarnation: cell.dispatcher.handled for cell in cells}
+        self._marks.append((now, counts))
+
+    async def _walk(self, top_level: str | None = None) -> AsyncIterator[list[Cell]]:
+        """All actors, or those below one, in portions between which other tasks run."""
+        root = self._runtime.top_level
+        start = root if top_level is None else getattr(root.cells.get(top_level), "children", None)
+        cells = iter(()) if start is None else start.descendants()
+        while portion := list(islice(cells, CELLS_AT_ONCE)):
+            yield portion
+            if len(portion) == CELLS_AT_ONCE:
+                await checkpoint()
+
+    def _rate(self, cell: Cell) -> float:
+        if not self._marks:
+            return 0.0
+        since, counts = self._marks[0]
+        handled = cell.dispatcher.handled - counts.get(cell.ref.incarnation, 0)
+        return handled / max(self._runtime.clock() - since, SHORTEST_WINDOW)
+
+    # --- Many actors --------------------------------------------------------------------------------------------------
+
+    async def top(self, limit: int, shard_type: str | None) -> Top:
+        """See `Inspector.top`."""
+        self._asked_at = self._runtime.clock()
+        if not self._marks:
+            await self._take_marks()
+            await anyio.sleep(SHORTEST_WINDOW)
+        counts = self._marks[0][1] if self._marks else {}
+        failures = self._runtime.recent_problems.failures()
+        found: tuple[list[Cell], ...] = [], [], []
+        measures: tuple[Callable[[Cell], float], ...] = (
+            lambda cell: cell.dispatcher.handled - counts.get(cell.ref.incarnation, 0),
+            _queued,
+            self._stuck_for,
+        )
+        async for cells in self._walk(shard_type):
+            busy = [cell for cell in cells if cell.dispatcher.handled != counts.get(cell.ref.incarnation, 0)]
+            waiting = [cell for cell in cells if cell.busy_since is not None or cell.mailbox.sent > cell.dispatcher.handled]
+            for worst, measure, candidates in zip(found, measures, (busy, waiting, waiting), strict=True):
+                worst[:] = filter(measure, heapq.nlargest(limit, [*worst, *candidates], key=measure))
+        busiest, queued, stuck = (tuple(self.of(cell, failures) for cell in worst) for worst in found)
+        return Top(busiest, queued, stuck, self._failing(failures, limit, shard_type))
+
+    def _failing(self, failures: dict[str, RecentFailure], limit: int, shard_type: str | None) -> tuple[Activity, ...]:
+        paths = [path for path in failures if shard_type is None or path.startswith(f"/{shard_type}/")]
+        worst = heapq.nlargest(limit, paths, key=lambda path: (failures[path].count, failures[path].at))
+        return tuple(self.at(path, failures) for path in worst)
+
+    def tree(self) -> Tree:
+        """See `Inspector.tree`."""
+        failures, root = self._runtime.recent_problems.failures(), self._runtime.top_level
+        shown = self._choose_rows(root)
+        rows: list[TreeRow] = []
+        remaining = [(0, cell) for cell in reversed(shown[root])]
+        while remaining:
+            depth, cell = remaining.pop()
+            below = [] if cell.children is None else shown.get(cell.children, [])
+            count = 0 if cell.children is None else len(cell.children.cells)
+            row = TreeRow(depth, shortened(cell.name), self.of(cell, failures))
+            is_region = isinstance(cell.children, EntityChildren)
+            rows.append(replace(row, entities=count) if is_region else replace(row, omitted=count - len(below)))
+            remaining += [(depth + 1, child) for child in reversed(below)]
+        return Tree(self._runtime.node_id, tuple(rows), len(root.cells) - len(shown[root]))
+
+    def _choose_rows(self, root: Children[Cell]) -> dict[Children[Cell], list[Cell]]:
+        """The children that get rows, for each parent. Upper levels come first."""
+        shown: dict[Children[Cell], list[Cell]] = {}
+        parents, left = deque([root]), MOST_ROWS
+        while parents and left:
+            parent = parents.popleft()
+            shown[parent] = cells = list(islice(parent.cells.values(), min(left, MOST_CHILDREN)))
+            left -= len(cells)
+            parents += [each.children for each in cells if each.children and not isinstance(each.children, EntityChildren)]
+        return shown
+
+    # --- One actor ----------------------------------------------------------------------------------------------------
+
+    def at(self, path: str, failures: dict[str, RecentFailure]) -> Activity:
+        """The work of the actor with a path, which may have stopped."""
+        ref = self._runtime.lookup(path)
+        return self.of(ref.cell, failures) if isinstance(ref, LocalRef) else self._stopped(path, failures)
+
+    def of(self, cell: Cell, failures: dict[str, RecentFailure]) -> Activity:
+        """The work of an actor."""
+        busy_for = self._busy_for(cell)
+        place = "" if busy_for is None or cell.task is None else waiting_place(cell.task)
+        return replace(
+            self._stopped(cell.path, failures),
+            status=_status(cell, place),
+            rate=self._rate(cell),
+            queued=_queued(cell),
+            busy_for=busy_for,
+            message="" if busy_for is None or cell.present.message is None else _name_of(cell.present.message),
+            place=shortened(place.removeprefix("at ")),
+        )
+
+    def _stopped(self, path: str, failures: dict[str, RecentFailure]) -> Activity:
+        path = path[:LONGEST_PATH]
+        _, first, *others = path.split("/")
+        key = (first, unquote(others[0])) if len(others) == 1 and self._is_sharded(first) else ("", "")
+        activity, failure = Activity(self._runtime.node_id, path, *key, status="stopped"), failures.get(path)
+        if failure is None:
+            return activity
+        return replace(activity, failures=failure.count, last_failure=Failure(failure.at, failure.error, failure.place))
+
+    def _busy_for(self, cell: Cell) -> float | None:
+        """The age of the running handler, or of a start that waits."""
+        began = cell.busy_since if cell.life.state is STARTING else self._runtime.slow_actors.handler_began(cell)
+        return None if began is None else self._runtime.clock() - began
+
+    def _stuck_for(self, cell: Cell) -> float:
+        busy_for = self._busy_for(cell) or 0.0
+        return busy_for if busy_for >= STUCK_AFTER else 0.0
+
+
+def stack_of(cell: Cell) -> tuple[str, ...]:
+    """The lines of the program at which the task of an actor waits, the innermost one last."""
+    frames = () if cell.task is None else cell.runtime.loop.waiting_frames(cell.task.native)
+    lines = [
+        shortened(f"{frame.f_code.co_filename}:{line} in {frame.f_code.co_qualname}")
+        for frame, line in frames
+        if module_of(frame).partition(".")[0] not in LIBRARIES
+    ]
+    return tuple(lines[-MOST_FRAMES:])
+
+
+def first_messages(items: Iterable[object]) -> tuple[str, ...]:
+    """The first items of a mailbox, as texts."""
+    return tuple(map(message_text, islice(items, MOST_QUEUED)))
+
+
+def message_text(item: object) -> str:
+    """A message with its fields or arguments, as a bounded text."""
+    message = _content(item)
+    if isinstance(message, Call):
+        return call_text(message)
+    with catch_failures(lambda error: None):  # in a `__repr__` of the program
+        return shortened(repr(message), LONGEST_MESSAGE)
+    return _name_of(message)
+
+
+def _name_of(item: object) -> str:
+    message = _content(item)
+    return shortened(_method_of(message) or type(message).__name__)
+
+
+def _method_of(message: object) -> str:
+    return message.method if isinstance(message, Call) else ""
+
+
+def _content(item: object) -> object:
+    while isinstance(item, ENVELOPES) and hasattr(item, "message"):  # a cancelled timer has none
+        item = item.message
+    return decode_for_logs(item)
+
+
+def _queued(cell: Cell) -> int:
+    return max(cell.queued, len(cell.mailbox.items))  # only the second counts stored messages, and only the first the stash
+
+
+def _status(cell: Cell, place: str) -> str:
+    if cell.ended:
+        return "stopped"
+    if cell.stopping:
+        return "stopping"
+    if cell.life.state is RESTARTING:
+        return "waiting to restart"
+    if place == WAITS_FOR_STORE or (not place and cell.extras.is_storing):
+        return "waiting for the store"
+    return "idle" if cell.busy_since is None and not cell.mailbox.items else "busy"

@@ -1,0 +1,270 @@
+"""Answers the requests of an `Inspector` for the whole cluster: asks the members for their parts, and joins them."""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+
+import anyio
+from msgspec.structs import replace
+
+from casty_trio.cluster_runtime.runtime import ClusterRuntime
+from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError
+from casty_trio.model.address import ActorAddress, format_address
+from casty_trio.model.failures import escaped
+from casty_trio.model.member import Member, MemberStatus
+from casty_trio.monitoring import requests
+from casty_trio.monitoring.details import (
+    Activity,
+    ClusterDetail,
+    DeadLetterDetail,
+    DeadLetters,
+    EntityDetail,
+    History,
+    MemberDetail,
+    SetAside,
+    StoreDetail,
+    Top,
+    Tree,
+)
+from casty_trio.monitoring.history import Sample, join_samples
+from casty_trio.monitoring.node_view import EntityPart, MemberPart, NodeView
+from casty_trio.monitoring.requests import Request
+from casty_trio.monitoring.store_view import StoreView
+
+T = TypeVar("T")
+U = TypeVar("U")
+
+PART_TIMEOUT: Final = 0.7
+"""Seconds that a member has for its part of an answer."""
+
+UNREACHABLE_TIMEOUT: Final = 0.1
+"""The same for a member that is suspected. It may still answer this node."""
+
+
+class Parts(NamedTuple, Generic[T]):
+    """The parts of the members that have answered, and the node ids of the others."""
+
+    of: dict[Member, T]
+    silent: tuple[str, ...]
+
+
+class ClusterView:
+    """The cluster, as operators see it from this node.
+
+    Parameters:
+        cluster: the services of the node.
+        own: answers for this node.
+        store: reads the store; None without one.
+    """
+
+    def __init__(self, cluster: ClusterRuntime, own: NodeView, store: StoreView | None) -> None:
+        self._node = cluster.node
+        self._runtime = cluster.node.runtime
+        self._cluster = cluster.cluster
+        self._life_cycle = cluster.life_cycle
+        self._own = own
+        self._store = store
+
+    async def answer(self, request: requests.Question) -> object:
+        """Return the record for a question.
+
+        Raises:
+            RequestRefusedError: it names a node or a type that does not exist.
+        """
+        match request:
+            case requests.GetCluster():
+                return await self._members_in_detail()
+            case requests.GetHistory():
+                return await self._history(request)
+            case requests.GetTop():
+                return await self._top(request)
+            case requests.GetEntity():
+                return await self._entity(request)
+            case requests.GetTree():
+                return await self._tree(request)
+            case requests.GetDeadLetters():
+                return await self._dead_letters(request)
+            case requests.GetSetAside():
+                return SetAside() if self._store is None else await self._store.set_aside(request.after, request.limit)
+            case requests.GetStore():
+                return await self._store_in_detail(request)
+
+    async def act(self, request: requests.Action, asker: str) -> None:
+        """Carry out an action, and log it together with ``asker``.
+
+        Raises:
+            RequestRefusedError: it names a node or a message that does not exist, or drains the last member.
+            AskError: the store or the drained member has not answered.
+        """
+        self._node.cluster_log.info("%s %s", asker, await self._carry_out(request, asker))
+
+    async def _carry_out(self, request: requests.Action, asker: str) -> str:
+        match request:
+            case requests.Resolve():
+                if self._store is None:
+                    raise RequestRefusedError(f"{self._runtime.node_id} has no store, so no message is set aside")
+                await self._store.resolve(request.number, retry=request.retry)
+                return f"{'retries' if request.retry else 'discards'} the message {request.number}, which was set aside"
+            case requests.Drain():
+                await self._drain(request)
+                return f"drains {request.node}"
+            case requests.Down():
+                self._cluster.down([member.uid for member in self._named(request.node)], f"requested by {asker}")
+                return f"declares {request.node} down"
+
+    # --- Members ------------------------------------------------------------------------------------------------------
+
+    @property
+    def _members(self) -> list[Member]:
+        """The members by their node ids; only this node while it is in no cluster."""
+        is_member = self._runtime.uid in self._cluster.by_uid and self._life_cycle.ended is None
+        return sorted(self._cluster.members, key=lambda each: each.node_id) if is_member else [self._cluster.self_node]
+
+    def _named(self, node_id: str) -> list[Member]:
+        """The members with a node id. There are two while a node starts again."""
+        found = [member for member in self._members if member.node_id == node_id]
+        if not found:
+            known = ", ".join(member.node_id for member in self._members)
+            raise RequestRefusedError(f"{escaped(node_id)} is no member: these are {known}")
+        return found
+
+    async def _gather(self, request: Request, part: type[T], members: Sequence[Member] | None = None) -> Parts[T]:
+        """Ask members for their parts at the same time; by default all."""
+        members = self._members if members is None else members
+        found: dict[Member, T] = {}
+
+        async def add(member: Member) -> None:
+            is_suspected = member in self._cluster.state.unreachable or member.status >= MemberStatus.DOWN
+            try:
+                found[member] = await self._part(
+                    member, request, part, UNREACHABLE_TIMEOUT if is_suspected else PART_TIMEOUT
+                )
+            except AskError as error:
+                self._node.cluster_log.debug("%s does not answer an inspection: %s", member.node_id, error)
+
+        async with anyio.create_task_group() as tasks:
+            for member in sorted(members, key=lambda each: each.uid == self._runtime.uid):  # the others can begin sooner
+                tasks.start_soon(add, member)
+        silent = tuple(member.node_id for member in members if member not in found)
+        return Parts({member: found[member] for member in members if member in found}, silent)
+
+    async def _part(self, member: Member, request: Request, part: type[T], timeout: float) -> T:
+        if member.uid == self._runtime.uid:
+            own: Any = await self._own.part(request)
+            return own  # type: ignore[no-any-return] # the class of a part follows from its request
+        address = ActorAddress(self._runtime.name, requests.PATH, member.host, member.port, member.uid)
+
+        def create_message(slot: Any) -> requests.Inspect:
+            slot.counts = Counter[str]()  # an open dashboard must not change the share of failing asks
+            return requests.ask_for(request, is_part=True)
+
+        reply = await self._runtime.ask(self._node.peers.ref(address, dial=False), create_message, timeout)
+        return requests.unpack(reply, part)
+
+    async def _members_in_detail(self) -> ClusterDetail:
+        members, state = self._members, self._cluster.state
+        parts = await self._gather(requests.GetCluster(), MemberPart, members)
+
+        def in_detail(member: Member) -> MemberDetail:
+            part = parts.of.get(member)
+            is_leaving = part is not None and part.is_leaving  # it hands its shards over before its status changes
+            return MemberDetail(
+                member.node_id,
+                format_address(member.host, member.port),
+                str(max(member.status, MemberStatus.LEAVING) if is_leaving else member.status),
+                member.roles,
+                is_reachable=member not in state.unreachable,
+                is_leader=member == state.leader,
+                report=None if part is None else part.report,
+                shards={} if part is None else part.shards,
+            )
+
+        return ClusterDetail(self._runtime.name, self._runtime.node_id, tuple(map(in_detail, members)), parts.silent)
+
+    async def _drain(self, request: requests.Drain) -> None:
+        drained = self._named(request.node)
+        parts = await self._gather(requests.GetCluster(), MemberPart)
+        if all(member in drained or part.is_leaving for member, part in parts.of.items()):
+            raise RequestRefusedError(f"no other member could take over from {request.node}: start another node first")
+        if not (await self._gather(request, type(None), drained)).of:
+            raise AskTimeoutError(f"{request.node} does not answer: if it has died, declare it down")
+
+    # --- Actors -------------------------------------------------------------------------------------------------------
+
+    async def _history(self, request: requests.GetHistory) -> History:
+        parts = await self._gather(request, list[Sample])
+        samples = {member.node_id: part for member, part in parts.of.items()}
+        return join_samples(samples, self._runtime.env.wall_time(), parts.silent)
+
+    async def _top(self, request: requests.GetTop) -> Top:
+        parts = await self._gather(request, Top)
+
+        def worst(lists: Iterable[Sequence[Activity]], measure: Callable[[Activity], float]) -> tuple[Activity, ...]:
+            return tuple(heapq.nlargest(request.limit, (each for found in lists for each in found), key=measure))
+
+        tops = parts.of.values()
+        return Top(
+            worst((top.busiest for top in tops), lambda each: each.rate),
+            worst((top.queued for top in tops), lambda each: each.queued),
+            worst((top.stuck for top in tops), lambda each: each.busy_for or 0.0),
+            worst((top.failing for top in tops), lambda each: each.failures),
+            parts.silent,
+        )
+
+    async def _entity(self, request: requests.GetEntity) -> EntityDetail:
+        store, stored = self._store, EntityDetail(request.type, request.id)
+        if store is None:
+            parts = await self._gather(request, EntityPart)
+        else:
+            parts, stored = await _both(
+                lambda: self._gather(request, EntityPart), lambda: store.entity(request.type, request.id)
+            )
+        best = max(parts.of.values(), key=lambda part: (part.rank, part.shard is not None), default=EntityPart(()))
+        if best.shard is None and not parts.silent and stored == EntityDetail(request.type, request.id):
+            known = ", ".join(sorted({name for part in parts.of.values() for name in part.types})) or "none"
+            raise RequestRefusedError(f"no member has the sharded type {escaped(request.type)}: the types are {known}")
+        if best.state is not None:
+            stored = replace(stored, state=best.state, revision=best.revision, state_revision=best.revision)
+        live = {name: getattr(best, name) for name in ("shard", "node", "activity", "message", "stack", "mailbox")}
+        return replace(stored, **live, silent=parts.silent)
+
+    async def _tree(self, request: requests.GetTree) -> Tree:
+        node_id = request.node or self._runtime.node_id
+        parts = await self._gather(request, Tree, self._named(node_id))
+        return next(iter(parts.of.values()), Tree(node_id, silent=parts.silent))
+
+    async def _dead_letters(self, request: requests.GetDeadLetters) -> DeadLetters:
+        parts = await self._gather(request, list[DeadLetterDetail])
+        letters = (each for part in parts.of.values() for each in part)
+        return DeadLetters(tuple(heapq.nlargest(request.limit, letters, key=lambda each: each.at)), parts.silent)
+
+    async def _store_in_detail(self, request: requests.GetStore) -> StoreDetail:
+        if self._store is None:
+            return StoreDetail()
+        parts, contents = await _both(lambda: self._gather(request, MemberPart), self._store.contents)
+        reports = {member.node_id: part.report.store for member, part in parts.of.items() if part.report.store is not None}
+        worst_first = sorted(reports.values(), key=lambda report: report.available)
+        return replace(
+            contents,
+            unavailable_on=tuple(node_id for node_id, report in reports.items() if not report.available),
+            last_error=next((report.last_error for report in worst_first if report.last_error), None),
+            unstored=sum(report.unstored for report in worst_first),
+            oldest_unstored=max((report.oldest_unstored for report in worst_first), default=0.0),
+            silent=parts.silent,
+        )
+
+
+async def _both(first: Callable[[], Awaitable[T]], second: Callable[[], Awaitable[U]]) -> tuple[T, U]:
+    """Await two calls at the same time."""
+    results: list[U] = []
+
+    async def run_second() -> None:
+        results.append(await second())
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(run_second)
+        result = await first()
+    return result, results[0]

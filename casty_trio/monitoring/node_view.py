@@ -1,0 +1,138 @@
+"""The part that one node contributes to each answer of an `Inspector`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import anyio
+import msgspec
+
+from casty_trio.cluster_runtime.runtime import ClusterRuntime
+from casty_trio.model.address import quote_name
+from casty_trio.monitoring import requests
+from casty_trio.monitoring.activities import Activities, first_messages, message_text, stack_of
+from casty_trio.monitoring.details import Activity, DeadLetterDetail, Value
+from casty_trio.monitoring.history import STEP, Sample, Samples
+from casty_trio.monitoring.reports import NodeReport
+from casty_trio.monitoring.store_view import LONGEST_STATE
+from casty_trio.monitoring.stored_values import bounded_value
+from casty_trio.persistence.durable_actor import DurableActor
+
+
+class MemberPart(msgspec.Struct, frozen=True):
+    """The report and the shards of a node, and whether it has begun to leave."""
+
+    report: NodeReport
+    shards: dict[str, tuple[int, ...]]
+    is_leaving: bool
+
+
+class EntityPart(msgspec.Struct, frozen=True):
+    """An entity as one node sees it; see `EntityDetail`. ``types`` are the sharded types of the cluster."""
+
+    types: tuple[str, ...]
+    shard: int | None = None
+    node: str | None = None
+    activity: Activity | None = None
+    message: str = ""
+    stack: tuple[str, ...] = ()
+    mailbox: tuple[str, ...] = ()
+    state: Value | None = None
+    revision: int = 0
+
+    @property
+    def rank(self) -> tuple[bool, bool, float, bool]:
+        """Sorts the parts by their use: the running entity, then its last failure, and then its home."""
+        activity = self.activity
+        failed_at = 0.0 if activity is None or activity.last_failure is None else activity.last_failure.at
+        return activity is not None and activity.status != "stopped", activity is not None, failed_at, self.node is not None
+
+
+class NodeView:
+    """Answers requests for this node alone.
+
+    Parameters:
+        cluster: the services of the node.
+        report: returns its report.
+    """
+
+    def __init__(self, cluster: ClusterRuntime, report: Callable[[], NodeReport]) -> None:
+        self._cluster = cluster
+        self._runtime = cluster.node.runtime
+        self._report = report
+        self._activities = Activities(self._runtime, lambda name: cluster.sharding.spawned_region(name) is not None)
+        self._samples: Samples | None = None
+
+    async def take_samples(self) -> None:
+        """Keep the history and the marks for rates. Runs for ever, as the heartbeats of the node do."""
+        clock, report = self._runtime.clock, self._report()
+        self._samples = Samples(report)
+        await self._activities.mark(report.actors, was_idle=False)
+        due = clock() + STEP - self._runtime.env.wall_time() % STEP  # so all nodes take their samples together
+        while True:
+            await anyio.sleep_until(due)
+            steps = 1 + max(0, int((clock() - due) // STEP))
+            due += steps * STEP
+            last, report = report, self._report()
+            self._samples.add(report, steps)
+            await self._activities.mark(report.actors, was_idle=_handled(report) == _handled(last))
+
+    async def part(self, request: requests.Request) -> object:
+        """The part of the answer that this node has. For `Drain`, the node begins to leave."""
+        match request:
+            case requests.GetCluster() | requests.GetStore():
+                return self._member()
+            case requests.GetHistory():
+                return list[Sample]() if self._samples is None else list(self._samples.recent)
+            case requests.GetTop():
+                return await self._activities.top(request.limit, request.type)
+            case requests.GetEntity():
+                return self._entity(request.type, request.id)
+            case requests.GetTree():
+                return self._activities.tree()
+            case requests.GetDeadLetters():
+                letters = list(self._runtime.recent_problems.letters)[-request.limit :]
+                return [DeadLetterDetail(each.at, self._runtime.node_id, *each.about, each.count) for each in letters[::-1]]
+            case requests.Drain():
+                self._cluster.life_cycle.begin_leaving()
+            case _:
+                pass
+        return None
+
+    def _member(self) -> MemberPart:
+        uids = [member.uid for member in self._cluster.cluster.members]
+        own = uids.index(self._runtime.uid) if self._runtime.uid in uids else None
+        shards = {
+            each.name: tuple(shard for shard, home in enumerate(each.homes) if home == own)
+            for each in self._cluster.sharding.shard_types()
+        }
+        return MemberPart(self._report(), shards, self._cluster.life_cycle.is_leaving)
+
+    def _entity(self, shard_type: str, entity_id: str) -> EntityPart:
+        sharding = self._cluster.sharding
+        types = tuple(each.name for each in sharding.shard_types())
+        region = sharding.spawned_region(shard_type)
+        if region is None:
+            return EntityPart(types)
+        home = self._cluster.cluster.by_uid.get(sharding.entity_home(shard_type, entity_id) or 0)
+        part = EntityPart(types, region.router.shard_of(entity_id), None if home is None else home.node_id)
+        activity = self._activities.at(f"/{shard_type}/{quote_name(entity_id)}", self._runtime.recent_problems.failures())
+        entity = region.entities.running(entity_id)
+        if entity is None:
+            return msgspec.structs.replace(part, activity=activity if activity.failures else None)
+        cell, durable = entity.cell, entity.cell.extras.durable
+        state = durable.state.encoded() if isinstance(durable, DurableActor) and cell.behavior.handler is not None else None
+        return msgspec.structs.replace(
+            part,
+            node=self._runtime.node_id,
+            activity=activity,
+            message=message_text(cell.present.message) if activity.message else "",
+            stack=stack_of(cell),
+            mailbox=first_messages(cell.mailbox.items),
+            state=None if state is None else bounded_value(state, LONGEST_STATE),
+            revision=durable.changes.revision if isinstance(durable, DurableActor) else 0,
+        )
+
+
+def _handled(report: NodeReport) -> int:
+    return sum(each.handled for each in report.types)

@@ -1,0 +1,118 @@
+"""Receives the requests of inspectors on a node, and checks the permissions of clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from anyio.lowlevel import checkpoint
+
+from casty_trio.cluster_runtime.runtime import ClusterRuntime
+from casty_trio.errors import ActorFailedError, AskError, OverloadedError, RequestRefusedError, UsageError
+from casty_trio.failure_guards import catch_failures
+from casty_trio.model.address import certificate_uri
+from casty_trio.model.failures import describe_error
+from casty_trio.monitoring import requests
+from casty_trio.monitoring.cluster_view import ClusterView
+from casty_trio.monitoring.node_view import NodeView
+from casty_trio.monitoring.reports import NodeReport
+from casty_trio.monitoring.requests import Inspect, Request
+from casty_trio.monitoring.store_view import StoreView
+from casty_trio.persistence.store import StateStore
+from casty_trio.remote.connection import PeerConnection, RemoteReplyRef
+
+MOST_OPEN: Final = 32
+"""The number of requests of clients that a node works on at the same time, and again of requests of other nodes."""
+
+
+class InspectionService:
+    """Answers the inspector of this node, those of its clients, and other members.
+
+    Parameters:
+        cluster: the services of the node.
+        store: its store, if it has one.
+        report: returns its report.
+    """
+
+    def __init__(self, cluster: ClusterRuntime, store: StateStore | None, report: Callable[[], NodeReport]) -> None:
+        self._node = node = cluster.node
+        self._runtime = node.runtime
+        self._own = NodeView(cluster, report)
+        self._view = ClusterView(cluster, self._own, None if store is None else StoreView(store, node.nursery))
+        self._open = {True: 0, False: 0}  # by `Inspect.is_part`
+        node.codec.register(Inspect)
+        node.endpoints[requests.PATH] = self._receive
+
+    def start(self) -> None:
+        """Begin the history. The task ends with the connections of the node, so a leaving node still has one."""
+        self._node.nursery.start_soon(self._own.take_samples, "history")
+
+    async def answer(self, request: Request, asker: str = "the program") -> bytes:
+        """Answer for the whole cluster; see `Inspector`. ``asker`` is for the log."""
+        self._runtime.check_running()
+        self._runtime.check_loop()
+        await checkpoint()
+        if isinstance(request, requests.Action):
+            await self._view.act(request, asker)
+            return requests.pack(None)
+        return requests.pack(await self._view.answer(request))
+
+    def _receive(self, connection: PeerConnection, message: object, slot: RemoteReplyRef) -> None:
+        try:
+            if not isinstance(message, Inspect):
+                raise RequestRefusedError(f"{requests.PATH} takes only the requests of an inspector")
+            request = self._admit(connection, message)
+        except AskError as error:
+            slot.fail(error)
+            return
+        self._open[message.is_part] += 1
+        self._node.nursery.start_soon(partial(self._reply, request, slot, is_part=message.is_part), "inspection")
+
+    def _admit(self, connection: PeerConnection, message: Inspect) -> Request:
+        try:
+            request: Request = msgspec.msgpack.decode(message.request, type=Request)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise RequestRefusedError(f"{self._runtime.node_id} does not know this request: {error}") from error
+        if connection.peer is None:
+            self._check_permission(connection, is_action=isinstance(request, requests.Action))
+            if message.is_part:
+                raise RequestRefusedError("only nodes may ask for a part of an answer")
+        if self._open[message.is_part] >= MOST_OPEN:
+            raise OverloadedError(f"{self._runtime.node_id} is working on {MOST_OPEN} inspections already: try again")
+        return request
+
+    def _check_permission(self, connection: PeerConnection, *, is_action: bool) -> None:
+        access, uris = self._runtime.all_settings.access, connection.link.session.peer_uris or ()
+
+        def allows(granted: bool | tuple[str, ...]) -> bool:
+            if isinstance(granted, bool):
+                return granted
+            return any(certificate_uri(self._runtime.name, "client", name) in uris for name in granted)
+
+        if not (allows(access.client_operate) or (allows(access.client_inspect) and not is_action)):
+            verb = "operate" if is_action else "inspect"
+            raise RequestRefusedError(
+                f"this client may not {verb} the cluster: start the nodes with --client-{verb}, or with "
+                f"access=AccessSettings(client_{verb}=True). Instead of all clients, both can name client certificates"
+            )
+
+    async def _reply(self, request: Request, slot: RemoteReplyRef, *, is_part: bool) -> None:
+        with catch_failures(partial(self._fail, slot)):
+            if slot.closed:  # the request has waited while this node was frozen
+                reply: Any = None
+            elif is_part:
+                reply = requests.pack(await self._own.part(request))
+            else:
+                reply = await self.answer(request, f"the client {slot.connection.link.peer_name}")
+            if not slot.closed:
+                with suppress(UsageError):  # the reply is too large, and the ask has failed
+                    slot.tell(reply)
+        self._open[is_part] -= 1
+
+    def _fail(self, slot: RemoteReplyRef, error: Exception) -> None:
+        if not isinstance(error, AskError):
+            self._node.throttled_log.warning("inspection", "an inspection has failed", exc_info=error)
+        slot.fail(error if isinstance(error, AskError) else ActorFailedError(describe_error(error)))

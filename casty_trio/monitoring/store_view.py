@@ -1,0 +1,207 @@
+"""Reads the store for an `Inspector`.
+
+The calls do not pass `StoreCalls`: they are never repeated, and a failure does not make the store unavailable. A cancelled
+call of a database still waits for its thread. So each call has a task, for which nobody waits after the deadline.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, TypeVar
+
+import anyio
+from msgspec.structs import replace
+
+from casty_trio.actors.service_nursery import ServiceNursery
+from casty_trio.connection_strings import safe_repr
+from casty_trio.data import storage
+from casty_trio.errors import RequestRefusedError, StoreUnavailableError
+from casty_trio.event_loop import current_time
+from casty_trio.failure_guards import catch_failures
+from casty_trio.model.failures import describe_error, shortened
+from casty_trio.monitoring.details import EntityDetail, EventDetail, SetAside, StoreDetail, StoredType
+from casty_trio.monitoring.stored_values import bounded_value, message_detail
+from casty_trio.persistence import records
+from casty_trio.persistence.store import MOST_FAILURES, StateStore, is_storable
+
+T = TypeVar("T")
+
+READ_TIMEOUT: Final = 0.7
+CHANGE_TIMEOUT: Final = 5.0
+
+COUNTING_TIME: Final = 5.0
+"""Seconds after which the counting of messages ends, and again that of states."""
+
+QUICK_COUNT: Final = 0.1
+"""Seconds up to which a count is repeated for each question."""
+
+COUNTING_SHARE: Final = 0.05
+"""The largest share of its time that the store spends on counting. In between, the last counts are shown."""
+
+LONGEST_STATE: Final = 32_000
+"""Characters of JSON."""
+
+LONGEST_EVENT: Final = 2_000
+MOST_EVENTS: Final = 20
+MOST_MESSAGES: Final = 20
+MOST_TYPES: Final = 200
+MESSAGE_PAGE: Final = 200
+STATE_PAGE: Final = 2_000
+
+
+class StoreView:
+    """The store of a node, as operators see it. The reads report a failure in the ``store_error`` of their result."""
+
+    def __init__(self, store: StateStore, nursery: ServiceNursery) -> None:
+        self._store = store
+        self._nursery = nursery
+        self._count: _Count | None = None
+        self._last_count: _Count | None = None
+
+    async def entity(self, kind: str, entity_id: str) -> EntityDetail:
+        """The stored state, events, timers and messages of an entity."""
+        if not (is_storable(kind) and is_storable(entity_id)):
+            return EntityDetail(kind, entity_id)
+        try:
+            return await self._within(READ_TIMEOUT, partial(self._read_entity, kind, entity_id))
+        except StoreUnavailableError as error:
+            return EntityDetail(kind, entity_id, store_error=str(error))
+
+    async def _read_entity(self, kind: str, entity_id: str) -> EntityDetail:
+        row = await self._store.read(kind, entity_id)
+        events = [] if row is None else await self._store.replay(kind, entity_id, row.revision - MOST_EVENTS, MOST_EVENTS)
+        stored = await self._store.list_messages((kind, entity_id), 0, MESSAGE_PAGE)
+        timers = sorted(
+            (each for each in stored if each.name and each.failures < MOST_FAILURES), key=lambda each: each.delay
+        )
+        messages = [each for each in stored if not each.name or each.failures >= MOST_FAILURES]
+        return EntityDetail(
+            kind,
+            entity_id,
+            state=None if row is None or row.state is None else bounded_value(row.state, LONGEST_STATE),
+            revision=0 if row is None else row.revision,
+            state_revision=0 if row is None else row.state_revision,
+            events=tuple(
+                EventDetail(each.revision, each.at, bounded_value(each.event, LONGEST_EVENT)) for each in events[::-1]
+            ),
+            timers=tuple(map(message_detail, timers[:MOST_MESSAGES])),
+            messages=tuple(map(message_detail, messages[:MOST_MESSAGES])),
+        )
+
+    async def set_aside(self, after: int, limit: int) -> SetAside:
+        """See `Inspector.set_aside`."""
+        try:
+            found = await self._within(READ_TIMEOUT, partial(self._store.set_aside, after, limit + 1))
+        except StoreUnavailableError as error:
+            return SetAside(store_error=str(error))
+        return SetAside(tuple(map(message_detail, found[:limit])), has_more=len(found) > limit)
+
+    async def contents(self) -> StoreDetail:
+        """The kind, the location and the counts of the store. While a large one is counted, the last counts are shown."""
+        if self._count is None or self._count.is_outdated:
+            self._last_count, self._count = self._count, _Count(self._store)
+            self._nursery.start_soon(self._count.run, "counts the store")
+        count, detail = self._count, StoreDetail(type(self._store).__name__, shortened(safe_repr(self._store)))
+        pages = count.pages
+        with anyio.move_on_after(READ_TIMEOUT):
+            await count.ended.wait()
+        if count.error or not (count.ended.is_set() or count.pages > pages):
+            return replace(detail, store_error=count.error or _timeout_text(READ_TIMEOUT))
+        if not count.ended.is_set() and self._last_count is not None and not self._last_count.error:
+            count = self._last_count
+        kinds = [kind for kind in sorted(count.counts) if kind not in (storage.KIND, *records.KINDS)]
+        types = tuple(StoredType(kind, **count.counts[kind]) for kind in kinds[:MOST_TYPES])
+        return replace(detail, types=types, is_partial=not count.is_complete or len(kinds) > MOST_TYPES)
+
+    async def resolve(self, number: int, *, retry: bool) -> None:
+        """Retry or discard a message that was set aside.
+
+        Raises:
+            RequestRefusedError: there is no such message.
+            StoreUnavailableError: the store has failed. The change may still take effect.
+        """
+        if not await self._within(CHANGE_TIMEOUT, partial(self._store.resolve, number, retry=retry)):
+            raise RequestRefusedError(f"the store has no message {number} that is set aside")
+
+    async def _within(self, timeout: float, call: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of a call, or raise a `StoreUnavailableError`."""
+        results: list[T] = []
+        failures: list[Exception] = []
+        ended, deadline = anyio.Event(), current_time() + timeout
+
+        async def run() -> None:
+            with catch_failures(failures.append), anyio.CancelScope(deadline=deadline):
+                results.append(await call())
+            ended.set()
+
+        self._nursery.start_soon(run, "inspection of the store")
+        with anyio.CancelScope(deadline=deadline):
+            await ended.wait()
+        if not results:
+            reason = describe_error(failures[0]) if failures else _timeout_text(timeout)
+            raise StoreUnavailableError(shortened(reason))
+        return results[0]
+
+
+def _timeout_text(timeout: float) -> str:
+    return f"the store has not answered within {timeout:g} s"
+
+
+class _Count:
+    """Counts the contents of a store once, page by page. Commits continue between the pages.
+
+    Attributes:
+        counts: the fields of `StoredType` for each kind, as far as they are counted.
+        pages: the number of pages that were read.
+        error: the failure that has ended the count; empty if there was none.
+    """
+
+    def __init__(self, store: StateStore) -> None:
+        self._store = store
+        self._valid_until = math.inf
+        self.counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self.pages: int = 0
+        self.error: str = ""
+        self.is_complete: bool = False
+        self.ended: anyio.Event = anyio.Event()
+
+    @property
+    def is_outdated(self) -> bool:
+        return current_time() >= self._valid_until
+
+    async def run(self) -> None:
+        began, failures = current_time(), list[Exception]()
+        with catch_failures(failures.append):
+            with anyio.move_on_after(COUNTING_TIME) as messages:
+                await self._count_messages()
+            with anyio.move_on_after(COUNTING_TIME) as states:
+                await self._count_states()
+            self.is_complete = not (messages.cancelled_caught or states.cancelled_caught)
+        if failures or not self.pages:
+            self.error = shortened(describe_error(failures[0])) if failures else _timeout_text(COUNTING_TIME)
+        took = current_time() - began
+        self._valid_until = began if self.error or took < QUICK_COUNT else began + took / COUNTING_SHARE
+        self.ended.set()
+
+    async def _count_messages(self) -> None:
+        after, is_last = 0, False
+        while not is_last:
+            page = await self._store.list_messages(None, after, MESSAGE_PAGE)
+            self.pages += 1
+            for each in page:
+                field = "set_aside" if each.failures >= MOST_FAILURES else "timers" if each.name else "waiting"
+                self.counts[each.kind][field] += 1
+                after = each.position
+            is_last = len(page) < MESSAGE_PAGE
+
+    async def _count_states(self) -> None:
+        after = "", ""
+        while page := await self._store.states(None, after, STATE_PAGE):
+            self.pages += 1
+            for each in page:
+                self.counts[each.kind]["states"] += 1
+                self.counts[each.kind]["bytes"] += each.size
+            after = page[-1].kind, page[-1].entity_id

@@ -1,0 +1,127 @@
+"""Shows stored states, events and messages without the classes of the program: as plain data, or as one line of text."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any, Final, cast
+
+import msgspec
+
+from casty_trio.entities.messages import Call
+from casty_trio.errors import DecodeError
+from casty_trio.model.address import ActorAddress
+from casty_trio.model.failures import shortened
+from casty_trio.monitoring.details import MessageDetail, Value
+from casty_trio.persistence.store import MOST_ATTEMPTS, MOST_FAILURES, StoredMessage
+from casty_trio.serialization import refs, state_codec
+from casty_trio.serialization.type_names import wire_name
+
+CALL: Final = wire_name(Call)
+
+MOST_DECODED: Final = 8
+"""A value is not decoded if its bytes are this many times the characters that may be shown. That would block the loop."""
+
+LONGEST_MESSAGE: Final = 500
+"""Characters of the text of a message."""
+
+
+def plain_value(stored: bytes) -> dict[str, Any]:
+    """Decode a stored state or event without its class: the name of the class, its version, and plain JSON values.
+
+    Examples:
+        >>> plain_value(msgspec.msgpack.encode(("int", 1, 5)))
+        {'class': 'int', 'version': 1, 'value': 5}
+
+    Raises:
+        DecodeError: it is damaged.
+    """
+    try:
+        name, version, body = state_codec.decode_row(stored)
+        value = _decode(body)
+        if name == CALL:
+            value["arguments"] = {parameter: _decode(argument) for parameter, argument in value["arguments"].items()}
+        return {"class": name, "version": version, "value": _as_json(value)}
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        raise DecodeError(f"a stored state is damaged: {error}") from error
+
+
+def as_text(value: dict[str, Any]) -> str:
+    """One line for a result of `plain_value`: the class and its fields, or a method and its arguments."""
+    if value["class"] == CALL:
+        return _call_text(value["value"]["method"], value["value"]["arguments"])
+    version = f" (version {value['version']})" if value["version"] > 1 else ""
+    return f"{value['class']}{version} {json.dumps(value['value'], ensure_ascii=False)}"
+
+
+def bounded_value(stored: bytes, longest: int) -> Value:
+    """A stored state or event whose JSON has at most ``longest`` characters."""
+    name = shortened(state_codec.stored_name(stored))
+    if len(stored) > MOST_DECODED * longest:
+        return Value(name, f"({len(stored)} bytes)", is_cut=True)
+    try:
+        value = plain_value(stored)["value"]
+    except DecodeError as error:
+        return Value(name, shortened(f"({error})"), is_cut=True)
+    text = json.dumps(value, ensure_ascii=False)
+    return Value(name, value) if len(text) <= longest else Value(name, shortened(text, longest), is_cut=True)
+
+
+def message_detail(stored: StoredMessage) -> MessageDetail:
+    """A stored message or timer, with a bounded text."""
+    text = _bounded_text(
+        state_codec.stored_name(stored.message), len(stored.message), lambda: as_text(plain_value(stored.message))
+    )
+    return MessageDetail(
+        stored.position,
+        stored.kind,
+        stored.entity_id,
+        text,
+        shortened(stored.name),
+        stored.delay,
+        stored.failures,
+        None if stored.failures < MOST_FAILURES else "poison" if stored.attempts > MOST_ATTEMPTS else "failures",
+    )
+
+
+def call_text(call: Call) -> str:
+    """The method and the arguments of a call, as a bounded text."""
+
+    def write() -> str:
+        return _call_text(call.method, {name: _as_json(_decode(each)) for name, each in call.arguments.items()})
+
+    return _bounded_text(call.method, sum(map(len, call.arguments.values())), write)
+
+
+def _bounded_text(name: str, size: int, write: Callable[[], str]) -> str:
+    try:
+        text = write() if size <= MOST_DECODED * LONGEST_MESSAGE else f"{name} ({size} bytes)"
+    except (DecodeError, msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+        text = f"{name} (damaged)"
+    return shortened(text, LONGEST_MESSAGE)
+
+
+def _call_text(method: str, arguments: dict[str, Any]) -> str:
+    return f"{method}({', '.join(f'{name}={json.dumps(each, ensure_ascii=False)}' for name, each in arguments.items())})"
+
+
+def _show_ref(code: int, payload: memoryview) -> str:
+    if code == refs.ENTITY:
+        return "/".join(refs.unpack_entity(payload))
+    if code == refs.BROADCAST:
+        return refs.unpack_broadcast(payload)
+    address: ActorAddress = refs.unpack_address(payload)
+    return address.uri
+
+
+_decode: Final = msgspec.msgpack.Decoder(ext_hook=_show_ref).decode
+
+
+def _as_json(value: Any) -> Any:
+    """Convert decoded MessagePack to values that JSON has."""
+    if type(value) is dict:
+        fields = cast("dict[object, object]", value)
+        return {key if isinstance(key, str) else json.dumps(_as_json(key)): _as_json(fields[key]) for key in fields}
+    if type(value) is list or type(value) is tuple:
+        return [_as_json(part) for part in cast("list[Any]", value)]
+    return value if value is None or isinstance(value, str | int | float) else msgspec.to_builtins(value)
