@@ -13,7 +13,6 @@ from anyio.lowlevel import checkpoint
 from casty_trio.cluster_runtime.runtime import ClusterRuntime
 from casty_trio.errors import ActorFailedError, AskError, OverloadedError, RequestRefusedError, UsageError
 from casty_trio.failure_guards import catch_failures
-from casty_trio.model.address import certificate_uri
 from casty_trio.model.failures import describe_error
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.cluster_view import ClusterView
@@ -85,13 +84,7 @@ class InspectionService:
         return request
 
     def _check_permission(self, connection: PeerConnection, *, is_action: bool) -> None:
-        access, uris = self._runtime.all_settings.access, connection.link.session.peer_uris or ()
-
-        def allows(granted: bool | tuple[str, ...]) -> bool:
-            if isinstance(granted, bool):
-                return granted
-            return any(certificate_uri(self._runtime.name, "client", name) in uris for name in granted)
-
+        access, allows = self._runtime.all_settings.access, connection.has_permission
         if not (allows(access.client_operate) or (allows(access.client_inspect) and not is_action)):
             verb = "operate" if is_action else "inspect"
             raise RequestRefusedError(

@@ -40,7 +40,7 @@ from casty_trio.errors import (
     RequestRefusedError,
     UnknownActorError,
 )
-from casty_trio.model.address import ActorAddress
+from casty_trio.model.address import ActorAddress, certificate_uri
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.delay import Delay
 from casty_trio.model.events import LinkLost
@@ -536,6 +536,13 @@ class PeerConnection:
         """Decode a ref of the other end."""
         return self._node.read_ref_of(self, code, payload)
 
+    def has_permission(self, granted: bool | tuple[str, ...]) -> bool:
+        """Whether a permission of `AccessSettings` includes the client at the other end."""
+        if isinstance(granted, bool):
+            return granted
+        uris = self.link.session.peer_uris or ()
+        return any(certificate_uri(self.runtime.name, "client", name) in uris for name in granted)
+
     def abandon(self, reason: str) -> None:
         """Close the connection at once, because a newer one replaces it. Frames that are still unread are ignored."""
         self._handlers = IGNORED_FRAMES
@@ -600,7 +607,8 @@ class PeerConnection:
 
     def report_delay(self, number: int, delay: Delay) -> None:
         """Tell the asker why it has no reply yet, unless messages may need the room on the connection."""
-        if self.peer is None:
+        access = self.runtime.all_settings.access
+        if self.peer is None and not any(map(self.has_permission, (access.client_inspect, access.client_operate))):
             delay = replace(delay, details="")
         if self.link.pending_bytes <= self.runtime.all_settings.link.queue // 2:
             with suppress(LinkClosedError, LinkFullError, MessageTooLargeError):

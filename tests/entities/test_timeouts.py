@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from casty_trio import ActorRef, AskTimeoutError, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, MemoryStore
-from casty_trio.settings import ReceptionistSettings
+from casty_trio.settings import AccessSettings, ReceptionistSettings, Settings
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.entities.notebooks import Notebook, Script
@@ -53,11 +53,12 @@ CALLERS = ("same node", "other node", "client", "client of the other node")
 
 
 @asynccontextmanager
-async def open_office(sim: Simulation, **options: Any) -> AsyncGenerator[Office]:
-    store = SlowStore()
-    async with cluster(sim, "n1", "n2", store=store, **options) as nodes:
-        nodes.start("n1")
-        nodes.start("n2", roles=["gate"], settings=ReceptionistSettings(role="gate"))  # its clients stay here
+async def open_office(sim: Simulation, *, may_inspect: bool = False) -> AsyncGenerator[Office]:
+    store, access = SlowStore(), AccessSettings(client_inspect=may_inspect)
+    async with cluster(sim, "n1", "n2", store=store) as nodes:
+        nodes.start("n1", settings=access)
+        gate = Settings(access=access, receptionist=ReceptionistSettings(role="gate"))  # its clients do not connect to n1
+        nodes.start("n2", roles=["gate"], settings=gate)
         await nodes.wait_formed("n1", "n2")
         nodes.systems["n1"].serve(Notebook, SCRIPTS)
         async with (
@@ -105,14 +106,15 @@ def test_timeout_in_the_mailbox_names_the_method_before_it() -> None:
     run(scenario)
 
 
-def test_only_clients_that_may_inspect_learn_methods_and_lines() -> None:
+@pytest.mark.parametrize("may_inspect", [False, True])
+def test_only_clients_that_may_inspect_learn_methods_and_lines(may_inspect: bool) -> None:
     """L5."""
 
     async def scenario(sim: Simulation) -> None:
-        async with open_office(sim) as office:
+        async with open_office(sim, may_inspect=may_inspect) as office:
             for caller in ("client", "client of the other node"):
                 error = await timeout_of(office.ann(caller).run(0))
-                assert "(" not in str(error)
+                assert HANGS_AT in str(error) if may_inspect else "(" not in str(error)
 
     run(scenario)
 
