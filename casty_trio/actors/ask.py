@@ -214,7 +214,8 @@ class AskSlot(ReplySlot):
         """
         error = self.error
         if error is None:
-            value, self._value = self._value, None
+            value: object = self._value
+            self._value = None
             self.counts[self._runtime.meters.reply_outcomes.get(type(value), "ok")] += 1
             return value
         self.counts[outcome_of(error)] += 1

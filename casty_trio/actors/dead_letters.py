@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from casty_trio.actors.meters import Meters
 
 
-class DeadLetters:
+class DeadLetterReporter:
     """The dead letters of one system.
 
     Attributes:

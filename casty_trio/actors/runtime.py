@@ -21,7 +21,7 @@ from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.children import Children
 from casty_trio.actors.circular_asks import refuse_self_wait
 from casty_trio.actors.context import new_cell
-from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetters
+from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetterReporter
 from casty_trio.actors.delays import Delays
 from casty_trio.actors.gate import HandlerGate
 from casty_trio.actors.interfaces import PersistenceView
@@ -119,7 +119,7 @@ class ActorRuntime:
         self.delays: Delays = Delays(self)
         self.meters: Meters = Meters(is_on=self.settings.metrics)
         self.recent_problems: RecentProblems = RecentProblems(self.env.wall_time, LIBRARIES)
-        self._dead_letters = DeadLetters(
+        self._dead_letters = DeadLetterReporter(
             self.log,
             LossLog(self.log, self.env.now, self.settings.logged_dead_letters),
             self.publish,
@@ -493,7 +493,7 @@ class ActorRuntime:
     def dead_letter(
         self, message: object, recipient: ActorRef[Any], reason: str, *, sent: bool = False, late: bool = False
     ) -> None:
-        """Report a message that no actor will handle; see `DeadLetters.add`."""
+        """Report a message that no actor will handle; see `DeadLetterReporter.add`."""
         self._dead_letters.add(message, recipient, reason, sent=sent, late=late)
 
     def report_cancelled_work(self, path: str, work: str, setting: str) -> None:

@@ -259,12 +259,12 @@ class ClusterView:
 
 async def _both(first: Callable[[], Awaitable[T]], second: Callable[[], Awaitable[U]]) -> tuple[T, U]:
     """Await two calls at the same time."""
-    results: list[U] = []
+    firsts, seconds = list[T](), list[U]()
 
     async def run_second() -> None:
-        results.append(await second())
+        seconds.append(await second())
 
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(run_second)
-        result = await first()
-    return result, results[0]
+        firsts.append(await first())
+    return firsts[0], seconds[0]

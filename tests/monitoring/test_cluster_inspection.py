@@ -72,8 +72,9 @@ def test_silent_member_delays_no_answer_and_changes_no_counter(fault: str) -> No
 
             with anyio.fail_after(1):
                 async with anyio.create_task_group() as tasks:
-                    for question in (*questions(n1.inspector)[:6], partial(n1.inspector.tree, "n2")):
-                        tasks.start_soon(partial(check, question))
+                    tasks.start_soon(check, partial(n1.inspector.tree, "n2"))
+                    for question in questions(n1.inspector)[:6]:
+                        tasks.start_soon(check, question)
             assert (n1.report().asks, n1.report().dead_letters) == (before.asks, before.dead_letters)
 
     run(scenario)
