@@ -224,9 +224,9 @@ class Tracer:
         return message, OpenSpan(span, Context(), self._wall_time)
 
     def carry(self, message: Any, delay: float = 0.0, *, is_periodic: bool = False) -> Any:
-        """Add the current context to a message that an actor handles later: of a timer, a background task or its stash."""
-        context = self.current(delay)
-        if context is None or (_is_internal(message) and not _is_call(message)):
+        """Add the current context to a message without a ``send`` span: of a timer, a task, a stash or a publication."""
+        context, (content, _) = self.current(delay), _content_of(message)
+        if context is None or (_is_internal(content) and not _is_call(content)):
             return message
         return TracedMessage(replace(context, hops=MOST_HOPS) if is_periodic else context, message)
 

@@ -15,7 +15,7 @@ import msgspec
 from casty_trio.held_calls import HeldCall, held_calls, holding_threads, method_calls
 from casty_trio.model.address import ActorAddress, quote_name
 from casty_trio.model.entity import ShardEnvelope
-from casty_trio.model.traced_message import running_tracers
+from casty_trio.model.traced_message import bare_message, running_tracers
 from casty_trio.settings import ASK_TIMEOUT
 
 M_contra = TypeVar("M_contra", contravariant=True)
@@ -167,6 +167,7 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
 
 def describe_recipient(ref: Any, message: object) -> str:
     """Name the recipient of a message in an error. For the ref of a sharded type, this is the path of the entity."""
+    message = bare_message(message)
     if isinstance(message, ShardEnvelope) and hasattr(ref, "path"):
         return f"{ref.path}/{quote_name(message.entity_id)}"
     return repr(ref)

@@ -332,11 +332,15 @@ class TopicService(PubSub):
         return len(recipients)
 
     def _deliver_to(self, recipients: list[Recipient], message: Any) -> None:
-        local, remote = _split(recipients)
+        (local, remote), message = _split(recipients), self._traced(message)
         for addresses in remote.values():  # these first: if the message cannot be encoded, nobody gets it
             self.cluster.node.peers.tell_all(addresses, message)
         for ref in local:
             self._tell(ref, self.cluster.node.check.copy(message))
+
+    def _traced(self, message: Any) -> Any:
+        tracer = self.cluster.runtime.tracer
+        return message if tracer is None else tracer.carry(message)
 
     def _dead_letter(self, message: Any, path: str, why: str) -> None:
         self.cluster.runtime.dead_letter(message, self.cluster.node.peers.ref_without_actor(path), why)
@@ -365,7 +369,7 @@ class TopicService(PubSub):
         self._last_number = number = self._last_number + 1
         pending = self._pending[number] = PendingConfirmation()
         try:
-            self._send_to_nodes(number, pending, message, remote)
+            self._send_to_nodes(number, pending, self._traced(message), remote)
             with leaving_methods_at_once():
                 pending.delivered += sum(self._tell(ref, self.cluster.node.check.copy(message)) for ref in local)
                 pending.delivered += self.followed.has_clients(name)

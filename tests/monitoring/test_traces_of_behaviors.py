@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import product
 from typing import Any
 
 import anyio
@@ -263,8 +264,7 @@ def test_provider_has_to_be_one() -> None:
 # --- Between processes ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("how", ["tell", "send", "ask"])
-def test_context_travels_from_a_client_to_entities_and_singletons_and_back(how: str) -> None:
+def test_context_travels_from_a_client_to_entities_and_singletons_and_back() -> None:
     """M2."""
     traces = Traces()
     listeners: list[ActorRef[Any]] = []
@@ -291,13 +291,35 @@ def test_context_travels_from_a_client_to_entities_and_singletons_and_back(how: 
             async with ClusterClient([("n2", PORT)], NAME, env=sim.env("client"), **options) as client:
                 client.entity_ref("worker", "a").tell(Listen(client.spawn(worker())))
                 await anyio.sleep(5)
-                for name in "abcd":
+                for name, how in product("ab", ["tell", "send", "ask"]):
                     with traces.span("request"):
                         await deliver(client, client.entity_ref("worker", name), how)
 
     run(scenario)
     way = [f"{operation} {name}" for name in ("worker.Job", "boss.Job", "Done") for operation in ("send", "process")]
-    assert list(map(traces.lineage, traces.named("process Done"))) == [["request", *way]] * 4
+    assert list(map(traces.lineage, traces.named("process Done"))) == [["request", *way]] * 6
+
+
+def test_subscribers_on_all_nodes_continue_the_trace_of_a_publication() -> None:
+    traces = Traces()
+
+    def begin(system: ClusteredActorSystem) -> None:
+        system.pubsub.subscribe("news", system.spawn(worker()))
+        systems.append(system)
+
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(
+            sim, "n1", "n2", begin=begin, settings=Settings(traces=traces.settings), messages=[Done]
+        ) as nodes:
+            await nodes.form("n1", "n2")
+            await anyio.sleep(3)
+            with traces.span("request"):
+                systems[0].pubsub.publish("news", Done())
+            await anyio.sleep(1)
+
+    systems: list[ClusteredActorSystem] = []
+    run(scenario)
+    assert list(map(traces.lineage, traces.named("process Done"))) == [["request", "process Done"]] * 2
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,7 @@ def node_of(till: Till) -> str:
     return till.ctx.system.node_id
 
 
-async def test_one_trace_leads_from_fastapi_through_a_client_two_nodes_and_a_stored_message() -> None:
+async def test_one_trace_leads_from_fastapi_through_two_nodes_and_the_store() -> None:
     """M2."""
     traces, store, homes = Traces(), MemoryStore(), dict[str, str]()
     receiver: list[str] = []

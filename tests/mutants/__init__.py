@@ -845,6 +845,30 @@ MUTANTS = [
         ("KindChecker._check", "not shape.by_client", "True"),
     ),
     _mutant(
+        "M2",
+        "a stored message loses its trace",
+        "monitoring/test_traces_of_entities.py::test_one_trace_leads_from_fastapi_through_two_nodes_and_the_store",
+        ("StateCodec.encode_message", "context is None", "True"),
+    ),
+    _mutant(
+        "M2-inherited",
+        "an actor stays in the span of the code that has started it",
+        "monitoring/test_traces_of_behaviors.py::test_actor_keeps_no_span_of_its_spawner_or_of_an_earlier_message",
+        ("ActorCell.run", "leave_trace()", "pass"),
+    ),
+    _mutant(
+        "M2-endless",
+        "a chain of timers is one endless trace",
+        "monitoring/test_traces_of_entities.py::test_chain_of_timers_is_cut_into_traces_of_a_minute",
+        ("Tracer._is_far", "LONGEST_CHAIN", "LAST_TIME"),
+    ),
+    _mutant(
+        "M2-store",
+        "the queries of the store make traces",
+        "monitoring/test_traces_of_entities.py::test_queries_of_the_store_make_no_spans",
+        ("untraced", "not _is_imported()", "True"),
+    ),
+    _mutant(
         "V6",
         "a follower gets the whole value after each change",
         "data/test_following.py::test_slow_client_gets_only_the_changes_also_from_its_next_contact",
