@@ -33,6 +33,7 @@ from anyio.lowlevel import checkpoint, current_token
 from msgspec.structs import replace
 from outcome import Outcome, capture
 
+from casty_trio.actors.tracing import untraced
 from casty_trio.env import RealEnv, default_env, start_thread
 from casty_trio.errors import UsageError
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberStore, MemberTable
@@ -1128,7 +1129,7 @@ class DatabaseThread:
 
 def _serve(calls: SimpleQueue[ThreadCall | None], sender: socket, resources: ExitStack) -> None:
     """The work of a `DatabaseThread`."""
-    with suppress(Exception), sender, resources:  # no caller waits for a failure to close them
+    with untraced(), suppress(Exception), sender, resources:  # no caller waits for a failure to close them
         for function, results in iter(calls.get, None):
             results.append(capture(function))
             del function  # it may refer to the store, which would then never be collected

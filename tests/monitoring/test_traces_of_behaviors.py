@@ -181,8 +181,9 @@ async def test_stashed_message_keeps_its_trace(how: str) -> None:
 
     traces = Traces()
     async with ActorSystem("work", settings=traces.settings) as system:
+        ref = system.spawn(Behaviors.setup(start))
         with traces.span("request"):
-            await deliver(system, system.spawn(Behaviors.setup(start)), how)
+            await deliver(system, ref, how)
     assert traces.lineage(traces.named("process Job")[-1]) == ["request", "send Job", "process Job", "process Job"]
 
 
@@ -214,7 +215,9 @@ async def test_dead_letter_contains_no_envelope() -> None:
         async with system.events(DeadLetter) as letters:
             with traces.span("request"):
                 ref.tell(Job())
-            assert (await anext(letters)).message == Job()
+            letter = await anext(letters)
+    assert isinstance(letter, DeadLetter)
+    assert letter.message == Job()
 
 
 @pytest.mark.usefixtures("autojump_clock")
@@ -354,8 +357,8 @@ async def test_odd_context_does_no_harm(parent: str, state: str, caplog: pytest.
     async with ActorSystem("work", settings=traces.settings) as system:
         ref: ActorRef[Any] = system.spawn(worker())
         context = TraceContext(parent, state, 2**33, 2**33, 2**31)
-        assert await system.ask(ref, lambda reply_to: TracedMessage(context, Job(reply_to))) == "done"
-    assert not caplog.records
+        reply: str = await system.ask(ref, lambda reply_to: TracedMessage(context, Job(reply_to)))
+    assert (reply, caplog.records) == ("done", [])
 
 
 @pytest.mark.usefixtures("autojump_clock")

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import sqlite3
 import sys
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
-from pathlib import Path
 
 import anyio
 import httpx
+import psycopg
 import pytest
 from fastapi import FastAPI
 from opentelemetry import trace
 from opentelemetry.instrumentation.fastapi import FastAPIInstrumentor
-from opentelemetry.instrumentation.sqlite3 import SQLite3Instrumentor
+from opentelemetry.instrumentation.psycopg import PsycopgInstrumentor
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
 from opentelemetry.trace import SpanKind, StatusCode
 
@@ -24,6 +23,7 @@ from casty_trio.settings import Settings, TraceSettings
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.simulated_clusters import NAME, PORT, cluster, run
 from tests.monitoring.traces import Hook, Till, Traces
+from tests.persistence.postgres import new_database
 
 pytestmark = pytest.mark.anyio
 
@@ -204,18 +204,19 @@ async def test_trace_that_is_not_sampled_has_no_spans_in_its_handlers() -> None:
     assert (traces.spans, seen) == ((), [request.get_span_context().trace_id] * 2)
 
 
-async def test_queries_of_the_store_make_no_spans(tmp_path: Path) -> None:
+@pytest.mark.slow
+async def test_queries_of_the_store_make_no_spans() -> None:
     """M2."""
 
     async def query(till: Till) -> None:
-        with closing(sqlite3.connect(":memory:")) as database:
-            database.cursor().execute("SELECT 1")
+        with psycopg.connect(database) as connection:
+            connection.execute("SELECT 1")
         till.state.amount += 1
 
-    traces, instrumentor = Traces(), SQLite3Instrumentor()
-    instrumentor.instrument(tracer_provider=traces.provider)
+    database, traces, instrumentor = new_database(), Traces(), PsycopgInstrumentor()
+    instrumentor.instrument(tracer_provider=traces.provider, skip_dep_check=True)
     try:
-        async with ClusteredActorSystem("shop", store=tmp_path / "shop.db", settings=traces.settings) as system:
+        async with ClusteredActorSystem("shop", store=database, settings=traces.settings) as system:
             system.serve(Till, query)
             await system.entity(Till, "ann").run()
             assert [name async for name, _ in system.find(Till)] == ["ann"]
