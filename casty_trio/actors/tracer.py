@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Coroutine, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import CoroutineType
 from typing import Any, Final, NamedTuple, cast
 
@@ -96,7 +96,8 @@ class OpenSpan(NamedTuple):
             self.span.set_attribute("error.type", type(error).__qualname__)
             self.span.set_status(StatusCode.ERROR, describe_error(error))
             if isinstance(error, Exception):
-                self.span.record_exception(error, timestamp=now)
+                with suppress(Exception):  # its `__str__` may raise, and must not replace the failure
+                    self.span.record_exception(error, timestamp=now)
         self.span.end(now)
 
     def run(self, handler: Callable[..., Any], *arguments: object) -> Any:

@@ -116,12 +116,26 @@ async def test_actor_keeps_no_span_of_its_spawner_or_of_an_earlier_message() -> 
 @pytest.mark.usefixtures("autojump_clock")
 async def test_failure_of_a_plain_handler_sets_the_status() -> None:
     traces = Traces()
-    with suppress(ExceptionGroup):
-        async with ActorSystem("work", settings=traces.settings) as system:
-            with traces.span("request"), suppress(ActorFailedError):
-                await system.ask(system.spawn(worker(lambda ctx, job: 1 / 0)), Job)
+    async with ActorSystem("work", settings=traces.settings) as system:
+        with traces.span("request"), suppress(ActorFailedError):
+            await system.ask(system.spawn(worker(lambda ctx, job: 1 / 0)), Job)
     assert traces.one("process Job").status.status_code is StatusCode.ERROR
     assert traces.attribute("process Job", "error.type") == "ZeroDivisionError"
+
+
+@pytest.mark.usefixtures("autojump_clock")
+async def test_exception_without_a_text_stays_the_failure() -> None:
+    class UnprintableError(Exception):
+        def __str__(self) -> str:
+            raise RuntimeError("no text")
+
+    def fail(ctx: object, job: Job) -> None:
+        raise UnprintableError
+
+    traces = Traces()
+    async with ActorSystem("work", settings=traces.settings) as system:
+        with traces.span("request"), pytest.raises(ActorFailedError, match="UnprintableError"):
+            await system.ask(system.spawn(worker(fail)), Job)
 
 
 async def finish() -> Done:
