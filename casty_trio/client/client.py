@@ -603,6 +603,11 @@ class ClusterClient(EntityAccess, Asker):
         return self._parts.runtime.actors.services.iterate(key, capacity)
 
     @property
+    def name(self) -> str:
+        """The name of the cluster."""
+        return self._parts.runtime.system_name
+
+    @property
     def contact_points(self) -> tuple[tuple[str, int], ...]:
         """The nodes that the client knows: members, and given or discovered nodes. Store them for the next client."""
         return self._parts.finder.points

@@ -1,4 +1,4 @@
-"""Picks the things that need attention from the results of an `Inspector`."""
+"""Picks the things that need attention from the results of an `Inspector`, for ``top`` and the dashboard."""
 
 from __future__ import annotations
 
@@ -7,13 +7,27 @@ from typing import Final, Literal
 
 import msgspec
 
+from casty_trio.monitoring.activities import STUCK_AFTER
 from casty_trio.monitoring.details import Activity, ClusterDetail, Top
+from casty_trio.monitoring.reports import NodeReport
+from casty_trio.monitoring.wording import count, number, spoken
 
 STALLED_AFTER: Final = 1.0
 """Seconds for which a change or a load may wait for the store."""
 
 FLOODED_FROM: Final = 100
 """Messages in one mailbox."""
+
+SEVERE_AFTER: Final = 5.0
+"""Seconds after which most callers have given up. A handler that has run for a shorter time is only a warning."""
+
+SEVERE_FAILURES: Final = 5
+
+RECOVERED_AFTER: Final = 60.0
+"""Seconds after the last failure of an actor."""
+
+CERTIFICATE_NOTICE: Final = 14 * 86_400.0
+"""Seconds before the expiry."""
 
 
 class Problem(msgspec.Struct, frozen=True):
@@ -23,20 +37,60 @@ class Problem(msgspec.Struct, frozen=True):
         kind: the kind of the problem.
         subject: the entity, actor, store or member that has it.
         node: the nodes that report it; empty if it concerns a member or the whole cluster.
-        text: a description.
+        text: the rest of the sentence that begins with the subject.
         activity: the work of the entity or actor; None for other subjects.
+        error: the last error; empty if there is none.
+        place: the line at which the handler waits or has failed; empty if there is none.
+        is_severe: whether work remains undone. Otherwise it is a warning.
     """
 
-    kind: Literal["split", "store", "unreachable", "silent", "stuck", "flooded", "failing"]
+    kind: Literal["split", "store", "unreachable", "silent", "late", "certificate", "stuck", "flooded", "failing"]
     subject: str
     node: str
     text: str
     activity: Activity | None = None
+    error: str = ""
+    place: str = ""
+    is_severe: bool = True
+
+    @property
+    def description(self) -> str:
+        """The text, the error and the place in one line."""
+        return self.text + (f": {self.error}" if self.error else "") + (f", at {self.place}" if self.place else "")
 
 
 def find_problems(cluster: ClusterDetail, top: Top) -> list[Problem]:
-    """The problems of the store and of members come first, because they often cause those of entities."""
-    return [*_of_store(cluster), *_of_members(cluster), *_of_actors(top)]
+    """The severe problems, and then the warnings. The store and members come first, because entities suffer from them."""
+    reports = [each.report for each in cluster.members if each.report]
+    now = max((report.time for report in reports), default=0.0)
+    actors = {(each.node, each.path): each for each in (*top.stuck, *top.queued, *top.failing)}
+    problems = [*_of_store(cluster), *_of_members(cluster)]
+    problems += [problem for report in reports for problem in _of_node(report)]
+    problems += [problem for each in actors.values() for problem in problems_of_actor(each, now)]
+    return sorted(problems, key=lambda problem: not problem.is_severe)
+
+
+def problems_of_actor(each: Activity, now: float) -> Iterator[Problem]:
+    """The problems of one entity or other actor. ``now`` is in seconds since 1970."""
+    if each.busy_for is not None and each.busy_for >= STUCK_AFTER:
+        text = f"has been in {each.message or 'its handler'} for {spoken(round(each.busy_for))}"
+        yield Problem("stuck", each.name, each.node, text, each, place=each.place, is_severe=each.busy_for >= SEVERE_AFTER)
+    if each.queued >= FLOODED_FROM:
+        text = f"has {each.queued:,} queued messages, and handles {number(each.rate)} per second"
+        yield Problem("flooded", each.name, each.node, text, each)
+    if (last := each.last_failure) and now - last.at < RECOVERED_AFTER:
+        text = "has failed once" if each.failures == 1 else f"has failed {count(each.failures, 'time')}"
+        yield Problem("failing", each.name, each.node, text, each, last.error, last.place, each.failures >= SEVERE_FAILURES)
+
+
+def _of_node(report: NodeReport) -> Iterator[Problem]:
+    if report.loop_lateness >= SEVERE_AFTER:
+        text = f"had its event loop blocked for {spoken(report.loop_lateness)} in the last minute"
+        yield Problem("late", report.node_id, "", text, is_severe=False)
+    expiry = report.certificate_expires_at
+    if expiry is not None and (left := expiry - report.time) < CERTIFICATE_NOTICE:
+        text = f"has a certificate that expires in {spoken(left)}" if left > 0 else "has a certificate that has expired"
+        yield Problem("certificate", report.node_id, "", text, is_severe=left <= 0)
 
 
 def _of_store(cluster: ClusterDetail) -> Iterator[Problem]:
@@ -49,10 +103,8 @@ def _of_store(cluster: ClusterDetail) -> Iterator[Problem]:
         text = "is unavailable" if errors else "is slow"
         if waiting := sum(store.unstored + store.loading for store in stalled.values()):
             text += f"; {waiting} {'change or load waits' if waiting == 1 else 'changes and loads wait'}"
-            text += f", the oldest for {waits[worst]:.1f} s"
-        if error := next(filter(None, errors), ""):
-            text += f": {error}"
-        yield Problem("store", stalled[worst].name, ", ".join(stalled), text)
+            text += f", the oldest for {spoken(waits[worst])}"
+        yield Problem("store", stalled[worst].name, ", ".join(stalled), text, error=next(filter(None, errors), ""))
 
 
 def _of_members(cluster: ClusterDetail) -> Iterator[Problem]:
@@ -64,18 +116,3 @@ def _of_members(cluster: ClusterDetail) -> Iterator[Problem]:
             yield Problem("unreachable", member.node, "", "does not answer heartbeats")
         elif member.node in cluster.silent:
             yield Problem("silent", member.node, "", "did not answer in time; its event loop may be blocked")
-
-
-def _of_actors(top: Top) -> Iterator[Problem]:
-    for each in top.stuck:
-        text = f"has been in {each.message or 'its handler'} for {each.busy_for or 0:.0f} s"
-        yield Problem("stuck", each.name, each.node, text + (f", at {each.place}" if each.place else ""), each)
-    for each in top.queued:
-        if each.queued >= FLOODED_FROM:
-            text = f"has {each.queued:,} queued messages, and handles {each.rate:.1f} per second"
-            yield Problem("flooded", each.name, each.node, text, each)
-    for each in top.failing:
-        text = "has failed once" if each.failures == 1 else f"has failed {each.failures:,} times"
-        if last := each.last_failure:
-            text += f": {last.error}" + (f", at {last.place}" if last.place else "")
-        yield Problem("failing", each.name, each.node, text, each)

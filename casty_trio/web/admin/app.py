@@ -8,7 +8,7 @@ from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.routing import BaseRoute, Mount, Route
 
-from casty_trio.validation import check_flag, refuse
+from casty_trio.validation import check_flag, import_extra, refuse
 from casty_trio.web.admin.context import Admin, Observed
 from casty_trio.web.admin.guard import Guard
 from casty_trio.web.admin.headers import AddHeaders
@@ -35,4 +35,7 @@ def admin_app(
 
 
 def _guarded_routes(admin: Admin) -> list[BaseRoute]:
-    return []
+    import_extra("admin", "jinja2")
+    from casty_trio.web.dashboard.routes import dashboard_routes  # `casty_trio.web` works without this extra
+
+    return dashboard_routes(admin)

@@ -35,14 +35,21 @@ CHALLENGE: Final = {"WWW-Authenticate": "Bearer"}
 
 OTHER_SITE: Final = "the request comes from a page of another site: open the dashboard itself"
 
+# The files of the dashboard lie behind the guard, so this page has its own style, with the same colours.
 _STYLE: Final = """
-:root { color-scheme: light dark; font: 16px/1.5 system-ui, sans-serif }
-body { display: grid; place-items: center; min-height: 90vh; margin: 0 1rem }
-form { display: grid; gap: .75rem; width: min(22rem, 100%) }
-h1, p { margin: 0 }
-input, button { font: inherit; padding: .55rem .75rem; border: 1px solid #8888; border-radius: .5rem }
-button { background: #2563eb; border-color: #2563eb; color: white; cursor: pointer }
-[role=alert] { color: #e5484d }
+:root { color-scheme: light dark; font: 14px/1.5 Inter, ui-sans-serif, system-ui, sans-serif }
+body { display: grid; place-items: center; min-height: 86vh; margin: 0 16px }
+body { background: light-dark(#fafafa, #0b0c0e); color: light-dark(#17181c, #ececef) }
+main { width: min(360px, 100%); text-align: center }
+h1 { margin: 12px 0 20px; font-size: 22px; font-weight: 600; letter-spacing: -.02em }
+form { display: grid; gap: 10px; padding: 20px; border-radius: 10px; text-align: left; font-weight: 500 }
+form { border: 1px solid light-dark(#e6e6e9, #25272c); background: light-dark(#fff, #131417) }
+input, button { padding: 8px 10px; border: 1px solid light-dark(#d0d1d6, #3a3d44); border-radius: 7px; font: inherit }
+input { min-width: 0; background: none; font-size: 16px }
+button { border-color: #4b53d0; background: #4b53d0; color: #fff; cursor: pointer }
+:focus-visible { outline: 2px solid light-dark(#4b53d0, #939bff); outline-offset: 1px }
+p { margin: 16px 0; color: light-dark(#62656e, #9a9ea8); font-size: 13px }
+[role=alert] { margin: 0; color: light-dark(#c2262e, #ff8080) }
 """
 
 _POLICY: Final = f"{BASE_POLICY}; img-src data:; style-src 'sha256-{b64encode(sha256(_STYLE.encode()).digest()).decode()}'"
@@ -50,14 +57,18 @@ _POLICY: Final = f"{BASE_POLICY}; img-src data:; style-src 'sha256-{b64encode(sh
 _PAGE: Final = """<!doctype html>
 <html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">
 <title>Log in · casty_trio</title><link rel="icon" href="data:,"><style>{style}</style>
+<main><svg width="40" height="40" viewBox="0 0 24 24" aria-hidden="true">
+<rect width="24" height="24" rx="6.5" fill="#4b53d0"/>
+<path d="M12 7.5 7.2 16h9.6z" fill="none" stroke="#fff" stroke-opacity=".55" stroke-width="1.2"/>
+<path d="M12 7.5h0M7.2 16h0m9.6 0h0" stroke="#fff" stroke-width="4.8" stroke-linecap="round"/></svg>
+<h1>Log in to the dashboard</h1>
 <form method="post" action="{base}/login">
-<h1>casty_trio</h1>
-<label for="token">Enter the admin token of this cluster.</label>
+<label for="token">Admin token</label>
 <input id="token" name="token" type="password" autocomplete="current-password" required autofocus>
 <input name="next" type="hidden" value="{target}">
 <p role="alert">{error}</p>
 <button>Log in</button>
-</form></html>
+</form><p>The nodes got this token at their start.</p></main></html>
 """
 
 

@@ -1,0 +1,137 @@
+"""The pages and actions of the dashboard. Each page asks the inspector, and returns the variables of its template."""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+import anyio
+from starlette.datastructures import QueryParams
+from starlette.exceptions import HTTPException
+
+from casty_trio.errors import CastyError
+from casty_trio.monitoring.details import SetAside, Top
+from casty_trio.monitoring.inspector import Inspector
+from casty_trio.monitoring.problems import find_problems
+from casty_trio.web.dashboard.formats import link
+from casty_trio.web.dashboard.summaries import branches_of, methods_of, types_of
+
+Variables: TypeAlias = dict[str, Any]
+
+STORE_PATIENCE: Final = 0.5
+"""Seconds for which the overview waits for the store. It has to be quick especially when the store is not."""
+
+
+@dataclass(frozen=True)
+class Visit:
+    """One request."""
+
+    inspector: Inspector
+    query: QueryParams
+
+    def text(self, name: str) -> str:
+        if name not in self.query:
+            raise HTTPException(400, f"the address lacks the parameter {name}")
+        return self.query[name]
+
+    def number(self, name: str) -> int:
+        try:
+            return int(self.text(name))
+        except ValueError:
+            raise HTTPException(400, f"the parameter {name} must be a number") from None
+
+
+async def _together(**questions: Callable[[], Awaitable[object]]) -> Variables:
+    """Ask at the same time, so that a silent member delays a page only once."""
+    answers: Variables = {}
+
+    async def ask(name: str) -> None:
+        try:
+            answers[name] = await questions[name]()
+        except CastyError as error:
+            answers[name] = error
+
+    async with anyio.create_task_group() as tasks:
+        for name in questions:
+            tasks.start_soon(ask, name)
+    for answer in answers.values():
+        if isinstance(answer, CastyError):
+            raise answer
+    return answers
+
+
+async def overview(visit: Visit) -> Variables:
+    async def set_aside() -> SetAside:
+        with anyio.move_on_after(STORE_PATIENCE):
+            return await inspector.set_aside()
+        return SetAside()
+
+    inspector = visit.inspector
+    found = await _together(cluster=inspector.cluster, history=inspector.history, top=inspector.top, set_aside=set_aside)
+    problems = find_problems(found["cluster"], found["top"])
+    return {**found, "problems": problems, "types": types_of(found["cluster"])}
+
+
+async def one_type(visit: Visit) -> Variables:
+    inspector, name = visit.inspector, visit.text("name")
+    found = await _together(cluster=inspector.cluster, history=inspector.history, top=partial(inspector.top, type=name))
+    reports = types_of(found["cluster"]).get(name)
+    if reports is None:
+        raise HTTPException(404, f"no member that has answered has the type {name}")
+    problems = [each for each in find_problems(found["cluster"], found["top"]) if each.activity]
+    return {**found, "type": name, "reports": reports, "methods": methods_of(reports.values()), "problems": problems}
+
+
+async def entities(visit: Visit) -> Variables:
+    return {"top": await visit.inspector.top(15)}
+
+
+async def entity(visit: Visit) -> Variables:
+    return {"entity": await visit.inspector.entity(visit.text("type"), visit.text("id"))}
+
+
+async def actors(visit: Visit) -> Variables:
+    found = await _together(cluster=visit.inspector.cluster, tree=partial(visit.inspector.tree, visit.query.get("node")))
+    return {**found, "branches": branches_of(found["tree"])}
+
+
+async def messages(visit: Visit) -> Variables:
+    after = visit.number("after") if "after" in visit.query else 0
+    set_aside = partial(visit.inspector.set_aside, 50, after=after)
+    return {"after": after, **await _together(dead_letters=visit.inspector.dead_letters, set_aside=set_aside)}
+
+
+async def store(visit: Visit) -> Variables:
+    found = await _together(cluster=visit.inspector.cluster, history=visit.inspector.history, store=visit.inspector.store)
+    problems = [each for each in find_problems(found["cluster"], Top()) if each.kind == "store"]
+    return {**found, "problems": problems, "types": types_of(found["cluster"])}
+
+
+# The following functions return the address of the next page.
+
+
+async def search(visit: Visit) -> str:
+    name, slash, entity_id = visit.text("q").lstrip().partition("/")
+    if not name:
+        return "entities"
+    return link("entity", type=name, id=entity_id) if slash else link("type", name=name.rstrip())
+
+
+async def retry(visit: Visit) -> str:
+    await visit.inspector.retry(visit.number("number"))
+    return "messages"
+
+
+async def discard(visit: Visit) -> str:
+    await visit.inspector.discard(visit.number("number"))
+    return "messages"
+
+
+async def drain(visit: Visit) -> str:
+    await visit.inspector.drain(visit.text("node"))
+    return "./"
+
+
+async def down(visit: Visit) -> str:
+    await visit.inspector.down(visit.text("node"))
+    return "./"

@@ -1,0 +1,114 @@
+"""Connects the pages of the dashboard with their addresses and templates."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from importlib.resources import files
+from typing import Final
+
+import jinja2
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, RedirectResponse, Response
+from starlette.routing import BaseRoute, Route
+
+from casty_trio.env import RealEnv
+from casty_trio.errors import CastyError, RequestRefusedError, SettingsError
+from casty_trio.monitoring import problems, wording
+from casty_trio.system import ClusteredActorSystem
+from casty_trio.web.admin.context import Admin
+from casty_trio.web.dashboard import charts, formats, pages, summaries
+
+_PAGES: Final = {
+    "/": ("overview.html", pages.overview),
+    "/type": ("type.html", pages.one_type),
+    "/entities": ("entities.html", pages.entities),
+    "/entity": ("entity.html", pages.entity),
+    "/actors": ("actors.html", pages.actors),
+    "/messages": ("messages.html", pages.messages),
+    "/store": ("store.html", pages.store),
+}
+_ACTIONS: Final = {"/retry": pages.retry, "/discard": pages.discard, "/drain": pages.drain, "/down": pages.down}
+_FILES: Final = {"dashboard.css": "text/css", "dashboard.js": "text/javascript", "logo.svg": "image/svg+xml"}
+
+
+def dashboard_routes(admin: Admin) -> list[BaseRoute]:
+    """The routes of the dashboard. They belong behind the guard of the admin app."""
+    dashboard = _Dashboard(admin)
+    return [
+        *(Route(path, partial(dashboard.show, template, page)) for path, (template, page) in _PAGES.items()),
+        *(Route(path, partial(dashboard.redirect, action), methods=["POST"]) for path, action in _ACTIONS.items()),
+        Route("/search", partial(dashboard.redirect, pages.search)),
+        *(_file_route(name, media_type) for name, media_type in _FILES.items()),
+    ]
+
+
+def _file_route(name: str, media_type: str) -> Route:
+    """A file from memory, so that a request needs neither the disk nor a thread."""
+    content = (files("casty_trio.web.dashboard") / "static" / name).read_bytes()
+
+    async def send(request: Request) -> Response:
+        return Response(content, media_type=media_type)
+
+    return Route(f"/static/{name}", send)
+
+
+def _templates() -> jinja2.Environment:
+    templates = jinja2.Environment(
+        loader=jinja2.PackageLoader("casty_trio.web.dashboard"),
+        autoescape=True,
+        finalize=formats.printable,
+        undefined=jinja2.StrictUndefined,
+        auto_reload=False,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    filters = (formats.ago, formats.duration, formats.highlighted, formats.name, formats.rate, formats.size)
+    templates.filters |= {each.__name__: each for each in (*filters, wording.count, wording.number, wording.spoken)}
+    functions = (formats.link, charts.chart, summaries.recent, problems.problems_of_actor)
+    templates.globals |= {"nothing": formats.NOTHING, **{each.__name__: each for each in functions}}
+    return templates
+
+
+class _Dashboard:
+    """Answers requests. An error becomes a page, too."""
+
+    def __init__(self, admin: Admin) -> None:
+        self._admin = admin
+        self._templates = _templates()
+        self._env = RealEnv()
+
+    async def show(
+        self, template: str, page: Callable[[pages.Visit], Awaitable[pages.Variables]], request: Request
+    ) -> Response:
+        try:
+            return self._render(request, template, await page(self._visit(request)))
+        except (CastyError, HTTPException) as error:
+            return self._explain(request, error)
+
+    async def redirect(self, action: Callable[[pages.Visit], Awaitable[str]], request: Request) -> Response:
+        try:
+            return RedirectResponse(await action(self._visit(request)), 303)
+        except (CastyError, HTTPException) as error:
+            return self._explain(request, error)
+
+    def _visit(self, request: Request) -> pages.Visit:
+        return pages.Visit(self._admin.system(request).inspector, request.query_params)
+
+    def _explain(self, request: Request, error: CastyError | HTTPException) -> Response:
+        if isinstance(error, HTTPException):
+            status, text = error.status_code, error.detail
+        else:
+            status, text = 400 if isinstance(error, RequestRefusedError | SettingsError) else 503, str(error)
+        return self._render(request, "error.html", {"status": status, "text": text}, status)
+
+    def _render(self, request: Request, template: str, variables: pages.Variables, status: int = 200) -> Response:
+        system = self._admin.find_system(request)
+        page = self._templates.get_template(template).render(
+            variables,
+            system_name="casty_trio" if system is None else system.name,
+            own_node=system.node_id if isinstance(system, ClusteredActorSystem) else "",
+            actions=self._admin.actions,
+            updates=request.method != "POST",
+            now=self._env.wall_time(),
+        )
+        return HTMLResponse(page, status)

@@ -1,0 +1,68 @@
+"""Adds up the reports of the members, and arranges records for the pages."""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import Final
+
+from casty_trio.monitoring.details import ClusterDetail, Point, Tree, TreeRow
+from casty_trio.monitoring.reports import MethodReport, TypeReport
+
+RECENT_SECONDS: Final = 15.0
+
+
+def types_of(cluster: ClusterDetail) -> dict[str, dict[str, TypeReport]]:
+    """The reports of each type, by node. Entities come first, and then other actors."""
+    types: dict[str, dict[str, TypeReport]] = {}
+    found = [(member.node, report) for member in cluster.members if member.report for report in member.report.types]
+    for node, report in sorted(found, key=lambda pair: (pair[1].kind != "sharded", pair[1].name)):
+        types.setdefault(report.name, {})[node] = report
+    return types
+
+
+def methods_of(reports: Iterable[TypeReport]) -> list[MethodReport]:
+    """The methods of one type on all nodes together, the most called one first."""
+    methods: dict[str, MethodReport] = {}
+    for method in (method for report in reports for method in report.methods if any(method.calls.values())):
+        total = methods.get(method.name, MethodReport(name=method.name))
+        methods[method.name] = MethodReport(
+            name=method.name,
+            calls=Counter(total.calls) + Counter(method.calls),
+            waiting=total.waiting + method.waiting,
+            handling=total.handling + method.handling,
+            committing=total.committing + method.committing,
+        )
+    return sorted(methods.values(), key=lambda method: -sum(method.calls.values()))
+
+
+def recent(points: Sequence[Point]) -> Point:
+    """The last seconds of a series as one point, so that the numbers of a page do not jump with each step."""
+    last = [point for point in points if point.at > points[-1].at - RECENT_SECONDS] or [Point(0.0)]
+    medians = [point.p50 for point in last if point.p50 is not None]
+    return Point(
+        at=last[-1].at,
+        calls=fmean(point.calls for point in last),
+        failures=fmean(point.failures for point in last),
+        p50=fmean(medians) if medians else None,
+        p99=max((point.p99 for point in last if point.p99 is not None), default=None),
+    )
+
+
+@dataclass(frozen=True)
+class Branch:
+    """An actor with its children."""
+
+    row: TreeRow
+    children: list["Branch"] = field(default_factory=lambda: [])
+
+
+def branches_of(tree: Tree) -> list[Branch]:
+    """The top-level actors. The rows of a tree are flat, and HTML is nested."""
+    levels: list[list[Branch]] = [[]]
+    for row in tree.rows:
+        branch = Branch(row)
+        del levels[row.depth + 1 :]
+        levels[-1].append(branch)
+        levels.append(branch.children)
+    return levels[0]

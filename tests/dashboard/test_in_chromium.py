@@ -1,0 +1,140 @@
+"""The dashboard of real nodes in Chromium."""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from casty_trio.errors import ActorFailedError
+from tests.browser import page as page
+from tests.dashboard.nodes import Nodes, running_nodes
+from tests.dashboard.program import HOSTILE_IDS, Note
+
+pytestmark = [pytest.mark.slow, pytest.mark.servers]
+
+PHONE = 360  # pixels
+OVERFLOW = "document.documentElement.scrollWidth > innerWidth"
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Nodes]:
+    with running_nodes(tmp_path, 1) as running:
+        yield running
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[Nodes]:
+    with running_nodes(tmp_path, 3) as running:
+        yield running
+
+
+def write(nodes: Nodes, entity_id: str, line: str) -> None:
+    nodes.portal.call(nodes.client.entity(Note, entity_id).write, line)
+
+
+def watch(page: Page, url: str) -> list[str]:
+    """Collect errors of the console, which include those of the CSP, dialogs of scripts, and requests to other places."""
+    findings: list[str] = []
+    page.on("console", lambda message: findings.append(message.text))
+    page.on("dialog", lambda dialog: findings.append(dialog.message))
+    page.on("request", lambda request: None if request.url.startswith(url) else findings.append(request.url))
+    return findings
+
+
+def test_hostile_ids_and_states_are_shown_and_linked(node: Nodes, page: Page) -> None:
+    url = node.urls["n1"]
+    findings = watch(page, url)
+    page.set_viewport_size({"width": PHONE, "height": 720})
+    for entity_id in HOSTILE_IDS:
+        write(node, entity_id, f"</pre>{entity_id}")
+        node.portal.call(node.client.entity(Note, f"{entity_id[:900]}!").invite, f"{entity_id[:900]}?")
+        with pytest.raises(ActorFailedError):
+            node.portal.call(node.client.entity(Note, entity_id).fail, entity_id)
+    for entity_id, shown in HOSTILE_IDS.items():
+        page.goto(f"{url}entities")
+        page.get_by_role("region", name="Failing").get_by_text(f"Note/{shown}", exact=True).click()
+        expect(page.locator("h1")).to_have_text(shown)
+        line = page.get_by_role("region", name="State").locator(".string")
+        assert line.evaluate("element => JSON.parse(element.textContent)") == f"</pre>{entity_id}"
+        assert not page.evaluate(OVERFLOW), shown
+    for address in ("", "type?name=Note", "entities", "actors", "messages", "store"):
+        page.goto(url + address)
+        assert not page.evaluate(OVERFLOW), address
+    assert findings == []
+
+
+def test_an_update_keeps_focus_selection_scroll_position_and_typed_text(node: Nodes, page: Page) -> None:
+    write(node, "a/b", "first")
+    page.set_viewport_size({"width": 1100, "height": 400})
+    page.goto(node.urls["n1"])
+    page.keyboard.press("/")
+    page.keyboard.type("Note/a/b\n")
+    expect(page.locator("h1")).to_have_text("a/b")
+    page.get_by_role("textbox").fill("half")
+    link, events = page.get_by_role("link", name="n1"), page.locator(".timeline li")
+    link.focus()
+    events.locator(".string").select_text()
+    position = page.evaluate("scrollTo(0, 60), scrollY")
+    focused = page.evaluate_handle("document.activeElement")
+    write(node, "a/b", "second")
+    expect(events).to_have_count(2)
+    assert page.evaluate("[String(getSelection()), scrollY]") == ['"first"', position]
+    assert page.evaluate("focused => focused === document.activeElement", focused)
+    expect(page.get_by_role("textbox")).to_have_value("half")
+
+
+def test_a_question_and_a_list_stay_open_during_updates(node: Nodes, page: Page) -> None:
+    for number in range(7):
+        with pytest.raises(ActorFailedError):
+            node.portal.call(node.client.entity(Note, str(number)).fail, "no")
+    page.goto(node.urls["n1"])
+    page.locator("summary").click()
+    page.get_by_role("button", name="Drain").click()
+    write(node, "ann", "first")
+    expect(page.locator(".verdict")).to_contain_text("8 running entities")
+    expect(page.get_by_role("dialog")).to_contain_text("Drain n1?")
+    expect(page.locator("details .problems")).to_be_visible()
+
+
+def test_the_overview_shows_a_node_that_is_killed_and_then_its_own_end(nodes: Nodes, page: Page) -> None:
+    page.goto(nodes.urls["n1"])
+    expect(page.locator(".verdict")).to_contain_text("3 of 3 members")
+    nodes.processes["n3"].kill()
+    expect(page.get_by_role("region", name="Health")).to_contain_text(re.compile(r"(Silent|Unreachable)\s+n3"))
+    expect(page.locator(".verdict")).to_contain_text("2 of 2 members", timeout=60_000)
+    nodes.processes["n1"].kill()
+    expect(page.get_by_role("alert")).to_contain_text("The node of this page does not answer")
+
+
+def test_a_member_is_drained_after_a_confirmation(nodes: Nodes, page: Page) -> None:
+    page.goto(nodes.urls["n1"])
+    member = page.get_by_role("region", name="Members").get_by_role("row").filter(has_text="n2")
+    member.get_by_role("button", name="Drain").click()
+    page.get_by_role("dialog").get_by_role("button", name="Drain").click()
+    expect(page.locator(".verdict")).to_contain_text("2 of 2 members")
+    expect(member).to_have_count(0)
+
+
+def test_the_theme_follows_the_system_until_it_is_switched(node: Nodes, page: Page) -> None:
+    light, dark = "rgb(250, 250, 250)", "rgb(11, 12, 14)"
+    page.emulate_media(color_scheme="dark")
+    page.goto(node.urls["n1"])
+    expect(page.locator("html")).to_have_css("background-color", dark)
+    page.get_by_role("button", name="Switch between light and dark").click()
+    page.get_by_role("link", name="Store", exact=True).click()
+    expect(page.locator("html")).to_have_css("background-color", light)
+
+
+def test_the_login_leads_to_the_page_and_returns_when_it_has_expired(tmp_path: Path, page: Page) -> None:
+    token = "a token of enough characters"
+    with running_nodes(tmp_path, 1, CASTY_HTTP_TOKEN=token) as node:
+        findings = watch(page, node.urls["n1"])
+        page.goto(f"{node.urls['n1']}store")
+        page.get_by_label("Admin token").fill(token)
+        page.get_by_role("button", name="Log in").click()
+        expect(page.locator("h1")).to_have_text("Store")
+        page.context.clear_cookies()
+        expect(page.get_by_label("Admin token")).to_be_visible()
+    assert [each for each in findings if "401" not in each] == []
