@@ -1,4 +1,4 @@
-"""The counters and gauges that systems and clients report, for example through ``system.statistics()``.
+"""The counters and gauges that systems and clients report, for example through ``system.report()``.
 
 Each value is a frozen copy from the moment of the call.
 """
@@ -11,8 +11,6 @@ from casty_trio.model.statistics import (
     MembershipStatistics,
     PeerStatistics,
     RegionState,
-    ShardingStatistics,
-    StoreStatistics,
     SystemStatistics,
 )
 from casty_trio.monitoring.reports import Histogram, MemberReport, MethodReport, NodeReport, StoreReport, TypeReport
@@ -33,9 +31,7 @@ __all__ = [
     "PeerStatistics",
     "ProjectionStatus",
     "RegionState",
-    "ShardingStatistics",
     "StoreReport",
-    "StoreStatistics",
     "SystemStatistics",
     "TypeReport",
 ]

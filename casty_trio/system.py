@@ -44,8 +44,6 @@ from casty_trio.model.statistics import (
     MembershipStatistics,
     PeerStatistics,
     RegionState,
-    ShardingStatistics,
-    StoreStatistics,
     SystemStatistics,
 )
 from casty_trio.monitoring.inspector import Inspector
@@ -427,14 +425,6 @@ class ActorSystem(System):
         self._runtime.check_running()
         check_text("name", name)
         await self._runtime.require_persistence().reset_projection(name, force)
-
-    def store_statistics(self) -> StoreStatistics:
-        """Return counters for the store of durable actors.
-
-        Raises:
-            UsageError: the system has no store.
-        """
-        return self._runtime.require_persistence().statistics()
 
     @property
     def event_stream(self) -> EventStream:
@@ -882,7 +872,7 @@ class ClusteredActorSystem(EntityAccess, ActorSystem):
         return self._cluster.actors.shard_homes(shard_type)
 
     def region_state(self, shard_type: str) -> RegionState:
-        """Return the running entities of a sharded type on this node. `sharding_statistics` is cheaper.
+        """Return the running entities of a sharded type on this node. `report` is cheaper.
 
         Raises:
             UnknownActorError: the type was not spawned on this node.
@@ -893,21 +883,12 @@ class ClusteredActorSystem(EntityAccess, ActorSystem):
         """
         return self._cluster.actors.region_state(shard_type)
 
-    def sharding_statistics(self, shard_type: str) -> ShardingStatistics:
-        """Return the numbers of shards, entities and waiting messages of a sharded type on this node.
-
-        Raises:
-            UnknownActorError: the type was not spawned on this node.
-        """
-        return self._cluster.actors.sharding_statistics(shard_type)
-
     def _report(self) -> NodeReport:
         return report_node(self._cluster)
 
     def access_statistics(self) -> AccessStatistics:
-        """Return the numbers of incoming connections and of refused ones, by reason, and when the certificate expires."""
-        node = self._cluster.node
-        return node.admission.statistics(node.connector.certificate_expires_at)
+        """Return the numbers of incoming connections and of refused ones, by reason."""
+        return self._cluster.node.admission.statistics()
 
     def peer_statistics(self) -> tuple[PeerStatistics, ...]:
         """Return the numbers of messages and connections for each other node, sorted by address.

@@ -58,8 +58,8 @@ async def shop(system: ClusteredActorSystem, carts: Carts) -> None:
     for user in ("user-42", "user-7", "user-1"):
         items = await system.ask(carts, lambda r, user=user: ShardEnvelope(user, View(reply_to=r)))
         print(f"{user}: {', '.join(items) or 'nothing yet'}")
-    statistics = system.sharding_statistics("cart")
-    print(f"{statistics.entities} carts in {statistics.num_shards} shards")
+    report = system.report().type("cart")
+    print(f"{report.running} carts in {report.num_shards} shards")
 
 
 async def shop_again(system: ClusteredActorSystem, carts: Carts) -> None:

@@ -17,7 +17,7 @@ from casty_trio.model.entity import check_entity_message
 from casty_trio.model.member import Member
 from casty_trio.model.projection import Projection
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.statistics import RegionState, ShardingStatistics
+from casty_trio.model.statistics import RegionState
 from casty_trio.registry.broadcast import spawn_broadcasted
 from casty_trio.sharding.service import ShardingService
 from casty_trio.sharding.singleton import SingletonService
@@ -68,9 +68,6 @@ class ClusterActors:
     def entity_home(self, shard_type: str, entity_id: str) -> Member | None:
         check_entity_message(shard_type, entity_id)
         return self._cluster.by_uid.get(self._look_up(shard_type, lambda name: self._sharding.entity_home(name, entity_id)))
-
-    def sharding_statistics(self, shard_type: str) -> ShardingStatistics:
-        return self._look_up(shard_type, self._sharding.spawned_region).statistics()
 
     def region_state(self, shard_type: str) -> RegionState:
         return self._look_up(shard_type, self._sharding.spawned_region).state()

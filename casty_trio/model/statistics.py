@@ -5,29 +5,6 @@ from __future__ import annotations
 import msgspec
 
 
-class StoreStatistics(msgspec.Struct, frozen=True):
-    """Counters of a system for its store of durable actors; see `ActorSystem.store_statistics`.
-
-    Attributes:
-        actors: number of running durable actors.
-        waiting: number of changes that are not stored yet.
-        commits: number of successful commits so far, without those of shared data and remembered entities.
-        stored: number of stored changes so far. Divided by ``commits``, it is the mean size of a batch.
-        commit_seconds: time that these commits took together.
-        poison_messages: number of asks, stored messages and timers that this system has set aside, because their handlers
-            had blocked or ended a node.
-        deleted_events: number of events that this system has deleted, because their ``event_retention`` was over.
-    """
-
-    actors: int
-    waiting: int
-    commits: int
-    stored: int
-    commit_seconds: float
-    poison_messages: int = 0
-    deleted_events: int = 0
-
-
 class DetectorStatistics(msgspec.Struct, frozen=True):
     """Counters of a node's failure detector.
 
@@ -80,38 +57,6 @@ class MembershipStatistics(msgspec.Struct, frozen=True):
     detector: DetectorStatistics
 
 
-class ShardingStatistics(msgspec.Struct, frozen=True):
-    """The state of one sharded type on one node; see `ClusteredActorSystem.sharding_statistics`.
-
-    ``dropped``, ``sent``, ``strays`` and ``unremembered`` count since the type was spawned on the node.
-
-    Attributes:
-        shard_type: name of the sharded type.
-        num_shards: number of its shards.
-        coordinator: id of the node that assigns the shards; "" if there is none.
-        hosted: number of running entities for each shard on this node.
-        entities: number of running entities on this node.
-        homeless: number of shards that are moving, or whose host is not known here.
-        held: number of messages that wait for these shards, or for the store of remembered entities.
-        dropped: number of messages that were dropped because this buffer was full.
-        sent: number of messages that were sent to other nodes.
-        strays: number of messages from other nodes for shards that have left this node. They became dead letters.
-        unremembered: how often an entity could not be remembered here, because the store cannot keep its id.
-    """
-
-    shard_type: str
-    num_shards: int
-    coordinator: str
-    hosted: dict[int, int]
-    entities: int
-    homeless: int
-    held: int
-    dropped: int
-    sent: int
-    strays: int
-    unremembered: int
-
-
 class RegionState(msgspec.Struct, frozen=True):
     """The running entities of one sharded type on one node; see `ClusteredActorSystem.region_state`.
 
@@ -159,7 +104,6 @@ class AccessStatistics(msgspec.Struct, frozen=True):
             way to newer ones.
         overloaded: number of asks that were refused because their client had too many open asks.
         slowed: number of times that a client had to wait because it sent too fast.
-        certificate_expires_at: time at which the node's TLS certificate expires, in seconds since 1970; None without TLS.
     """
 
     connections: int
@@ -168,7 +112,6 @@ class AccessStatistics(msgspec.Struct, frozen=True):
     refused: dict[str, int]
     overloaded: int
     slowed: int
-    certificate_expires_at: float | None = None
 
 
 class PeerStatistics(msgspec.Struct, frozen=True):

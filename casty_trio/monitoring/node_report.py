@@ -132,7 +132,7 @@ def _report_store(service: PersistenceService, now: float) -> StoreReport:
         available=not calls.problem,
         last_error=calls.problem or calls.last_problem,
         actors=service.actor_count,
-        unstored=sum(map(len, queues)),
+        unstored=service.unstored,
         oldest_unstored=now - min((changes[0].made_at for changes in queues), default=now),
         loading=len(loading),
         oldest_loading=now - min(loading, default=now),

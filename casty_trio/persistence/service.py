@@ -46,7 +46,6 @@ from casty_trio.model.entity import EntityInfo
 from casty_trio.model.events import StateRecovered, StateRecoveryFailed
 from casty_trio.model.failures import UnstorableIdError
 from casty_trio.model.projection import Projection, ProjectionStatus
-from casty_trio.model.statistics import StoreStatistics
 from casty_trio.persistence.age import count_age
 from casty_trio.persistence.attempts import Attempts
 from casty_trio.persistence.cleanup import Cleanup
@@ -165,18 +164,15 @@ class PersistenceService:
         self.stored: int = 0
         runtime.shutdown.add_limited_step("actors", "storing the last changes", self._wait_stored)
 
-    def statistics(self) -> StoreStatistics:
-        """See `ActorSystem.store_statistics`."""
-        waiting = sum(len(actor.changes) for actor in self._changed)
-        poison, deleted = self.attempts.poison_messages, self._retention.deleted
-        return StoreStatistics(
-            len(self._actors), waiting, sum(self.commits.counts), self.stored, self.commits.sum, poison, deleted
-        )
-
     @property
     def actor_count(self) -> int:
         """The number of running durable actors."""
         return len(self._actors)
+
+    @property
+    def unstored(self) -> int:
+        """The number of changes that are not stored yet."""
+        return sum(len(actor.changes) for actor in self._changed)
 
     @property
     def changed_actors(self) -> Collection[DurableActor]:
@@ -724,5 +720,4 @@ class PersistenceService:
         finally:
             if self._changed:
                 text = "%d unconfirmed changes of durable actors may be lost: %s"
-                unstored = sum(len(actor.changes) for actor in self._changed)
-                self._runtime.log.error(text, unstored, self.calls.problem or "there was no more time")
+                self._runtime.log.error(text, self.unstored, self.calls.problem or "there was no more time")

@@ -120,7 +120,7 @@ class StoreMembership:
 
     def _is_idle(self) -> bool:
         """Whether this node hosts nothing, and has stored all changes."""
-        return self._cluster.hosts_nothing and not self._runtime.require_persistence().statistics().waiting
+        return self._cluster.hosts_nothing and not self._runtime.require_persistence().unstored
 
     async def _make_round(self, increases: bool) -> None:
         """Read the table, and change it until nothing is left to do."""

@@ -147,7 +147,7 @@ class AdmissionControl:
         """Count a pause of a client that sends too fast."""
         self._rate_limited += 1
 
-    def statistics(self, certificate_expires_at: float | None = None) -> AccessStatistics:
+    def statistics(self) -> AccessStatistics:
         return AccessStatistics(
             connections=len(self._admitted.keys() - self._handshaking.keys()),
             handshaking=len(self._handshaking),
@@ -155,7 +155,6 @@ class AdmissionControl:
             refused=dict(self._refused),
             overloaded=self._asks_refused,
             slowed=self._rate_limited,
-            certificate_expires_at=certificate_expires_at,
         )
 
 

@@ -50,7 +50,7 @@ from casty_trio.model.events import HandOffAdvanced, ShardHomeChanged
 from casty_trio.model.failures import describe_error
 from casty_trio.model.keyed_message import KeyedMessage
 from casty_trio.model.ref import ActorRef, DaemonsRef, Destination
-from casty_trio.model.statistics import RegionState, ShardingStatistics
+from casty_trio.model.statistics import RegionState
 from casty_trio.model.traced_message import TracedMessage
 from casty_trio.sharding.coordinator import describe_config
 from casty_trio.sharding.entities import EntityChildren
@@ -639,26 +639,6 @@ class Region:
         """The ids of the entities on this node, by shard."""
         owned = sorted(self.router.assignments.owned)
         return RegionState(self.shard_type, {shard: self.entities.ids(shard) for shard in owned})
-
-    def statistics(self) -> ShardingStatistics:
-        """The counters of the type."""
-        remembering = self.entities.remembering
-        router = self.router
-        hosted = {shard: self.entities.count(shard) for shard in sorted(router.assignments.owned)}
-        coordinator = self.node.members.get(self.node.oldest_host(router.role))
-        return ShardingStatistics(
-            router.shard_type,
-            router.num_shards,
-            coordinator=coordinator.node_id if coordinator is not None else "",
-            hosted=hosted,
-            entities=sum(hosted.values()),
-            homeless=router.assignments.routes.count(0),
-            held=len(router.held),
-            dropped=router.dropped,
-            sent=router.sent,
-            strays=router.strays,
-            unremembered=remembering.unremembered if remembering is not None else 0,
-        )
 
     # --- The end of the type on this node -----------------------------------------------------------------------------
 

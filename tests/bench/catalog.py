@@ -14,6 +14,7 @@ __all__ = [
     "DURABLE_ROWS",
     "LOOPS",
     "LOOP_ROWS",
+    "MONITORING_ROWS",
     "OPTIONAL_PACKAGES",
     "PROGRAMS",
     "ROWS",
@@ -123,6 +124,7 @@ CASTY_DURABLE_CLIENT = Program("casty", "casty_durable", ("sqlite", "client"))
 CASTY_DURABLE_POSTGRES_CLIENT = Program("casty", "casty_durable", ("postgres", "client"))
 OURS_CALLS = Program("casty_trio", "calls_casty_trio", ("sqlite",))
 OURS_CALLS_POSTGRES = Program("casty_trio", "calls_casty_trio", ("postgres",))
+OURS_MONITORED_CALLS = Program("casty_trio", "monitored_calls")
 CASTY_CALLS = Program("casty", "calls_casty", ("sqlite",))
 CASTY_CALLS_POSTGRES = Program("casty", "calls_casty", ("postgres",))
 RESTATE_CALLS = Program("restate", "calls_restate")
@@ -173,6 +175,7 @@ PROGRAMS = (
     RESTATE_CALLS,
     OURS_CALLS,
     CASTY_CALLS,
+    OURS_MONITORED_CALLS,
 )
 
 
@@ -398,6 +401,25 @@ CALL_ROWS = (
 """Calls that change a stored counter, on each framework. Restate has a store of its own, and casty has no keys."""
 
 
+MONITORING_ROWS = tuple(
+    row(
+        f"monitoring_{variant}_{load}",
+        f"{title}, {used}",
+        goal,
+        casty_trio=(OURS_MONITORED_CALLS, f"{variant}_{load}_per_s"),
+        limit=(OURS_MONITORED_CALLS, f"plain_{load}_per_s"),
+    )
+    for variant, used, goal in (("metrics", "with metrics", 0.9), ("traces", "with metrics and traces", None))
+    for load, title in (
+        ("read_1", "read, one caller"),
+        ("read_64", "read, 64 callers"),
+        ("add_1", "change, one caller"),
+        ("add_64", "change, 64 callers"),
+    )
+)
+"""Calls of a method from a client. The limit is the same call without metrics and traces."""
+
+
 def loop_row(name: str, title: str, ours: Program, key: str, limit: Program | None = None) -> Row:
     """The same program on each event loop, in all of its processes."""
     figures: dict[str, tuple[Program, str]] = {"casty_trio": (ours, key)}
@@ -487,6 +509,7 @@ ROWS = (
     *CROWD_ROWS,
     *DURABLE_ROWS,
     *CALL_ROWS,
+    *MONITORING_ROWS,
 )
 
 

@@ -39,6 +39,8 @@ LOOPS_BEGIN = "<!-- figures of event loops: written by python -m tests.bench --u
 LOOPS_END = "<!-- end of figures of event loops -->"
 CALLS_BEGIN = "<!-- figures of calls: written by python -m tests.bench --update-docs, not by hand -->"
 CALLS_END = "<!-- end of figures of calls -->"
+MONITORING_BEGIN = "<!-- figures of monitoring: written by python -m tests.bench --update-docs, not by hand -->"
+MONITORING_END = "<!-- end of figures of monitoring -->"
 PEERS: dict[Source, str] = {"casty": "casty", "restate": "Restate", "dbos": "DBOS"}
 HEADINGS = (
     *("", "casty_trio", "limit", "of the limit", "promised", "to pykka", "to xoscar", "to casty"),
@@ -54,6 +56,7 @@ COLUMNS: dict[Part, tuple[int, ...]] = {
     "crowd": (0, 1),
     "durable": (0, 1, 2, 3, 7),
     "calls": (0, 1, 2, 3, 4, 14, 15, 16),
+    "monitoring": (0, 1, 2, 3, 4),
 }
 """The columns of the table of each part."""
 
@@ -64,6 +67,7 @@ COMMENTS: dict[Part, tuple[str, str]] = {
     "crowd": (CROWD_BEGIN, CROWD_END),
     "durable": (DURABLE_BEGIN, DURABLE_END),
     "calls": (CALLS_BEGIN, CALLS_END),
+    "monitoring": (MONITORING_BEGIN, MONITORING_END),
 }
 """The comments before and after the tables of each part."""
 

@@ -37,6 +37,7 @@ from casty_trio.stores import StateStore
 from tests.cli import program
 from tests.persistence.postgres import new_database
 from tests.persistence.tills import Sales, sell, till
+from tests.store_reports import store_report
 
 
 @dataclass(frozen=True)
@@ -83,7 +84,7 @@ async def fill(path: Path) -> None:
 
 
 async def wait_stored(system: ActorSystem, count: int) -> None:
-    while system.store_statistics().stored < count:  # noqa: ASYNC110 - there is no reply to wait for
+    while store_report(system).stored < count:  # noqa: ASYNC110 - there is no reply to wait for
         await trio.sleep(0.01)
 
 

@@ -41,8 +41,7 @@ Program = Callable[[Simulation, list[ClusteredActorSystem], ClusterClient, Desks
 
 def messages_forwarded_by(node: ClusteredActorSystem) -> int:
     """Number of messages for desks that this node has sent to other nodes."""
-    statistics = node.sharding_statistics("desk")
-    return statistics.sent
+    return node.report().type("desk").forwarded
 
 
 async def find_service(client: ClusterClient, key: ServiceKey[Any]) -> ActorRef[Any]:

@@ -125,7 +125,7 @@ def test_idle_follower_goes_with_its_shard_to_a_new_node() -> None:
             await anyio.sleep(1)
             node.serve(Statement)
             await anyio.sleep(10)
-            assert node.sharding_statistics("Statement").hosted
+            assert node.report().type("Statement").shards
             for each in ids:
                 await node.entity(Statement, each).add([1])
             await anyio.sleep(0.1)

@@ -64,7 +64,7 @@ async def test_classes_select_the_events(system: TestSystem, ann: Statement) -> 
 
 async def test_history_of_a_new_entity_is_empty_and_does_not_start_it(system: TestSystem, ann: Statement) -> None:
     assert await collect(system.history(ann, Line)) == []
-    assert system.sharding_statistics("Statement").entities == 0
+    assert system.report().type("Statement").running == 0
 
 
 async def test_history_of_several_pages_ends_with_the_events_of_its_first_step(system: TestSystem, ann: Statement) -> None:
@@ -107,7 +107,7 @@ async def test_idle_follower_needs_no_entity_and_few_queries(
     await ann.add([5])
     with anyio.move_on_after(40):
         await collect(system.follow(ann, Line))
-    assert (system.sharding_statistics("Statement").entities, store.queries) == (0, 2)
+    assert (system.report().type("Statement").running, store.queries) == (0, 2)
 
 
 async def test_followers_of_one_entity_share_their_queries(system: TestSystem, ann: Statement, store: CountingStore) -> None:

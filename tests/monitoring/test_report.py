@@ -174,7 +174,7 @@ async def test_hanging_method_is_visible_without_a_message_behind_it() -> None:
         with suppress(AskTimeoutError):
             await system.entity(Notebook, "ann", timeout=5).run(desk.add(hang))
         notebooks = system.report().type("Notebook")
-        assert (notebooks.oldest_handler, notebooks.queued) == (pytest.approx(5), 0)
+        assert (notebooks.oldest_handler, notebooks.queued) == pytest.approx((5, 0))
         await anyio.sleep(5)
         assert system.report().type("Notebook").oldest_handler == 0
 

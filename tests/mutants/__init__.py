@@ -874,6 +874,12 @@ MUTANTS = [
         "data/test_following.py::test_slow_client_gets_only_the_changes_also_from_its_next_contact",
         ("Journal.changed_since", "before == digest", "False"),
     ),
+    _mutant(
+        "M1",
+        "a caller can invent the label of a method",
+        "monitoring/test_prometheus.py::test_metrics_contain_nothing_that_a_caller_has_sent",
+        ("_count_by_method", "meter.method(OTHER)", "meter.method(message.method)"),
+    ),
 ]
 
 SIMULATED = "tests/sim/test_methods.py::test_methods_keep_their_guarantees_under_faults"

@@ -16,6 +16,7 @@ from casty_trio.serialization import type_names
 from casty_trio.serialization.state_codec import encode
 from casty_trio.stores import StoredEvent
 from tests.persistence.accounts import FaultyStore
+from tests.store_reports import store_report
 
 pytestmark = pytest.mark.anyio
 
@@ -191,8 +192,7 @@ async def test_wrong_arguments_are_refused() -> None:
     async with ActorSystem() as system:
         with pytest.raises(UsageError, match="has no store"):
             system.persisted_events(Sold)
-        with pytest.raises(UsageError, match="has no store"):
-            system.store_statistics()
+        assert system.report().store is None
         wrong: tuple[Any, ...]
         for wrong in ((), ("tea",)):
             with pytest.raises(SettingsError, match="classes of events"):
@@ -207,12 +207,12 @@ async def test_tag_that_no_store_can_keep_is_refused() -> None:
                 system.persisted_events(Sold, tag=tag)
 
 
-async def test_statistics_count_commits() -> None:
+async def test_report_counts_commits() -> None:
     async with ActorSystem(store=MemoryStore()) as system:
         system.spawn(till("one")).tell("tea")
         await anext(system.persisted_events(Sold))
-        statistics = system.store_statistics()
-        assert (statistics.actors, statistics.waiting, statistics.commits, statistics.stored) == (1, 0, 1, 1)
+        store = store_report(system)
+        assert (store.actors, store.unstored, store.commits.count, store.stored) == (1, 0, 1, 1)
 
 
 async def test_events_of_an_unknown_class_are_skipped_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:

@@ -37,6 +37,7 @@ from casty_trio.testing import Simulation, simulate
 from tests.actors.supervised_actors import collect_events
 from tests.long_cases import long_after
 from tests.persistence.postgres import new_database
+from tests.store_reports import store_report
 
 pytestmark = pytest.mark.anyio
 
@@ -231,7 +232,7 @@ def test_poison_timer_is_reported_and_can_be_sent_again(caplog: pytest.LogCaptur
             office.tell("ann", Remind("poison", 5))
             await anyio.sleep(60)
             assert office.crashes == 3
-            assert office.systems["n1"].store_statistics().poison_messages == 1
+            assert store_report(office.systems["n1"]).poison_messages == 1
             assert [each.message for each in office.dead_letters[-1]] == [Note("poison")]
             office.is_corrected = True
             [aside] = await office.store.set_aside(0, 10)
@@ -384,5 +385,5 @@ async def test_blocking_handler_is_recorded_until_it_ends(database: str, outcome
         system.spawn(Behaviors.supervise(durable, OneForOneStrategy())).tell("start")
         with anyio.fail_after(30):
             await done.wait()
-        assert system.store_statistics().poison_messages == 0
+        assert store_report(system).poison_messages == 0
     assert results == [MOST_ATTEMPTS]

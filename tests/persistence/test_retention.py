@@ -16,6 +16,7 @@ from casty_trio.persistence.records import PROJECTIONS
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.simulated_clusters import cluster
 from tests.persistence.tills import Sales, Sold, sell, till, till_entity
+from tests.store_reports import store_report
 
 pytestmark = pytest.mark.anyio
 
@@ -31,7 +32,7 @@ async def test_events_after_the_last_snapshot_stay(autojump_clock: MockClock) ->
         sell(system.spawn(till("a", retention=0)), 1, 1_203)
         sell(system.spawn(till("other")), 1, 12)
         await anyio.sleep(60)
-        assert system.store_statistics().deleted_events == 1_200
+        assert store_report(system).deleted_events == 1_200
     assert await revisions(store, "a") == [1_201, 1_202, 1_203]
     assert len(await revisions(store, "other")) == 12
     async with ActorSystem(store=store) as system, system.events(StateRecovered) as starts:

@@ -143,7 +143,7 @@ def test_invalid_entity_id_raises_at_the_sender(on_node: Runner, entity_id: Any)
 @pytest.mark.parametrize("shard_type", ["till", "", None, ["cart"]])
 def test_unknown_sharded_type_raises(on_node: Runner, shard_type: Any) -> None:
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
-        for ask in (node.shard_homes, node.region_state, node.sharding_statistics):
+        for ask in (node.shard_homes, node.region_state):
             with pytest.raises(UnknownActorError, match=r"has no sharded type .*: spawn it here, too"):
                 ask(shard_type)
         with pytest.raises(UnknownActorError, match="has no sharded type"):
@@ -156,7 +156,7 @@ def test_stopped_type_is_unknown(on_node: Runner) -> None:
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
         assert node.region_state("cart").shards
         await node.stop(carts)
-        for ask in (node.shard_homes, node.region_state, node.sharding_statistics):
+        for ask in (node.shard_homes, node.region_state):
             with pytest.raises(UnknownActorError, match="has no sharded type 'cart'"):
                 ask("cart")
 

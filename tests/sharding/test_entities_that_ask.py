@@ -395,7 +395,7 @@ def test_send_waits_for_a_full_buffer() -> None:
             await cluster.form("n1", begin=begin, settings=settings)
             await trio.sleep(1)
             system = cluster.systems["n1"]
-            assert system.sharding_statistics("worker").held == 3
+            assert system.report().type("worker").held == 3
             with trio.move_on_after(1) as scope:
                 await system.entity_ref("worker", "a").send(Note(99))
             assert scope.cancelled_caught
@@ -515,7 +515,7 @@ def test_held_messages_arrive_before_newer_ones() -> None:
         cluster.start("n2", begin=opener(received, role="worker"), roles={"worker"}, link=SMALL)
         while "a" not in received:  # noqa: ASYNC110 - another node brings it about
             await trio.sleep(0.0001)
-        assert cluster.systems["n1"].sharding_statistics("worker").held > 0
+        assert cluster.systems["n1"].report().type("worker").held > 0
         ref.tell(Note(300))
         await ref.send(Note(301))
         await trio.sleep(3)

@@ -322,13 +322,13 @@ def test_buffer_of_messages_without_a_host_is_limited() -> None:
             await system.ask(refs["n1"], entity_request("a", GetAll))
         await trio.testing.wait_all_tasks_blocked()
         assert [event.message for event in dead][:1] == [Put(3)]
-        statistics = system.sharding_statistics("cart")
+        statistics = system.report().type("cart")
         assert (statistics.held, statistics.dropped, statistics.homeless, statistics.coordinator) == (3, 2, 12, "")
         cluster.start("n2", begin=recorded_carts(log, refs, role="nobody"), roles={"nobody"})
         await cluster.wait_formed("n1", "n2")
         assert await system.ask(refs["n1"], entity_request("a", GetAll)) == (0, 1, 2)
-        statistics = system.sharding_statistics("cart")
-        assert (statistics.held, statistics.coordinator, statistics.sent) == (0, "n2", 4)
+        statistics = system.report().type("cart")
+        assert (statistics.held, statistics.coordinator, statistics.forwarded) == (0, "n2", 4)
 
     run_cluster(1, scenario)
 

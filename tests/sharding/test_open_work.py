@@ -200,7 +200,7 @@ def run(body: Body, **sharded: Any) -> None:
 
 
 def entity_count(system: ClusteredActorSystem) -> int:
-    return system.sharding_statistics("worker").entities
+    return system.report().type("worker").running
 
 
 # --- Passivation ----------------------------------------------------------------------------------------------------
@@ -248,7 +248,7 @@ def test_children_get_what_an_entity_told_them_before_its_passivation() -> None:
             system.entity_ref("room", "a").tell("the game is over")
             await trio.sleep(1)
             assert told == ["the game is over"]
-            assert system.sharding_statistics("room").entities == 0
+            assert system.report().type("room").running == 0
 
     simulate(scenario, 1)
 
@@ -274,7 +274,7 @@ def test_child_finishes_its_message_before_the_passivation_of_its_parent() -> No
             system.entity_ref("room", "a").tell("job")
             await trio.sleep(10)
             assert finished == ["job"]
-            assert system.sharding_statistics("room").entities == 0
+            assert system.report().type("room").running == 0
 
     simulate(scenario, 1)
 
@@ -326,7 +326,7 @@ def test_stashed_message_of_a_child_does_not_delay_passivation() -> None:
             system.spawn(Behaviors.sharded(room, num_shards=4), "room")
             system.entity_ref("room", "a").tell("later")
             await trio.sleep(1)
-            assert system.sharding_statistics("room").entities == 0
+            assert system.report().type("room").running == 0
 
     simulate(scenario, 1)
 

@@ -475,7 +475,7 @@ def test_entity_whose_child_works_is_not_idle() -> None:
             region.tell(ShardEnvelope("a", "job"))
             await trio.sleep(65)
             assert finished == ["job"]
-            assert system.sharding_statistics("room").entities == 0
+            assert system.report().type("room").running == 0
 
     simulate(scenario, 1)
 
@@ -491,7 +491,7 @@ def test_stashed_ask_that_timed_out_does_not_prevent_passivation() -> None:
             region = system.spawn(Behaviors.sharded(behavior, passivation=Passivation(idle=10.0)), "cart")
             assert await system.ask_or_none(region, lambda reply_to: ShardEnvelope("a", reply_to), timeout=1.0) is None
             await trio.sleep(30)
-            assert system.sharding_statistics("cart").entities == 0
+            assert system.report().type("cart").running == 0
 
     simulate(scenario, 1)
 
@@ -638,7 +638,7 @@ def test_entities_over_the_limit_keep_their_stashed_messages() -> None:
                 nursery.start_soon(ask, "b")
             await trio.sleep(1)
             assert sorted(starts) == ["a", "b"]
-            assert system.sharding_statistics("socket").entities == 1
+            assert system.report().type("socket").running == 1
 
     simulate(scenario, 1)
 

@@ -382,14 +382,14 @@ def test_messages_that_wait_for_the_store_are_limited() -> None:
                     with pytest.raises(MailboxFullError, match="3 messages wait for entities that are not stored yet"):
                         await ask(system, region, each, 30.0)
                 region.tell(ShardEnvelope("a", Record(9)))
-                statistics = system.sharding_statistics("cart")
+                statistics = system.report().type("cart")
                 assert (statistics.held, statistics.dropped) == (3, 4)
                 assert system.statistics().dead_letters >= 1
                 store.failing = 0
             assert diary.handled("a") == [0, 1]
             assert diary.actors("c") == 0
             await ask(system, region, "c", 1.0)
-            assert system.sharding_statistics("cart").held == 0
+            assert system.report().type("cart").held == 0
         assert_no_message_lost(system.statistics())
 
     simulate(scenario, 1)

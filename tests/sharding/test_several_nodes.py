@@ -142,7 +142,7 @@ def test_only_nodes_with_the_role_host_entities() -> None:
         cluster.systems["n2"].spawn(Behaviors.sharded(cart, num_shards=3), "other")
         await trio.sleep(3)
         assert cluster.systems["n2"].shard_homes("cart") == homes
-        assert cluster.systems["n2"].sharding_statistics("cart").entities == 3
+        assert cluster.systems["n2"].report().type("cart").running == 3
         state = cluster.systems["n2"].region_state("cart")
         assert state.shard_type == "cart"
         assert list(state.shards) == list(range(12))
@@ -218,7 +218,7 @@ def test_node_that_has_left_hosts_no_entities() -> None:
             await system.ask(refs["n1"], entity_request("user-1", GetAll))
         for entity in IDS:
             assert await cluster.systems["n2"].ask(refs["n2"], entity_request(entity, GetAll), timeout=20) == (1,)
-        assert system.sharding_statistics("cart").entities == 0
+        assert system.report().type("cart").running == 0
 
     run_cluster(3, scenario)
 

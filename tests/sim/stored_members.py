@@ -230,7 +230,7 @@ class AllIsWell(Invariant):
                 yield f"the members of {name} are {[f'{each.node_id} {each.status.name}' for each in state.members]}"
             if [(state.cluster,)] != self._server.select("SELECT id FROM casty_cluster"):
                 yield f"{name} belongs to another cluster than the table"
-            if not system.sharding_statistics(TYPE).hosted:
+            if not system.report().type(TYPE).shards:
                 yield f"{name} has no shards"
 
     def report(self) -> Mapping[str, float]:

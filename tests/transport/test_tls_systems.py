@@ -179,7 +179,7 @@ def test_idle_node_notices_within_a_minute_that_its_certificate_has_changed(ca: 
             certified_key = ca.issue("casty://shop/node", days=9)
             path.write_bytes(certified_key.certificate + certified_key.key)
             await trio.sleep(60)
-            assert node.access_statistics().certificate_expires_at == int((NOW + timedelta(days=9)).timestamp())
+            assert node.report().certificate_expires_at == int((NOW + timedelta(days=9)).timestamp())
 
     simulate(scenario, 1)
 
@@ -187,8 +187,8 @@ def test_idle_node_notices_within_a_minute_that_its_certificate_has_changed(ca: 
 def test_statistics_have_the_time_at_which_the_certificate_expires(node_tls: Config) -> None:
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim, 1, tls=node_tls) as node:
-            assert node.access_statistics().certificate_expires_at == int((NOW + timedelta(days=1)).timestamp())
+            assert node.report().certificate_expires_at == int((NOW + timedelta(days=1)).timestamp())
         async with make_node(sim, 2) as node:
-            assert node.access_statistics().certificate_expires_at is None
+            assert node.report().certificate_expires_at is None
 
     simulate(scenario, 1)

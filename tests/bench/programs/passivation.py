@@ -70,7 +70,7 @@ async def main(entities: int, limit: int) -> None:
                 counters.tell(ShardEnvelope(entity_id, Add(1)))
                 if number % BURST == BURST - 1 or number == entities - 1:
                     await system.ask(counters, lambda r, one=entity_id: ShardEnvelope(one, Get(r)), timeout=60.0)
-                    running = max(running, system.sharding_statistics(SHARD_TYPE).entities)
+                    running = max(running, system.report().type(SHARD_TYPE).running)
                     memory = max(memory, resident_kib())
         check(totals.messages, entities)
         check(totals.started, entities)

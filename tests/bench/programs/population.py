@@ -40,7 +40,7 @@ async def main(count: int) -> None:
         before = resident_kib()
         with timed(result, "entities_per_s", count):
             await start_entities(system, counters, count)
-        check(system.sharding_statistics(SHARD_TYPE).entities, count)
+        check(system.report().type(SHARD_TYPE).running, count)
         after = resident_kib()
         result["entity_kib_per_actor"] = (after - before) / count
         if after > MOST_KIB:

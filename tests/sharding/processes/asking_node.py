@@ -75,7 +75,7 @@ class AskingNode:
     @property
     def coordinator(self) -> str:
         """The node that coordinates the type: the oldest host."""
-        return self.system.sharding_statistics(SHARD_TYPE).coordinator
+        return self.system.report().type(SHARD_TYPE).coordinator
 
     def homes(self) -> dict[str, str]:
         """The node of each entity whose shard has a known host."""
