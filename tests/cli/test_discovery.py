@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from casty_trio.cli.commands import OptionParser, main
+from casty_trio.cli.commands import main
 from casty_trio.cli.loops import LOOPS
+from casty_trio.cli.option_parser import OptionParser
 from tests.discovery.azurite import azure_tables, connection_string_of, free_port
 
 ROOT = Path(__file__).parents[2]
