@@ -20,6 +20,7 @@ from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.shutdown_signals import SignalScope, termination_signals
 from casty_trio.actors.system_shutdown import Phase, ShutdownHook
 from casty_trio.cluster.downing import DowningStrategy
+from casty_trio.cluster_runtime.life_cycle import Health
 from casty_trio.cluster_runtime.runtime import ClusterRuntime
 from casty_trio.discovery.lookups import Addresses
 from casty_trio.entities.access import EntityAccess
@@ -739,6 +740,18 @@ class ClusteredActorSystem(EntityAccess, ActorSystem):
     def self_node(self) -> Member:
         """This node as a member. Before it has joined a cluster, its status is `joining`."""
         return self._cluster.cluster.self_node
+
+    @property
+    def health(self) -> Health:
+        """Whether this node should get requests, for a probe of your own. The state of the store does not count.
+
+        - ``"joining"``: it is not up yet, or joins again after it was declared down.
+        - ``"ready"``: it is up.
+        - ``"leaving"``: its shutdown or `leave` has begun.
+        - ``"left"``: it has left, or is down for ever.
+        - ``"ended"``: its block has ended.
+        """
+        return self._cluster.life_cycle.health
 
     async def leave(self) -> None:
         """Leave the cluster, and wait until the other members have confirmed it. The system keeps running without a cluster.

@@ -153,6 +153,11 @@ class ActorRuntime:
         return self._was_entered and not self._closed
 
     @property
+    def has_ended(self) -> bool:
+        """Whether the block of the system has ended."""
+        return self._closed
+
+    @property
     def loop_lateness(self) -> float:
         """See `NodeReport`."""
         return self._watchdog.lateness if self.running else 0.0

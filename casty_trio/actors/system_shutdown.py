@@ -77,6 +77,11 @@ class Shutdown:
         self._hooks: dict[Phase, WaitingHooks] = {phase: {} for phase in PHASES}
         self._steps: dict[Phase, list[Callable[[], Awaitable[object]]]] = {phase: [] for phase in PHASES}
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether the first phase has begun."""
+        return len(self._hooks) < len(PHASES)
+
     def add(self, phase: Phase, hook: Hook, timeout: float | None) -> ShutdownHook:
         """See `ActorSystem.on_shutdown`."""
         check_choice("phase", phase, tuple(PHASES))

@@ -1,4 +1,4 @@
-"""The commands of ``python -m casty_trio``, which run and inspect nodes, and create secrets and certificates.
+"""The commands of ``casty-trio`` and ``python -m casty_trio``, which run and inspect nodes, and create credentials.
 
 To add a command, write a function that takes the parsed arguments and an `Env`, and add its arguments in `_parser`. Commands
 that connect to a cluster as a client are coroutine functions, added by `client_command`. Secrets and keys are read from
@@ -27,13 +27,17 @@ from casty_trio.cli.cluster_options import (
     run_client_command,
     split_entity,
 )
+from casty_trio.cli.entity_details import inspect_entity
 from casty_trio.cli.imports import import_object
+from casty_trio.cli.member_removal import add_removal_arguments, down, drain
 from casty_trio.cli.node import add_node_command
 from casty_trio.cli.option_parser import OptionParser
+from casty_trio.cli.output import write_json, write_rows
 from casty_trio.cli.passwords import check_passwords
-from casty_trio.cli.state import add_state_commands, write_json, write_rows
+from casty_trio.cli.state import add_state_commands
 from casty_trio.cli.state_deletion import add_deletion_commands
 from casty_trio.cli.state_messages import add_message_commands
+from casty_trio.cli.top import add_top_arguments, top
 from casty_trio.client.client import ClusterClient
 from casty_trio.connection_strings import safe_repr
 from casty_trio.discovery import from_text
@@ -79,6 +83,7 @@ def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
     try:
         options = _parser().parse_args(arguments)
         replacements = check_passwords(options) | OPTIONS
+        options.arguments = sys.argv[1:] if arguments is None else arguments  # for --workers
         code: int = options.run(options, env if env is not None else RealEnv()) or 0
         sys.stdout.flush()
         return code
@@ -95,7 +100,7 @@ def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = OptionParser(
-        prog="python -m casty_trio",
+        prog="casty-trio",
         description="Run nodes, inspect clusters, and create secrets and certificates. Options may also come from "
         "environment variables, such as CASTY_NODE_ID for --node-id.",
     )
@@ -112,6 +117,13 @@ def _parser() -> argparse.ArgumentParser:
             command.add_argument("--json", action="store_true", help="as JSON, for programs")
         return command
 
+    add_top_arguments(client_command("top", top, "show the problems, members, types and busiest entities of a cluster"))
+    inspect = client_command("inspect", inspect_entity, "print the state and the present work of an entity")
+    inspect.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the entity")
+    add_removal_arguments(
+        client_command("drain", drain, "let a member hand over its work and leave the cluster"),
+        client_command("down", down, "declare a member down, for example one that stays unreachable"),
+    )
     client_command("members", _members, "print the members of a cluster and their status")
     shards = client_command("shards", _shards, "print the node of each shard, or of one entity")
     shards.add_argument("entity", nargs="?", metavar="TYPE/ID", help="print only the node on which this entity runs")

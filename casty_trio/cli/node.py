@@ -3,48 +3,38 @@
 from __future__ import annotations
 
 import argparse
-import inspect
-import logging
-import signal
-import sys
-from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from operator import methodcaller
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any, Literal
 
-import anyio
-from anyio.abc import TaskGroup
-from outcome import Outcome, Value, acapture
-
 from casty_trio import leases
-from casty_trio.actors.shutdown_signals import SIGNAL_RECEIVED, termination_signals
 from casty_trio.cli.cluster_options import (
     add_cluster_options,
     read_credentials,
 )
-from casty_trio.cli.freeze_monitor import BEAT, open_monitor
-from casty_trio.cli.imports import import_object, with_traceback
+from casty_trio.cli.freeze_monitor import open_monitor
+from casty_trio.cli.http_server import HttpServer, add_http_options
+from casty_trio.cli.imports import import_object
+from casty_trio.cli.log_formats import LOG_FORMATS, set_up_logging
 from casty_trio.cli.loops import LOOPS, run_on
+from casty_trio.cli.node_process import NodeProcess
 from casty_trio.cli.option_parser import split_commas
 from casty_trio.cli.state import create_store
+from casty_trio.cli.workers import MOST_WORKERS, Supervisor, follow_supervisor, options_of_worker, worker_number
 from casty_trio.cluster.downing import DowningStrategy, KeepLease, KeepMajority, KeepOldest
 from casty_trio.discovery import from_text
 from casty_trio.discovery.lookups import DEFAULT_PORT
 from casty_trio.entities.entity import Entity
 from casty_trio.env import LOOPBACK, Env
 from casty_trio.errors import SettingsError
-from casty_trio.event_loop import delay_ctrl_c
-from casty_trio.logs import PrefixedLog, library_logger
-from casty_trio.model.address import format_address
 from casty_trio.model.message_types import signature_of
 from casty_trio.settings import Settings
-from casty_trio.system import ClusteredActorSystem, shutdown_on_signals
+from casty_trio.system import ClusteredActorSystem
 from casty_trio.validation import refuse
-
-Programs = dict[str, Callable[[ClusteredActorSystem], object]]  # by their names on the command line
 
 FROZEN_AFTER = 30.0
 """The default of ``--frozen-after``, in seconds. The other nodes have removed a blocked node by then."""
@@ -72,15 +62,32 @@ def add_node_command(commands: Any) -> None:
     parser.add_argument("--downing", default="auto", help=downing)
     on_downed = "what happens if this node is declared down (default: rejoin with --store, otherwise raise)"
     parser.add_argument("--on-downed", choices=("auto", "raise", "rejoin"), default="auto", help=on_downed)
-    frozen = "exit if the event loop is blocked for so long, and print where; 'inf' for never (default: %(default)s)"
-    parser.add_argument("--frozen-after", type=_freeze_limit, default=FROZEN_AFTER, metavar="SECONDS", help=frozen)
-    ready_file = "file for readiness probes: exists after the program has started, while the node runs in its cluster"
-    parser.add_argument("--ready-file", type=Path, metavar="FILE", help=ready_file)
     role = "a role of the node, or several with commas; may be repeated"
     parser.add_argument("--role", type=split_commas, action="extend", default=[], metavar="NAME", help=role)
     parser.add_argument("--config", type=Path, metavar="FILE", help="TOML file with the settings of the node")
     insecure = "accept connections from other machines without authentication"
     parser.add_argument("--insecure", action="store_true", help=insecure)
+    for option, may in (("--client-inspect", "use 'top' and 'inspect'"), ("--client-operate", "also 'drain' and 'down'")):
+        text = f"let clients {may}: all, or only that with this name in its certificate; may be repeated"
+        parser.add_argument(option, nargs="?", const="true", action="append", default=[], metavar="NAME", help=text)
+    add_http_options(parser)
+    _add_process_options(parser)
+
+
+def _add_process_options(parser: argparse.ArgumentParser) -> None:
+    workers = "run so many nodes as processes, and restart one that ends; each adds its number, from 0, to the ports"
+    parser.add_argument("--workers", type=_worker_count, metavar="NUMBER", help=workers)
+    parser.add_argument("--log-format", choices=LOG_FORMATS, default="text", help="of the log (default: %(default)s)")
+    frozen = "exit if the event loop is blocked for so long, and print where; 'inf' for never (default: %(default)s)"
+    parser.add_argument("--frozen-after", type=_freeze_limit, default=FROZEN_AFTER, metavar="SECONDS", help=frozen)
+    ready_file = "file for readiness probes: exists after the program has started, while the node runs in its cluster"
+    parser.add_argument("--ready-file", type=Path, metavar="FILE", help=ready_file)
+
+
+def _worker_count(text: str) -> int:
+    if text.isdecimal() and 1 <= int(text) <= MOST_WORKERS:
+        return int(text)
+    raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {MOST_WORKERS}")
 
 
 def _freeze_limit(text: str) -> float:
@@ -102,27 +109,58 @@ def _downing(text: str) -> DowningStrategy | Literal["auto"] | None:
     return KeepLease(leases.from_text(text))
 
 
-def _node(options: argparse.Namespace, env: Env) -> None:
+def _node(options: argparse.Namespace, env: Env) -> int:
+    _check_seeds(options, env)
+    # Seeds and clients without the store have to know the address in advance.
+    host, port = (None, 0) if options.store and not options.seed and not options.discovery else (LOOPBACK, DEFAULT_PORT)
+    options.host = host if options.host is None else options.host
+    options.port = port if options.port is None else options.port
+    number = worker_number(env)
+    if options.workers is not None:  # the supervisor checks the options of the last worker, so that mistakes end it at once
+        options = options_of_worker(options, options.workers - 1 if number is None else number)
+    programs = {name: _import_program(name, options) for name in options.program if name}
+    announce = set_up_logging(options.log_format)  # after the program, which may add handlers
+    system = _create_system(options, env)
+    node = NodeProcess(system, programs, env, announce, ready_file=options.ready_file, must_join=options.store is not None)
+    http = None if options.http is None else HttpServer(system, options, env, lambda: node.has_started)
+    if options.workers is not None:
+        if number is None:
+            return run_on("trio", lambda: Supervisor(options.arguments, options.workers, env).run())
+        follow_supervisor(node.stop)
+    if options.ready_file is not None:
+        options.ready_file.unlink(missing_ok=True)  # a killed process leaves it, and the start may wait for other nodes
+        TemporaryFile(dir=options.ready_file.parent).close()  # fails now if the folder is missing or read-only
+    with ExitStack() as stack:
+        server = None
+        if http is not None:
+            server = partial(http.serve, stack.enter_context(http.listen()))
+            announce(f"probes, metrics and the dashboard are at {http.url}")
+        beat = stack.enter_context(open_monitor(options.frozen_after, options.ready_file))
+        run_on(options.loop, partial(node.run, beat, server))
+    return 0
+
+
+def _check_seeds(options: argparse.Namespace, env: Env) -> None:
     for name, given in (("CASTY_SEED", options.seed or options.discovery), ("CASTY_ROLE", options.role)):
         if not given and env.variable(f"{name}S"):  # without seeds, each node would found a cluster of its own
             raise SettingsError(f"{name}S is not an option: write {name}")
     seeds = (options.discovery, env.variable("CASTY_SEED"), env.variable("CASTY_DISCOVERY"))
     if "" in seeds and not options.seed and not options.discovery and not options.store and options.required_quorum != 1:
         raise SettingsError("the seeds are empty: name other nodes, or found a cluster with --required-quorum=1")
-    programs = {name: _import_program(name, options) for name in options.program if name}
     if options.discovery and not options.store and options.required_quorum is None:
         raise SettingsError(
             "--discovery needs --required-quorum: more than half of all nodes, so that they form one cluster"
         )
-    # Seeds and clients without the store have to know the address in advance.
-    host, port = (None, 0) if options.store and not options.seed and not options.discovery else (LOOPBACK, DEFAULT_PORT)
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")  # unless the program has done it
-    for library in ("azure", "httpx"):  # they log each request
-        logging.getLogger(library).setLevel(logging.WARNING)
-    system = ClusteredActorSystem(
+
+
+def _create_system(options: argparse.Namespace, env: Env) -> ClusteredActorSystem:
+    credentials = read_credentials(options, env)
+    if (options.workers or 1) > 1 and credentials["tls"] and credentials["tls"].node_id(options.system):
+        raise SettingsError("--cert is for one node: create one for all --workers with 'cert node', without a NAME")
+    return ClusteredActorSystem(
         options.system,
-        host if options.host is None else options.host,
-        port if options.port is None else options.port,
+        options.host,
+        options.port,
         options.node_id or None,
         bind_host=options.bind_host,
         bind_port=options.bind_port,
@@ -132,16 +170,27 @@ def _node(options: argparse.Namespace, env: Env) -> None:
         on_downed=options.on_downed,
         roles=options.role,
         insecure=options.insecure,
-        settings=Settings.from_toml(options.config) if options.config is not None else None,
+        settings=_settings(options),
         env=env,
         store=create_store(options.store) if options.store is not None else None,
-        **read_credentials(options, env),
+        **credentials,
     )
-    if options.ready_file is not None:
-        options.ready_file.unlink(missing_ok=True)  # a killed process leaves it, and the start may wait for other nodes
-        TemporaryFile(dir=options.ready_file.parent).close()  # fails now if the folder is missing or read-only
-    with open_monitor(options.frozen_after, options.ready_file) as beat:
-        run_on(options.loop, partial(_run_node, system, programs, options, env, beat))
+
+
+def _settings(options: argparse.Namespace) -> Settings:
+    settings = Settings.from_toml(options.config) if options.config is not None else Settings()
+    given = {"client_inspect": options.client_inspect, "client_operate": options.client_operate}
+    permissions: dict[str, Any] = {field: _permission(names) for field, names in given.items() if names}
+    return replace(settings, access=replace(settings.access, **permissions))
+
+
+def _permission(names: list[str]) -> bool | tuple[str, ...]:
+    """The clients that the values of an option name. Its variable may also say true or false."""
+    if program := next((name for name in names if ":" in name), None):
+        raise SettingsError(f"{program} is no name of a client: write it before --client-inspect and --client-operate")
+    if any(name.lower() in ("true", "1") for name in names):
+        return True
+    return tuple(name for name in names if name.lower() not in ("false", "0")) or False
 
 
 def _import_program(name: str, options: argparse.Namespace) -> Any:
@@ -158,82 +207,3 @@ def _import_program(name: str, options: argparse.Namespace) -> Any:
     except TypeError:
         raise SettingsError(f"{name} needs arguments: name a function that passes them to system.serve(...)") from None
     return methodcaller("serve", program)
-
-
-async def _run_node(
-    system: ClusteredActorSystem, programs: Programs, options: argparse.Namespace, env: Env, beat: Callable[[], None]
-) -> None:
-    """Start a node, and run it until it gets SIGTERM or SIGINT. ``beat`` shows the monitor that the event loop runs."""
-
-    async def run(tasks: TaskGroup) -> None:
-        with anyio.CancelScope() as scope, ExitStack() as start:
-            # The start may wait for other nodes. Process 1 of a container ignores SIGTERM, unless something handles it.
-            signals = start.enter_context(env.signals(*termination_signals()))
-            tasks.start_soon(_cancel_at_signal, system.node_id, signals, start, scope)
-            async with system:
-                start.close()  # from here on, `shutdown_on_signals` handles them
-                async with shutdown_on_signals(system):
-                    await _run_programs(system, programs, options)
-
-    result: Outcome[None] = Value(None)
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(_call_regularly, beat)
-        result = await acapture(run, tasks)  # the task group would put an error into a group
-        tasks.cancel_scope.cancel()
-    result.unwrap()
-
-
-async def _run_programs(system: ClusteredActorSystem, programs: Programs, options: argparse.Namespace) -> None:
-    """Call the functions in order, report that the node is ready, and wait until cancelled."""
-    sys.stdout.write(f"{system.node_id} runs at {format_address(*system.self_node.address)}\n")
-    sys.stdout.flush()
-    for name, program in programs.items():
-        with with_traceback(name):
-            begun = program(system)
-            if inspect.isawaitable(begun):
-                await begun
-    if options.ready_file is not None:
-        await keep_ready_file(system, options.ready_file, must_join=options.store is not None)
-    await anyio.sleep_forever()
-
-
-async def keep_ready_file(system: ClusteredActorSystem, path: Path, *, must_join: bool = False) -> None:
-    """Create the ready file. Delete it while the node is in no cluster any more, and when this function is cancelled.
-
-    The file is checked regularly, because the monitor deletes it while the event loop is blocked.
-
-    Without ``must_join``, the node is ready before it has joined for the first time: a discovery may find only ready nodes.
-    """
-
-    def update(*, ready: bool) -> None:
-        if not ready:
-            path.unlink(missing_ok=True)
-        elif not path.exists():
-            path.touch()
-
-    try:
-        while True:
-            must_join = must_join or bool(system.members)
-            update(ready=bool(system.members) or not must_join)
-            await anyio.sleep(BEAT)
-    finally:
-        update(ready=False)
-
-
-@delay_ctrl_c
-async def _call_regularly(beat: Callable[[], None]) -> None:
-    while True:
-        beat()
-        await anyio.sleep(BEAT)
-
-
-@delay_ctrl_c
-async def _cancel_at_signal(
-    node_id: str, signals: AsyncIterator[int], receiver: ExitStack, scope: anyio.CancelScope
-) -> None:
-    """Do during the start what `shutdown_on_signals` does later."""
-    with suppress(anyio.ClosedResourceError):  # the start has ended
-        received = signal.Signals(await anext(signals))
-        receiver.close()
-        PrefixedLog(library_logger("actors"), "node", node_id).info(SIGNAL_RECEIVED, received.name)
-        scope.cancel()

@@ -9,7 +9,7 @@ import argparse
 import json
 import re
 import sys
-from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
@@ -19,6 +19,7 @@ import anyio
 import msgspec
 
 from casty_trio.cli.imports import import_object, with_traceback
+from casty_trio.cli.output import write_json, write_rows, write_table
 from casty_trio.data import storage
 from casty_trio.data.storage import decode_values
 from casty_trio.env import Env
@@ -105,29 +106,6 @@ def _add_copy(kinds: Any) -> None:
     parser.add_argument("target", metavar="TO", help="a new file, or a database or schema without actors")
     without = "leave out timers, waiting messages and remembered entities, so that a test system does nothing by itself"
     parser.add_argument("--without-messages", action="store_true", help=without)
-
-
-def write_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    """Print rows as columns. Control characters are escaped. The header is empty for further rows of a long table."""
-    lines = [*([header] if header else ()), *(list(map(_printable, row)) for row in rows)]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    for line in lines:
-        cells = (f"{cell:{width}}" for cell, width in zip(line, widths, strict=True))
-        sys.stdout.write("  ".join(cells).rstrip() + "\n")
-
-
-def write_rows(
-    options: argparse.Namespace, name: str, values: object, header: Sequence[str], rows: Iterable[Sequence[str]]
-) -> None:
-    """Print values as JSON with ``--json``, otherwise as the rows of a table."""
-    if options.json:
-        write_json({name: values})
-    else:
-        write_table(header, rows)
-
-
-def _printable(text: str) -> str:
-    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
 
 
 def create_store(name: str) -> StateStore:
@@ -406,6 +384,3 @@ def _key(row: StateSummary | StoredEvent | StoredMessage) -> dict[str, str]:
     return {"type": row.kind, "id": row.entity_id}
 
 
-def write_json(value: object) -> None:
-    """Print a value as JSON, for programs."""
-    sys.stdout.write(json.dumps(value, indent=2, ensure_ascii=False) + "\n")

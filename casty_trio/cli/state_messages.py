@@ -11,7 +11,8 @@ from typing import Any
 
 import msgspec
 
-from casty_trio.cli.state import BATCH, STORE, parse_entity, use_store, write_rows
+from casty_trio.cli.output import write_rows
+from casty_trio.cli.state import BATCH, STORE, parse_entity, use_store
 from casty_trio.data import storage
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError

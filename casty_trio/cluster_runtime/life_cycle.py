@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 import anyio
 from anyio.lowlevel import checkpoint
@@ -37,6 +37,8 @@ from casty_trio.registry.barriers import BarrierService
 from casty_trio.sharding.service import ShardingService
 from casty_trio.sharding.singleton import SingletonService
 from casty_trio.validation import check_count, check_seconds
+
+Health: TypeAlias = Literal["joining", "ready", "leaving", "left", "ended"]
 
 REJOIN_TIMEOUT: Final = 5.0
 """Seconds that a node which joins again waits for its former shards and singletons to stop."""
@@ -94,6 +96,17 @@ class MemberLifeCycle:
     def open(self) -> AbstractAsyncContextManager[None]:
         """Run the tasks that leave the cluster, join it again, or end the block with `NodeDownedError`."""
         return self._nursery.open()
+
+    @property
+    def health(self) -> Health:
+        """See `ClusteredActorSystem.health`."""
+        if self._runtime.has_ended:
+            return "ended"
+        if self.ended is not None:
+            return "left"
+        if self._leave_requested or self._runtime.shutdown.has_begun:  # the status changes only after the hand-over
+            return "leaving"
+        return "ready" if self._cluster.self_node.status == MemberStatus.UP else "joining"
 
     # --- Waiting for the cluster --------------------------------------------------------------------------------------
 

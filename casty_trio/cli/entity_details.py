@@ -1,0 +1,93 @@
+"""The command ``inspect``, which prints the state and the present work of one entity."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator
+from datetime import UTC, datetime
+
+import msgspec
+
+from casty_trio.cli.cluster_options import create_client, split_entity
+from casty_trio.cli.output import (
+    duration,
+    json_text,
+    number,
+    table_lines,
+    terminal_width,
+    wrapped_lines,
+    write_json,
+    write_lines,
+)
+from casty_trio.env import Env
+from casty_trio.monitoring.details import EntityDetail, MessageDetail, Value
+
+
+async def inspect_entity(options: argparse.Namespace, env: Env) -> None:
+    type_name, entity_id = split_entity(options.entity)
+    async with create_client(options, env) as client:
+        entity = await client.inspector.entity(type_name, entity_id)
+    if options.json:
+        write_json(msgspec.to_builtins(entity))
+    else:
+        write_lines(entity_lines(entity, terminal_width()))
+
+
+def entity_lines(entity: EntityDetail, width: int | None = None) -> list[str]:
+    """Facts with labels, followed by the tables that have rows."""
+    lines = [line for label, text in _facts(entity) for line in wrapped_lines(f"{label:10}", text, width)]
+    events = [[str(each.number), _time(each.at), _value(each.value)] for each in entity.events]
+    timers = [[each.timer, _due(each), each.text] for each in entity.timers]
+    messages = [[str(each.number), _status(each), each.text] for each in entity.messages]
+    for header, rows in (
+        (["MAILBOX"], [[text] for text in entity.mailbox]),
+        (["TIMER", "DUE", "MESSAGE"], timers),
+        (["STORED", "STATUS", "MESSAGE"], messages),
+        (["EVENT", "TIME", "VALUE"], events),
+    ):
+        lines += ["", *table_lines(header, rows, width)] if rows else []
+    return lines
+
+
+def _facts(entity: EntityDetail) -> Iterator[tuple[str, str]]:
+    yield "entity", f"{entity.type}/{entity.id}"
+    yield "node", (entity.node or "none") + ("" if entity.shard is None else f", shard {entity.shard}")
+    if activity := entity.activity:
+        yield "status", activity.status + (f" for {duration(activity.busy_for)}" if activity.busy_for else "")
+        yield "load", f"{number(activity.rate)} calls/s, {activity.queued:,} queued"
+        if last := activity.last_failure:
+            yield "failures", f"{activity.failures:,}; the last at {_time(last.at)}: {last.error}"
+            yield from [("", last.place)] if last.place else []
+    else:
+        yield "status", "unknown" if entity.node in entity.silent else "not running"
+    if entity.message:
+        yield "handles", entity.message
+    for index, line in enumerate(entity.stack):
+        yield "" if index else "waits at", line
+    if entity.silent:
+        yield "silent", f"{', '.join(entity.silent)} did not answer"
+    if entity.store_error:
+        yield "store", f"cannot be read, so events, timers and stored messages are missing: {entity.store_error}"
+    if entity.state is not None:
+        yield "revision", str(entity.revision)
+        yield "state", _value(entity.state)
+    elif not entity.store_error:
+        yield "state", "none is stored"
+
+
+def _value(value: Value) -> str:
+    return f"{value.name} {value.json}… (cut)" if value.is_cut else f"{value.name} {json_text(value.json, None)}".strip()
+
+
+def _time(seconds: float) -> str:
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _due(message: MessageDetail) -> str:
+    return f"in {duration(message.due_in)}" if message.due_in > 0 else "now"
+
+
+def _status(message: MessageDetail) -> str:
+    if message.set_aside:
+        return f"set aside: {message.set_aside}"
+    return f"due {_due(message)}" + (f", failures: {message.failures}" if message.failures else "")

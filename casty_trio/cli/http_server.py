@@ -1,0 +1,104 @@
+"""Serves the admin app with hypercorn, for ``node --http``."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import socket  # noqa: TID251 - hypercorn takes the descriptor of a real socket
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import anyio
+
+from casty_trio.cli.cluster_options import address
+from casty_trio.env import Env
+from casty_trio.errors import SettingsError
+from casty_trio.logs import library_logger
+from casty_trio.model.address import format_address
+from casty_trio.system import ClusteredActorSystem
+from casty_trio.validation import import_extra
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Receive, Scope, Send
+
+TOKEN_VARIABLE: Final = "CASTY_HTTP_TOKEN"
+
+CLOSE_TIMEOUT: Final = 0.5
+"""Seconds that open requests get after the end of the node."""
+
+RESTART_DELAY: Final = 0.1
+"""Seconds between a failure of the server and its next start."""
+
+log = library_logger("web")
+
+
+def add_http_options(parser: argparse.ArgumentParser) -> None:
+    served = "serve probes, metrics and the dashboard, such as at 127.0.0.1:8558; needs casty-trio[admin]"
+    parser.add_argument("--http", type=_address, metavar="HOST:PORT", help=served)
+    token = f"file with the token of the dashboard (default: the variable {TOKEN_VARIABLE}; without one, only on loopback)"
+    parser.add_argument("--http-token-file", type=Path, metavar="FILE", help=token)
+    actions = "let the dashboard and the JSON API retry and discard messages, and drain and down nodes"
+    parser.add_argument("--http-actions", action="store_true", help=actions)
+
+
+def _address(text: str) -> tuple[str, int]:
+    """Parse ``host:port``; the port may be 0, for a free one."""
+    return (address(f"{text[:-1]}1")[0], 0) if text.endswith(":0") else address(text)
+
+
+class HttpServer:
+    """The admin app of a node, at the address of ``--http``.
+
+    Raises:
+        SettingsError: the extra is missing, or the token is too short.
+        OSError: the file of the token cannot be read.
+    """
+
+    def __init__(
+        self, system: ClusteredActorSystem, options: argparse.Namespace, env: Env, is_ready: Callable[[], bool]
+    ) -> None:
+        loop = "trio" if options.loop == "trio" else "asyncio"
+        self._hypercorn, self._worker = import_extra("admin", "hypercorn", f"hypercorn.{loop}")
+        from casty_trio.web import admin_app
+
+        file: Path | None = options.http_token_file
+        token = env.variable(TOKEN_VARIABLE) if file is None else file.read_text(encoding="utf-8")
+        self._app: ASGIApp = admin_app(system, token=token, actions=options.http_actions, is_ready=is_ready)
+        self._address: tuple[str, int] = options.http
+
+    def listen(self) -> socket.socket:
+        """Open the socket. Requests wait there until `serve` runs."""
+        family = socket.AF_INET6 if ":" in self._address[0] else socket.AF_INET
+        try:
+            listener = socket.create_server(self._address, family=family)
+        except OSError as error:
+            raise SettingsError(f"--http cannot listen on {format_address(*self._address)}: {error.strerror}") from error
+        self._address = listener.getsockname()[:2]
+        return listener
+
+    @property
+    def url(self) -> str:
+        return f"http://{format_address(*self._address)}/"
+
+    async def serve(self, listener: socket.socket, has_ended: anyio.Event) -> None:
+        """Answer requests until the event is set. A failure of the server does not end the node."""
+        while not has_ended.is_set():
+            try:
+                await self._worker.serve(self._answer, self._config(listener), shutdown_trigger=has_ended.wait, mode="asgi")
+            except Exception:  # on Trio, an error in one connection ends the server
+                log.exception("the HTTP server has failed, and starts again")
+                await anyio.sleep(RESTART_DELAY)
+
+    def _config(self, listener: socket.socket) -> Any:
+        config = self._hypercorn.Config()
+        config.bind = [f"fd://{listener.dup().detach()}"]  # hypercorn closes it
+        config.graceful_timeout = CLOSE_TIMEOUT
+        config.include_server_header = False
+        config.errorlog = logging.getLogger("hypercorn.error")
+        config.errorlog.setLevel(logging.WARNING)
+        return config
+
+    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+        # hypercorn reports the address of the connection. That is loopback for a local proxy, even with --http 0.0.0.0.
+        await self._app({**scope, "server": self._address}, receive, send)
