@@ -100,7 +100,7 @@ def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = OptionParser(
-        prog="casty-trio",
+        prog="casty-trio" if Path(sys.argv[0]).stem == "casty-trio" else "python -m casty_trio",
         description="Run nodes, inspect clusters, and create secrets and certificates. Options may also come from "
         "environment variables, such as CASTY_NODE_ID for --node-id.",
     )

@@ -19,7 +19,7 @@ import anyio
 import msgspec
 
 from casty_trio.cli.imports import import_object, with_traceback
-from casty_trio.cli.output import write_json, write_rows, write_table
+from casty_trio.cli.output import printable, write_json, write_rows, write_table
 from casty_trio.data import storage
 from casty_trio.data.storage import decode_values
 from casty_trio.env import Env
@@ -176,7 +176,7 @@ def replace_secret(options: argparse.Namespace, env: Env) -> None:
     """Replace the stored secret of a cluster by a new random one."""
     secret = secret_text(env.token(LEAST_BYTES))
     for row in use_store(options, lambda store: rotate_secret(store, options.system, secret), writes=True):
-        sys.stderr.write(f"{_printable(str(row))} has not read the new secret: it has died, or does not reach the store\n")
+        sys.stderr.write(f"{printable(str(row))} has not read the new secret: it has died, or does not reach the store\n")
     sys.stdout.write("the secret was replaced; open connections continue\n")
 
 

@@ -6,12 +6,16 @@ from collections.abc import Callable
 
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
 from starlette.routing import BaseRoute, Mount, Route
 
+from casty_trio.errors import CastyError, RequestRefusedError, SettingsError
 from casty_trio.validation import check_flag, import_extra, refuse
 from casty_trio.web.admin.context import Admin, Observed
 from casty_trio.web.admin.guard import Guard
 from casty_trio.web.admin.headers import AddHeaders
+from casty_trio.web.admin.json_api import api_routes
 from casty_trio.web.admin.login import Login
 
 
@@ -21,21 +25,57 @@ def admin_app(
     token: str | None = None,
     protected: bool = False,
     actions: bool = False,
+    is_ready: Callable[[], bool] | None = None,
 ) -> Starlette:
-    """Create an ASGI app with probes, metrics, a JSON API and the dashboard. It needs ``casty-trio[admin]``."""
+    """Create an ASGI app with probes, metrics, a JSON API and the dashboard. It needs ``casty-trio[admin]``.
+
+    ``/live``, ``/ready`` and ``/metrics`` are open to everybody. Without ``token`` and ``protected``, the other routes
+    answer only requests from this machine to a loopback address. See [the routes](monitoring.md#probes-and-the-admin-app).
+
+    Parameters:
+        system: the node or client, or a function that returns it, or None while there is none. By default, the app takes it
+            from the state that the lifespan of your app yields.
+        token: a random text of at least 16 characters. Programs send it as a bearer token, and browsers log in with it.
+        protected: whether your program or a proxy checks the users. Dependencies of FastAPI do not apply to a mounted app;
+            middleware does.
+        actions: whether users may retry and discard messages, and drain and down nodes.
+        is_ready: a further condition for ``/ready``.
+
+    Raises:
+        SettingsError: an argument is not allowed, or the extra is not installed.
+
+    Examples:
+        ```python
+        app = FastAPI(lifespan=lifespan)  # it yields {"system": system}
+        app.mount("/admin", web.admin_app(token=os.environ["ADMIN_TOKEN"]))
+        ```
+    """
+    import_extra("admin", "prometheus_client")
+    from casty_trio.web.admin.probes import probe_routes
+
     if not (system is None or isinstance(system, Observed) or callable(system)):
         refuse("system", system, "a ClusteredActorSystem, a ClusterClient, or a function that returns one")
     check_flag("protected", protected)
     check_flag("actions", actions)
+    if is_ready is not None and not callable(is_ready):
+        refuse("is_ready", is_ready, "a function that returns a bool")
     admin, login = Admin(system, actions), None if token is None else Login(token)
-    routes: list[BaseRoute] = [] if login is None else [Route("/login", login.log_in, methods=["POST"])]
+    routes = probe_routes(admin, is_ready)
+    if login is not None:
+        routes.append(Route("/login", login.log_in, methods=["POST"]))
     guard = Middleware(Guard, login=login, protected=protected, actions=actions)
     routes.append(Mount("", routes=_guarded_routes(admin), middleware=[guard]))
-    return Starlette(routes=routes, middleware=[Middleware(AddHeaders)])
+    return Starlette(routes=routes, middleware=[Middleware(AddHeaders)], exception_handlers={CastyError: _explain})
+
+
+async def _explain(request: Request, error: Exception) -> Response:
+    """Answer an error of the inspector. Only requests that have passed the guard get here."""
+    status = 400 if isinstance(error, SettingsError) else 409 if isinstance(error, RequestRefusedError) else 503
+    return PlainTextResponse(str(error), status)
 
 
 def _guarded_routes(admin: Admin) -> list[BaseRoute]:
     import_extra("admin", "jinja2")
     from casty_trio.web.dashboard.routes import dashboard_routes  # `casty_trio.web` works without this extra
 
-    return dashboard_routes(admin)
+    return [*api_routes(admin), *dashboard_routes(admin)]
