@@ -7,7 +7,7 @@ import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import anyio
 from anyio.abc import TaskGroup
@@ -25,6 +25,9 @@ from casty_trio.system import ClusteredActorSystem, shutdown_on_signals
 Programs: TypeAlias = dict[str, Callable[[ClusteredActorSystem], object]]  # by their names on the command line
 
 Server: TypeAlias = Callable[[anyio.Event], Awaitable[None]]  # serves until the event is set
+
+SERVER_TIMEOUT: Final = 1.0
+"""Seconds after the end of the system at which the server is cancelled. On asyncio, it waits for every connection."""
 
 
 class NodeProcess:
@@ -77,6 +80,7 @@ class NodeProcess:
             tasks.start_soon(_call_regularly, beat)
             result = await acapture(self._run_system, tasks)  # the task group would put an error into a group
             has_ended.set()
+            servers.cancel_scope.deadline = anyio.current_time() + SERVER_TIMEOUT
             tasks.cancel_scope.cancel()
         result.unwrap()
 
