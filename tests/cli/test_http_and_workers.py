@@ -182,7 +182,7 @@ def test_workers_leave_their_cluster_when_the_supervisor_ends(node: Node, number
     assert node.process.wait(60) == (-number if number == signal.SIGKILL else 0)
     assert number == signal.SIGKILL or not any(map(is_running, workers))
     eventually(lambda: not any(map(is_running, workers)))
-    assert node.log.count("left the cluster") == 2
+    assert len(re.findall(r"n-\d: left the cluster", node.log)) == 2
 
 
 @pytest.mark.long
@@ -190,7 +190,7 @@ def test_sigterm_to_all_processes_lets_the_workers_leave(node: Node) -> None:
     for pid in [*node.start_workers(), node.process.pid]:  # as systemd does
         os.kill(pid, signal.SIGTERM)
     assert node.process.wait(60) == 0
-    assert node.log.count("left the cluster") == 2
+    assert len(re.findall(r"n-\d: left the cluster", node.log)) == 2
 
 
 @pytest.mark.long
