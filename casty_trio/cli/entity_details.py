@@ -69,7 +69,8 @@ def _facts(entity: EntityDetail) -> Iterator[tuple[str, str]]:
     if entity.store_error:
         yield "store", f"cannot be read, so events, timers and stored messages are missing: {entity.store_error}"
     if entity.state is not None:
-        yield "revision", str(entity.revision)
+        snapshot = f"; the state is the snapshot of revision {entity.state_revision}"
+        yield "revision", f"{entity.revision}{snapshot if entity.state_revision < entity.revision else ''}"
         yield "state", _value(entity.state)
     elif not entity.store_error:
         yield "state", "none is stored"

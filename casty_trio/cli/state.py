@@ -382,5 +382,3 @@ def parse_entity(text: str) -> tuple[str, str]:
 
 def _key(row: StateSummary | StoredEvent | StoredMessage) -> dict[str, str]:
     return {"type": row.kind, "id": row.entity_id}
-
-

@@ -14,6 +14,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import BaseRoute, Route
 
 from casty_trio.client.client import ClusterClient
+from casty_trio.monitoring.prometheus import CONTENT_TYPE, metrics_text
 from casty_trio.web.admin.context import Admin
 
 
@@ -34,8 +35,6 @@ def probe_routes(admin: Admin, is_ready: Callable[[], bool] | None) -> list[Base
         return PlainTextResponse(f"{text}\n", 200 if text == "ready" else 503)
 
     async def metrics(request: Request) -> Response:
-        from casty_trio.monitoring.prometheus import CONTENT_TYPE, metrics_text
-
         system = admin.system(request)
         if isinstance(system, ClusterClient):
             raise HTTPException(404, "a client has no metrics: scrape the nodes")
