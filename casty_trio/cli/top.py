@@ -124,7 +124,7 @@ def _problem_lines(problems: list[Problem], width: int | None, *, is_short: bool
         seen[problem.kind] += 1
         if not is_short or seen[problem.kind] <= PROBLEMS_OF_A_KIND:
             subject = cut(printable(problem.subject), width and width // 2)
-            text = f"{subject}{f' on {problem.node}' if problem.node else ''} {problem.text}"
+            text = f"{subject}{f' on {problem.node}' if problem.node else ''} {problem.description}"
             lines += wrapped_lines(label, text, width)[: 3 if is_short else None]
         elif seen[problem.kind] == totals[problem.kind]:
             lines.append(cut(f"{label}and more: add --once to see them", width))
