@@ -264,7 +264,8 @@ class ActorCell(Generic[R]):
         """Continue the batch until it is over, or until a result has to be awaited. Signals come before messages."""
         mailbox, dispatcher, batch, gate = self.mailbox, self.dispatcher, self._batch, self.runtime.gate
         has_bookkeeping = self.policy.is_hosted or mailbox.load is not None
-        meter, methods, is_first = mailbox.meter, self.meter.type.by_class, True
+        is_first, last_class = True, None
+        method: Any = None  # the meter for `last_class`
         while batch.left:
             if self.supervision.signals:
                 dispatcher.end_message()
@@ -273,26 +274,32 @@ class ActorCell(Generic[R]):
                 break
             batch.left -= 1
             item = mailbox.take()
-            if is_first or has_bookkeeping or type(item) in ENVELOPES:
+            cls: Any = type(item)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
+            if cls is not last_class and (is_first or has_bookkeeping or cls in ENVELOPES):
                 pending, is_first = self._handle(item), False
             else:  # the same for a plain message, without the calls, which would take a third of its time
                 dispatcher.handled += 1
                 self.present.slot, self.present.message = None, item
                 result = self.behavior.handler(self.context, item)
                 if result is None or result is SAME:
-                    methods[type(item)].ok += 1
+                    if cls is not last_class:
+                        last_class, method = cls, self.meter.type.by_class[cls]
+                    method.ok += 1
                     continue
                 pending = self._apply_untimed(item, result)
             if pending is not None:
                 return pending
-        dispatcher.end_message()
-        if meter is not None and not (has_bookkeeping or is_first):
-            meter.end_untimed()
-        if mailbox.items:
-            batch.adapt_limit(self.runtime.clock(), self.runtime.settings.batch)
-        batch.end()
-        self.busy_since = None
+        self._end_batch(has_untimed=not (has_bookkeeping or is_first))
         return None
+
+    def _end_batch(self, *, has_untimed: bool) -> None:
+        self.dispatcher.end_message()
+        if has_untimed and self.mailbox.meter is not None:
+            self.meter.end_untimed()
+        if self.mailbox.items:
+            self._batch.adapt_limit(self.runtime.clock(), self.runtime.settings.batch)
+        self._batch.end()
+        self.busy_since = None
 
     @allow_ctrl_c
     def _handle(self, item: object, ask: ReplySlot | None = None) -> Pending:

@@ -60,7 +60,7 @@ def outcome_of(error: Exception) -> str:
 
 
 def name_pattern(name: str) -> str:
-    """The name of the family of a top-level actor.
+    """Return the family name for a top-level actor's name.
 
     Examples:
         >>> [name_pattern(name) for name in ("mail-sender", "worker-7", "worker7", "user-f3a9-bc", "$12")]
