@@ -87,10 +87,10 @@ def running_nodes(store: Path, ports: list[int]) -> Iterator[dict[Path, subproce
             log = store.with_name(f"node-{number}.log")
             command = [sys.executable, "-m", "casty_trio", "node", *PROGRAM, "--system=shop", f"--store={store}"]
             command += [f"--node-id={log.stem}", f"--ready-file={log.with_suffix('.ready')}"]
+            command += [f"--http=127.0.0.1:{port}", "--http-actions", "--client-operate"]
             output = stack.enter_context(log.open("wb"))
             # In a session of its own, a node does not get the Ctrl-C of the terminal. So the customers stop first.
-            variables = {**os.environ, "CASTY_HTTP": f"127.0.0.1:{port}"}
-            node = subprocess.Popen(command, cwd=ROOT, env=variables, stdout=output, stderr=output, start_new_session=True)
+            node = subprocess.Popen(command, cwd=ROOT, stdout=output, stderr=output, start_new_session=True)
             nodes[log] = stack.enter_context(node)
         try:
             yield nodes

@@ -5,9 +5,11 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 from random import Random
 
+import httpx
 import pytest
 
 from tests.cluster.chaos.processes import reserve_ports
@@ -29,6 +31,10 @@ def test_example_prints_the_address_of_its_dashboard_and_ends_at_ctrl_c(loop: st
             try:
                 lines = [example.stdout.readline() for _ in range(4)]
                 assert lines[0].split() == ["Dashboard:", f"http://127.0.0.1:{ports[0]}/"], lines
+                deadline = time.monotonic() + 30
+                while "failing Cart/mallory" not in httpx.get(lines[0].split()[1], timeout=30, trust_env=False).text:
+                    assert time.monotonic() < deadline, "the dashboard does not show the incident"
+                    time.sleep(0.2)
             finally:
                 os.killpg(example.pid, signal.SIGINT)  # as a terminal does
             assert (example.stdout.read(), example.wait()) == ("", 0)

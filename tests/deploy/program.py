@@ -1,0 +1,47 @@
+"""The program of the nodes in which the tests cause incidents. An incident lasts while a file exists."""
+
+from dataclasses import dataclass
+
+import anyio
+
+from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, Entity
+
+
+@dataclass
+class Count:
+    value: int = 0
+
+
+class Till(Entity[Count], num_shards=12, timeout=600):
+    async def add(self) -> None:
+        self.state.value += 1
+
+    async def fail(self) -> None:
+        raise ValueError("a bug")
+
+    async def hang(self, file: str) -> None:
+        while await anyio.Path(file).exists():  # noqa: ASYNC110 - another process deletes it
+            await anyio.sleep(0.1)
+
+
+@dataclass(frozen=True)
+class Mail:
+    file: str
+
+
+def mailer(entity_id: str) -> Behavior[Mail]:
+    is_slow = True
+
+    async def receive(ctx: ActorContext[Mail], mail: Mail) -> Behavior[Mail]:
+        nonlocal is_slow
+        is_slow = is_slow and await anyio.Path(mail.file).exists()
+        if is_slow:
+            await anyio.sleep(0.1)
+        return Behaviors.same()
+
+    return Behaviors.receive(receive)
+
+
+def start(system: ClusteredActorSystem) -> None:
+    system.serve(Till)
+    system.spawn(Behaviors.sharded(mailer, num_shards=12), "mailer")

@@ -1,0 +1,125 @@
+"""Incidents in real processes: an alert fires in Prometheus, and `top` and the dashboard name the cause.
+
+The tests share one cluster. Each begins when the cluster is healthy, and removes its own incident.
+"""
+
+import json
+import os
+import re
+import signal
+import time
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.deploy.cluster import WatchedCluster
+from tests.deploy.program import Mail, Till
+from tests.deploy.prometheus import DEPLOY, promtool
+from tests.persistence.postgres import query
+
+pytestmark = [pytest.mark.servers, pytest.mark.slow, pytest.mark.xdist_group("prometheus")]
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WatchedCluster]:
+    with ExitStack() as stack:
+        yield WatchedCluster(tmp_path_factory.mktemp("incidents"), stack)
+
+
+@pytest.fixture
+def cluster(shared_cluster: WatchedCluster) -> WatchedCluster:
+    shared_cluster.wait_until_healthy()
+    return shared_cluster
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Iterator[str]:
+    """A file that exists until the test ends."""
+    path = tmp_path / "incident"
+    path.touch()
+    yield str(path)
+    path.unlink()
+
+
+@contextmanager
+def frozen(processes: list[int]) -> Generator[None]:
+    with ExitStack() as stack:
+        for process in processes:
+            os.kill(process, signal.SIGSTOP)
+            stack.callback(os.kill, process, signal.SIGCONT)
+        yield
+
+
+def test_healthy_cluster_fires_no_alert(cluster: WatchedCluster) -> None:
+    deadline = time.monotonic() + 6  # longer than each shortened duration
+    while time.monotonic() < deadline:
+        assert cluster.firing() == []
+        time.sleep(0.2)
+    assert {rule["health"] for group in cluster.prometheus.get("rules")["groups"] for rule in group["rules"]} == {"ok"}
+
+
+def test_promtool_accepts_the_metrics(cluster: WatchedCluster) -> None:
+    promtool("check", "metrics", text=cluster.page("/metrics"))
+
+
+def test_rules_and_grafana_name_only_existing_metrics(cluster: WatchedCluster) -> None:
+    text = (DEPLOY / "alerts.yaml").read_text() + (DEPLOY / "grafana.json").read_text()
+    named = set(re.findall(r"\bcasty_\w+", text)) - {"casty_trio"}
+    assert named - set(cluster.prometheus.get("label/__name__/values")) == set()
+
+
+def test_each_query_of_grafana_finds_data(cluster: WatchedCluster) -> None:
+    dashboard = json.loads((DEPLOY / "grafana.json").read_text())
+    queries = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())]
+    for variable in dashboard["templating"]["list"]:
+        queries += re.findall(r"label_values\((.*), \w+\)", variable["query"])
+    for each in queries:
+        assert cluster.prometheus.query(re.sub(r"\$(job|namespace|type)", ".*", each).replace("$__rate_interval", "1m")), (
+            each
+        )
+
+
+def test_handler_that_fails_in_a_loop(cluster: WatchedCluster) -> None:
+    with cluster.repeating(cluster.client.entity(Till, "broken").fail):
+        cluster.wait_for_alert("CastyFailingAsks")
+        assert "handlers of Till fail" in cluster.wait_for_alert("CastyFailingHandlers")["annotations"]["summary"]
+        cluster.assert_named("failing Till/broken")
+
+
+def test_handler_that_hangs(cluster: WatchedCluster, file: str) -> None:
+    till = cluster.client.entity(Till, "hanging")
+    with cluster.repeating(lambda: till.hang(file)), cluster.repeating(lambda: till.hang(file)):
+        assert "A message to Till on" in cluster.wait_for_alert("CastyStuckEntity")["annotations"]["summary"]
+        cluster.assert_named("stuck Till/hanging")
+
+
+def test_flooded_entity(cluster: WatchedCluster, file: str) -> None:
+    def flood() -> None:
+        mailer = cluster.client.entity_ref("mailer", "flooded", message_type=Mail)
+        for _ in range(15_000):
+            mailer.tell(Mail(file))
+
+    cluster.portal.call(flood)
+    assert "A message to mailer on" in cluster.wait_for_alert("CastyStuckEntity")["annotations"]["summary"]
+    cluster.assert_named("flooded mailer/flooded")
+
+
+def test_frozen_database(cluster: WatchedCluster) -> None:
+    sessions = query(cluster.postgres.get_uri(), "SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid()")
+    with frozen([cluster.postgres.get_pid(), *(process for (process,) in sessions)]):
+        assert "Look at the database" in cluster.wait_for_alert("CastyStalledStore")["annotations"]["summary"]
+        cluster.assert_named("store PostgresStore")
+
+
+def test_frozen_node(cluster: WatchedCluster) -> None:
+    node = cluster.nodes["node-3"]
+    node.send_signal(signal.SIGSTOP)
+    try:
+        cluster.assert_named("(silent|unreachable) node-3")  # until the others have removed it
+        assert "node-3 does not answer" in cluster.wait_for_alert("CastyNodeFrozenOrLost")["annotations"]["summary"]
+    finally:
+        node.kill()  # as the liveness probe would
+        node.wait()
+        cluster.start("node-3")
