@@ -12,7 +12,6 @@ from casty_trio.cli.cluster_options import create_client, split_entity
 from casty_trio.cli.output import (
     duration,
     json_text,
-    number,
     table_lines,
     terminal_width,
     wrapped_lines,
@@ -21,6 +20,7 @@ from casty_trio.cli.output import (
 )
 from casty_trio.env import Env
 from casty_trio.monitoring.details import EntityDetail, MessageDetail, Value
+from casty_trio.monitoring.wording import number
 
 
 async def inspect_entity(options: argparse.Namespace, env: Env) -> None:

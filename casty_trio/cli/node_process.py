@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import inspect
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import anyio
 from anyio.abc import TaskGroup
@@ -24,7 +24,7 @@ from casty_trio.system import ClusteredActorSystem, shutdown_on_signals
 
 Programs: TypeAlias = dict[str, Callable[[ClusteredActorSystem], object]]  # by their names on the command line
 
-Server: TypeAlias = Callable[[anyio.Event], Awaitable[None]]  # serves until the event is set
+Server: TypeAlias = Callable[[anyio.Event], Coroutine[Any, Any, None]]  # serves until the event is set
 
 SERVER_TIMEOUT: Final = 1.0
 """Seconds after the end of the system at which the server is cancelled. On asyncio, it waits for every connection."""

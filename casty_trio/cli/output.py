@@ -11,6 +11,8 @@ from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import Final
 
+from casty_trio.monitoring.wording import spoken
+
 GAP: Final = "  "
 
 NARROWEST: Final = 16
@@ -112,14 +114,5 @@ def _beginning(text: str, width: int) -> str:
 
 
 def duration(seconds: float | None) -> str:
-    """A duration in a unit that fits; a dash for None and for 0."""
-    if not seconds:
-        return "-"
-    units = (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1), ("ms", 0.001))
-    name, size = next((unit for unit in units if seconds >= unit[1]), units[-1])
-    return f"{number(seconds / size)} {name}"
-
-
-def number(value: float) -> str:
-    """A number with the digits that matter: ``0``, ``7.5``, ``1,234``."""
-    return f"{value:,.0f}" if value >= 10 else f"{value:.1f}".removesuffix(".0")
+    """A duration with its unit; a dash for None and for 0."""
+    return spoken(seconds) if seconds else "-"

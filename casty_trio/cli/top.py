@@ -18,7 +18,6 @@ from casty_trio.cli.cluster_options import create_client
 from casty_trio.cli.output import (
     cut,
     duration,
-    number,
     printable,
     table_lines,
     terminal_width,
@@ -32,6 +31,7 @@ from casty_trio.monitoring.details import ClusterDetail, History, Point, Top
 from casty_trio.monitoring.inspector import Inspector
 from casty_trio.monitoring.problems import Problem, find_problems
 from casty_trio.monitoring.reports import TypeReport
+from casty_trio.monitoring.wording import count, number
 
 REFRESH: Final = 2.0
 """Seconds between two screens."""
@@ -85,6 +85,7 @@ async def _refresh(inspector: Inspector, overview: Overview) -> None:
         warning: list[str] = []
         while True:
             width, height = shutil.get_terminal_size()
+            width -= 1  # some terminals begin a new line after the last column
             lines = [cut(line, width) for line in warning] + overview_lines(overview, width, height - len(warning))
             sys.stdout.write(_HOME + _CLEAR_BELOW + "\n".join(lines))
             sys.stdout.flush()
@@ -103,7 +104,7 @@ def overview_lines(overview: Overview, width: int | None = None, height: int | N
     """The screen. To fit a ``height``, the longest tables lose their last rows; the problems are cut last."""
     cluster, now = overview.cluster, _latest(overview.history.total)
     running = sum(each.running for reports in _types(cluster).values() for each in reports)
-    title = f"{cluster.name}: {len(cluster.members)} {'member' if len(cluster.members) == 1 else 'members'}, "
+    title = f"{cluster.name}: {count(len(cluster.members), 'member')}, "
     title += f"{running:,} running, {number(now.calls)} calls/s, {number(now.failures)} failures/s"
     head = [cut(printable(title), width), "", *_problem_lines(overview.problems, width, is_short=height is not None)]
     tables = [table_lines(*table(overview), width) for table in (_member_table, _type_table, _busiest_table)]
@@ -111,8 +112,8 @@ def overview_lines(overview: Overview, width: int | None = None, height: int | N
     shown = [len(table) for table in tables]
     while height is not None and len(head) + sum(shown) + len(shown) > height and max(shown, default=0) > 3:
         shown[shown.index(max(shown))] -= 1
-    for table, count in zip(tables, shown, strict=True):
-        head += ["", *(table if count == len(table) else [*table[: count - 1], f"and {len(table) - count + 1} more"])]
+    for table, length in zip(tables, shown, strict=True):
+        head += ["", *(table if length == len(table) else [*table[: length - 1], f"and {len(table) - length + 1} more"])]
     return head[:height]
 
 

@@ -833,6 +833,12 @@ MUTANTS = [
         ),
     ),
     _mutant(
+        "M3-http",
+        "the admin app without a token answers other machines",
+        "web/test_admin_app.py::test_strangers_get_only_probes_and_metrics_without_ids_and_states",
+        ("Guard.__call__", "not self._protected", "False"),
+    ),
+    _mutant(
         "M3-silent",
         "an answer waits for a frozen member",
         "monitoring/test_cluster_inspection.py::test_silent_member_delays_no_answer_and_changes_no_counter",

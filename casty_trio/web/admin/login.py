@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import hmac
 from base64 import b64encode
+from contextlib import aclosing, suppress
 from hashlib import sha256
 from html import escape
 from typing import Final
 from urllib.parse import parse_qsl, quote
 
 from starlette.exceptions import HTTPException
-from starlette.requests import HTTPConnection, Request
+from starlette.requests import ClientDisconnect, HTTPConnection, Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from casty_trio.env import RealEnv
@@ -134,8 +135,10 @@ def _digest(token: str) -> bytes:
 
 async def _read_form(request: Request) -> dict[str, str]:
     body = b""
-    async for chunk in request.stream():
-        body += chunk
-        if len(body) > MAX_FORM:
-            raise HTTPException(413, "the form is too large")
+    with suppress(ClientDisconnect):  # otherwise, anybody could fill the log with tracebacks
+        async with aclosing(request.stream()) as chunks:
+            async for chunk in chunks:
+                body += chunk
+                if len(body) > MAX_FORM:
+                    raise HTTPException(413, "the form is too large")
     return dict(parse_qsl(body.decode("latin-1")))

@@ -1,0 +1,144 @@
+"""``top``, ``inspect``, ``drain`` and ``down``, and the tables that they print."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import anyio
+import pytest
+import trio
+
+from casty_trio import ClusteredActorSystem, Entity
+from casty_trio.cli.commands import main
+from casty_trio.cli.entity_details import entity_lines
+from casty_trio.cli.output import json_text, table_lines, width_of
+from casty_trio.cli.top import Overview, overview_lines
+from casty_trio.monitoring.details import Activity, ClusterDetail, EntityDetail, History, MemberDetail, Top, Value
+from casty_trio.monitoring.reports import NodeReport, StoreReport, TypeReport
+from casty_trio.settings import AccessSettings
+from tests.cli.test_http_and_workers import Node, node  # noqa: F401 - a fixture
+
+HOSTILE = "\x1b[2J\x9b\u202e\n" + "漢" * 90
+
+Run = Callable[..., Awaitable[tuple[int, str]]]
+
+
+class Oven(Entity[int], num_shards=2):
+    async def heat(self, degrees: int) -> None:
+        self.state = degrees
+        self.ctx.schedule("off", 3600, self.heat, 0)
+
+
+def troubled_cluster() -> Overview:
+    store = StoreReport(name="PostgresStore", available=False, last_error="refused", unstored=3, oldest_unstored=4.0)
+    types = tuple(TypeReport(name=f"Type{number}", kind="sharded") for number in range(30))
+    member = MemberDetail("n1", "10.0.0.1:1", "up", report=NodeReport(system="shop", node_id="n1", store=store, types=types))
+    stuck = tuple(Activity("n1", f"/{number}", "Cart", f"{HOSTILE}{number}", busy_for=9.0) for number in range(10))
+    top = Top(busiest=stuck, stuck=stuck, queued=(Activity("n1", "/a", "Stock", "tea", queued=5000),))
+    return Overview(ClusterDetail("shop", "n1", (member,)), top, History(5.0, (), {}, {}, ()))
+
+
+@pytest.mark.parametrize(("width", "height"), [(80, 24), (40, 30), (200, 24)])
+def test_screen_fits_the_terminal_and_names_each_kind_of_problem(width: int, height: int) -> None:
+    lines = overview_lines(troubled_cluster(), width, height)
+    assert len(lines) <= height
+    assert all(line.isprintable() and width_of(line) <= width for line in lines)
+    beginnings = [line.split()[:2] for line in lines]
+    assert beginnings[2] == ["store", "PostgresStore"]
+    assert ["flooded", "Stock/tea"] in beginnings
+
+
+def test_output_for_a_file_cuts_nothing() -> None:
+    text = "\n".join(overview_lines(troubled_cluster()))
+    assert ("…" in text, text.count("\nstuck "), "Type29" in text) == (False, 10, True)
+
+
+def test_hostile_id_and_state_reach_no_terminal() -> None:
+    entity = EntityDetail("Cart", HOSTILE, mailbox=(HOSTILE,), state=Value("str", HOSTILE))
+    assert all(line.isprintable() and width_of(line) <= 60 for line in entity_lines(entity, 60))
+    assert json_text(HOSTILE).isprintable()
+    assert json.loads(json_text(HOSTILE + "\U000e0001")) == HOSTILE + "\U000e0001"
+
+
+def test_narrow_table_cuts_long_texts_and_then_leaves_out_its_last_columns() -> None:
+    header, rows = ["NAME", ">COUNT", "STATUS"], [["a" * 30, "7", "idle"]]
+    assert table_lines(header, rows, 35)[1] == "a" * 19 + "…      7  idle"
+    assert table_lines(header, rows, 25)[1] == "a" * 17 + "…      7"
+
+
+@asynccontextmanager
+async def open_node(store: Path, node_id: str, access: AccessSettings) -> AsyncGenerator[ClusteredActorSystem]:
+    async with ClusteredActorSystem("shop", node_id=node_id, store=store, access=access) as system:
+        system.serve(Oven)
+        yield system
+
+
+@pytest.fixture
+def run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Run:
+    """Runs a command in a thread. Returns its exit code, and all that it has printed."""
+
+    async def run(*arguments: str) -> tuple[int, str]:
+        line = [*arguments, "--system=shop", f"--store={tmp_path / 'db'}", "--timeout=30"]
+        return await anyio.to_thread.run_sync(partial(main, line)), "".join(capsys.readouterr())
+
+    return run
+
+
+@pytest.mark.slow
+async def test_commands_show_a_cluster_and_an_entity_but_may_not_act(run: Run, tmp_path: Path) -> None:
+    async with open_node(tmp_path / "db", "n1", AccessSettings(client_inspect=True)) as system:
+        await system.entity(Oven, "a/b").heat(220)
+        assert (await run("top"))[1].startswith("shop: 1 member, 1 running")
+        assert json.loads((await run("top", "--json"))[1])["cluster"]["members"][0]["node"] == "n1"
+        code, text = await run("inspect", "Oven/a/b")
+        assert (code, " 220\n" in text, "heat(degrees=0)" in text) == (0, True, True)
+        assert json.loads((await run("inspect", "Oven/a/b", "--json"))[1])["state"]["json"] == 220
+        code, text = await run("down", "n1")
+        assert (code, "--client-operate" in text) == (1, True)
+
+
+@pytest.mark.long
+async def test_drained_member_leaves_and_a_downed_one_joins_again(run: Run, tmp_path: Path) -> None:
+    start = partial(open_node, tmp_path / "db", access=AccessSettings(client_operate=True))
+    async with start("n1") as first, start("n2") as second, start("n3") as third:
+        await first.wait_for(3)
+        code, text = await run("drain", "n1", "--json")
+        assert (code, json.loads(text)) == (0, {"node": "n1", "status": "left"})
+        uid = third.self_node.uid
+        assert (await run("down", "n3"))[0] == 0
+        with trio.fail_after(60):
+            while third.self_node.uid == uid:  # noqa: ASYNC110 - no event reports it
+                await trio.sleep(0.05)
+        await second.wait_for(2)
+        assert first.health == "left"
+
+
+@pytest.mark.long
+@pytest.mark.slow
+def test_top_refreshes_a_terminal_and_restores_it_at_ctrl_c(node: Node) -> None:  # noqa: F811 - the fixture
+    store = f"--store={node.folder / 'db'}"
+    node.start(store, "--http=127.0.0.1:0", CASTY_CLIENT_INSPECT="true")
+    node.wait_until_ready()
+    screen, terminal = pty.openpty()
+    output = b""
+    with subprocess.Popen([sys.executable, "-m", "casty_trio", "top", "--system=shop", store], stdout=terminal) as top:
+        os.close(terminal)
+        try:
+            while output.count(b"shop: 1 member") < 2:
+                output += os.read(screen, 4096)
+            top.send_signal(signal.SIGINT)
+            while b"\x1b[?1049l" not in output:
+                output += os.read(screen, 4096)
+            assert top.wait(30) == 0
+        finally:
+            top.kill()
+            os.close(screen)
