@@ -8,7 +8,7 @@ import anyio
 import httpx
 import pytest
 from fastapi import FastAPI
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from casty_trio import Entity, web
 from casty_trio.env import RealEnv
@@ -162,8 +162,17 @@ async def test_cookie_counts_on_other_nodes_until_it_expires(monkeypatch: pytest
     assert await status(TOKEN, cookie) == 401
 
 
-async def test_large_login_form_is_refused() -> None:
-    assert (await connect(web.admin_app(token=TOKEN)).post("/login", content=b"a" * 20_000)).status_code == 413
+async def test_endless_login_form_is_refused() -> None:
+    sent: list[Message] = []
+
+    async def receive() -> Message:
+        return {"type": "http.request", "body": b"a" * 1_000, "more_body": True}
+
+    async def send(message: Message) -> None:
+        sent.append(message)
+
+    await web.admin_app(token=TOKEN)({"type": "http", "method": "POST", "path": "/login", "headers": []}, receive, send)
+    assert sent[0]["status"] == 413
 
 
 async def test_actions_are_off_by_default() -> None:
