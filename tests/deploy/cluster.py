@@ -83,8 +83,8 @@ class WatchedCluster:
             task.cancel()
 
     def wait_until_healthy(self) -> None:
-        """Wait until all nodes have answered calls for some scrapes, and no alert is pending or firing."""
-        busy = 'rate(casty_calls_total{method="add", outcome="ok"}[3s]) > 0'
+        """Wait until all nodes have committed calls for some scrapes, and no alert is pending or firing."""
+        busy = 'rate(casty_call_committing_seconds_count{method="add"}[3s]) > 0'
         self._wait_until(lambda: len(self.prometheus.query(busy)) == 3 and not self.prometheus.alerts(), 60)
 
     def wait_for_alert(self, name: str) -> Any:
