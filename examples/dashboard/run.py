@@ -86,7 +86,7 @@ def running_nodes(store: Path, ports: list[int]) -> Iterator[dict[Path, subproce
         for number, port in enumerate(ports, 1):
             log = store.with_name(f"node-{number}.log")
             command = [sys.executable, "-m", "casty_trio", "node", *PROGRAM, "--system=shop", f"--store={store}"]
-            command += [f"--node-id={log.stem}", f"--ready-file={log.with_suffix('.ready')}", "--client-inspect"]
+            command += [f"--node-id={log.stem}", f"--ready-file={log.with_suffix('.ready')}"]
             command += [f"--http=127.0.0.1:{port}", "--http-actions", "--client-operate"]
             output = stack.enter_context(log.open("wb"))
             # In a session of its own, a node does not get the Ctrl-C of the terminal. So the customers stop first.
