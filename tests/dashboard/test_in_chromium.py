@@ -1,7 +1,9 @@
 """The dashboard of real nodes in Chromium."""
 
 import re
+import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -106,6 +108,16 @@ def test_the_overview_shows_a_node_that_is_killed_and_then_its_own_end(nodes: No
     expect(page.locator(".verdict")).to_contain_text("2 of 2 members", timeout=60_000)
     nodes.processes["n1"].kill()
     expect(page.get_by_role("alert")).to_contain_text("The node of this page does not answer")
+
+
+def test_the_overview_names_a_stalled_store_until_it_works_again(node: Nodes, page: Page, tmp_path: Path) -> None:
+    page.goto(node.urls["n1"])
+    health = page.get_by_role("region", name="Health")
+    with closing(sqlite3.connect(tmp_path / "store.db")) as database:
+        database.execute("BEGIN IMMEDIATE")
+        node.portal.start_task_soon(node.client.entity(Note, "ann").write, "tea")
+        expect(health).to_contain_text(re.compile(r"Stalled\s+SqliteStore"))
+    expect(health).not_to_contain_text("Stalled")
 
 
 def test_a_member_is_drained_after_a_confirmation(nodes: Nodes, page: Page) -> None:

@@ -64,6 +64,7 @@ _PAGE: Final = """<!doctype html>
 <path d="M12 7.5h0M7.2 16h0m9.6 0h0" stroke="#fff" stroke-width="4.8" stroke-linecap="round"/></svg>
 <h1>Log in to the dashboard</h1>
 <form method="post" action="{base}/login">
+<input autocomplete="username" value="admin" hidden>
 <label for="token">Admin token</label>
 <input id="token" name="token" type="password" autocomplete="current-password" required autofocus>
 <input name="next" type="hidden" value="{target}">
