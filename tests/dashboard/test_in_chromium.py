@@ -17,7 +17,7 @@ from tests.dashboard.program import HOSTILE_IDS, Note
 pytestmark = [pytest.mark.slow, pytest.mark.servers]
 
 PHONE = 360  # pixels
-OVERFLOW = "document.documentElement.scrollWidth > innerWidth"
+OVERFLOW = "[...document.querySelectorAll('html, .scroll')].some(each => each.scrollWidth > each.clientWidth)"
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from functools import partial
 from importlib.resources import files
-from typing import Final
+from typing import Final, cast
 
 import jinja2
 from starlette.exceptions import HTTPException
@@ -63,9 +63,13 @@ def _templates() -> jinja2.Environment:
         lstrip_blocks=True,
     )
     filters = (formats.ago, formats.duration, formats.highlighted, formats.name, formats.rate, formats.size)
-    templates.filters |= {each.__name__: each for each in (*filters, wording.count, wording.number, wording.spoken)}
+    cast("dict[str, object]", templates.filters).update(
+        {each.__name__: each for each in (*filters, wording.count, wording.number, wording.spoken)}
+    )
     functions = (formats.link, charts.chart, summaries.recent, problems.problems_of_actor)
-    templates.globals |= {"nothing": formats.NOTHING, **{each.__name__: each for each in functions}}
+    cast("dict[str, object]", templates.globals).update(
+        {"nothing": formats.NOTHING, **{each.__name__: each for each in functions}}
+    )
     return templates
 
 
