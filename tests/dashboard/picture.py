@@ -4,6 +4,7 @@ It needs Chromium and the font Inter (``apt-get install chromium fonts-inter``).
 """
 
 import argparse
+import os
 import shutil
 import subprocess
 import sys
@@ -33,7 +34,7 @@ def take_picture(url: str) -> None:
 def main(seconds: float) -> None:
     with reserve_ports(3, Random()) as ports:
         command = [sys.executable, "examples/dashboard/run.py", "--incident=stuck", "--ports", *map(str, ports)]
-        with subprocess.Popen(command, cwd=ROOT) as example:
+        with subprocess.Popen(command, cwd=ROOT, env={**os.environ, "CASTY_HTTP_ACTIONS": "true"}) as example:
             try:
                 time.sleep(seconds)
                 take_picture(f"http://127.0.0.1:{ports[0]}/")

@@ -83,7 +83,7 @@ async def one_type(visit: Visit) -> Variables:
 
 
 async def entities(visit: Visit) -> Variables:
-    return {"top": await visit.inspector.top()}
+    return {"top": await visit.inspector.top(15)}
 
 
 async def entity(visit: Visit) -> Variables:
