@@ -1,9 +1,9 @@
 """Connects the pages of the dashboard with their addresses and templates."""
 
 from collections.abc import Awaitable, Callable
-from functools import partial
+from functools import cache, partial
 from importlib.resources import files
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import jinja2
 from starlette.exceptions import HTTPException
@@ -52,6 +52,7 @@ def _file_route(name: str, media_type: str) -> Route:
     return Route(f"/static/{name}", send)
 
 
+@cache
 def _templates() -> jinja2.Environment:
     templates = jinja2.Environment(
         loader=jinja2.PackageLoader("casty_trio.web.dashboard"),
@@ -67,7 +68,7 @@ def _templates() -> jinja2.Environment:
         {each.__name__: each for each in (*filters, wording.count, wording.number, wording.spoken)}
     )
     functions = (formats.link, charts.chart, summaries.recent, problems.problems_of_actor)
-    cast("dict[str, object]", templates.globals).update(
+    cast("dict[str, Any]", templates.globals).update(
         {"nothing": formats.NOTHING, **{each.__name__: each for each in functions}}
     )
     return templates
