@@ -72,7 +72,7 @@ class StoreView:
 
     async def _read_entity(self, kind: str, entity_id: str) -> EntityDetail:
         row = await self._store.read(kind, entity_id)
-        events = [] if row is None else await self._store.replay(kind, entity_id, row.revision - MOST_EVENTS, MOST_EVENTS)
+        events = [] if row is None else await self._store.last_events(kind, entity_id, MOST_EVENTS)
         stored = await self._store.list_messages((kind, entity_id), 0, MESSAGE_PAGE)
         timers = sorted(
             (each for each in stored if each.name and each.failures < MOST_FAILURES), key=lambda each: each.delay
@@ -84,9 +84,7 @@ class StoreView:
             state=None if row is None or row.state is None else bounded_value(row.state, LONGEST_STATE),
             revision=0 if row is None else row.revision,
             state_revision=0 if row is None else row.state_revision,
-            events=tuple(
-                EventDetail(each.revision, each.at, bounded_value(each.event, LONGEST_EVENT)) for each in events[::-1]
-            ),
+            events=tuple(EventDetail(each.revision, each.at, bounded_value(each.event, LONGEST_EVENT)) for each in events),
             timers=tuple(map(message_detail, timers[:MOST_MESSAGES])),
             messages=tuple(map(message_detail, messages[:MOST_MESSAGES])),
         )

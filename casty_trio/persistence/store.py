@@ -455,6 +455,10 @@ class StateStore(MemberStore):
         """Return the next events of one actor after a revision, at most ``limit``."""
 
     @abstractmethod
+    async def last_events(self, kind: str, entity_id: str, limit: int) -> list[StoredEvent]:
+        """Return the last events of one actor, the newest one first, at most ``limit``."""
+
+    @abstractmethod
     async def history(self, kind: str, entity_id: str, after: int, limit: int, size: int) -> StoredHistory:
         """Return the next events of one actor that follow a revision, and that follow `StoredHistory.deleted`.
 
@@ -817,6 +821,13 @@ class SqlStore(StateStore):
             "ORDER BY revision LIMIT ?"
         )
         return [StoredEvent(*row) for row in await self._execute(query, kind, entity_id, after, limit)]
+
+    async def last_events(self, kind: str, entity_id: str, limit: int) -> list[StoredEvent]:
+        query = (
+            "SELECT position, kind, id, revision, at, event FROM casty_event WHERE kind = ? AND id = ? "
+            "ORDER BY revision DESC LIMIT ?"
+        )
+        return [StoredEvent(*row) for row in await self._execute(query, kind, entity_id, limit)]
 
     async def history(self, kind: str, entity_id: str, after: int, limit: int, size: int) -> StoredHistory:
         key = kind, entity_id

@@ -42,6 +42,9 @@ class Note(Entity[Lines], num_shards=12, timeout=3600, passivation=Passivation(i
         self.ctx.emit(Written(line))
         self.ctx.schedule("reminder", 7200, self.write, line)
 
+    async def add(self, line: str) -> None:
+        self.state.lines.append(line)
+
     async def read(self) -> int:
         return len(self.state.lines)
 

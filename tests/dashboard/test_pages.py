@@ -106,6 +106,14 @@ async def test_the_page_of_an_entity_has_its_state_timers_and_events() -> None:
     assert re.search(r'State .*\{ "lines": \[ "tea" \] \} Events .*Written.*"line": "tea".*Timers .*reminder.* in 2 h', text)
 
 
+async def test_an_event_is_shown_after_many_changes_without_events() -> None:
+    async with dashboard() as (system, http):
+        await system.entity(Note, "ann").write("tea")
+        for _ in range(30):
+            await system.entity(Note, "ann").add("more")
+        assert "Written #" in words(await http.get(PAGES[3]))
+
+
 async def test_ids_and_states_are_escaped() -> None:
     async with dashboard() as (system, http):
         for entity_id, shown in HOSTILE_IDS.items():
