@@ -94,7 +94,7 @@ spec:
           args:
             - --http=0.0.0.0:8558
             - --log-format=json
-            - --client-operate # clients with the secret may use top, inspect, drain and down
+            - --client-inspect # clients with the secret may use top and inspect; --client-operate adds drain and down
           env:
             - name: CASTY_SYSTEM
               value: shop
