@@ -40,7 +40,7 @@ groups:
         labels: { severity: critical, cause: unreachable }
         annotations:
           summary: "Members are unreachable, and were not removed. `casty-trio members` names them."
-          description: Their entities do not answer. If such a node has ended, remove it with `casty-trio down NODE`.
+          description: Their entities do not answer. If such a node has ended, remove it with `casty-trio down NODE` (the nodes need --client-operate).
 
       - alert: CastyStuckEntity
         expr: casty_oldest_queued_message_age_seconds > 30 or casty_oldest_handler_age_seconds > 300

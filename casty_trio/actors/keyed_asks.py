@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from enum import Enum
 from hashlib import sha256
-from typing import Any, Final, cast
+from typing import Any, Final, cast, get_origin
 
 import attrs
 import msgspec
@@ -33,6 +33,9 @@ __all__ = ["KEY_LIFETIME", "AskKey", "KeyedMessage", "fingerprint", "keyed_ask_i
 
 KEY_LIFETIME: Final = 24 * 60 * 60
 """Seconds for which the reply to an ask with an idempotency key is kept."""
+
+EMPTY: Final[dict[int, object]] = {id(list): (), id(tuple): (), id(dict): {}, id(set): frozenset()}
+"""The results of the usual default factories, by the id of the factory, which need not be hashable."""
 
 MOST_LEVELS: Final = 200
 """The deepest nesting of a value that has a fingerprint."""
@@ -70,7 +73,8 @@ def fingerprint(value: object) -> bytes:
     """A hash of a value that is the same in every process.
 
     The order of sets and dicts does not count. Reply refs are left out. An object counts with its fields and the name of its
-    class, but not with its module, because the class may move between two attempts of a call.
+    class, but not with its module, because the class may move between two attempts of a call. It may also get a new
+    field, so fields that have their default are left out.
 
     Raises:
         EncodeError: the value is nested too deeply, or contains itself.
@@ -84,7 +88,8 @@ def _digest(value: object, levels: int) -> bytes:
     if isinstance(value, Enum):
         return _digest(value.value, levels - 1)
     if (fields := _fields_of(value)) is not None:
-        pairs = [_digest(name, levels - 1) + _digest(field, levels - 1) for name, field in fields.items()]
+        pairs = {_digest(name, levels - 1) + _digest(field, levels - 1) for name, field in fields.items()}
+        pairs -= {_digest(name, levels - 1) + _digest(default, levels - 1) for name, default in _defaults_of(value)}
         content = b"d" + _class_name(value) + b"".join(sorted(pairs))
     elif isinstance(value, Set):
         content = b"e" + b"".join(sorted([_digest(item, levels - 1) for item in cast("Set[object]", value)]))
@@ -118,6 +123,25 @@ def _fields_of(value: Any) -> Mapping[Any, Any] | None:
     if attrs.has(cls):
         return {field.name: getattr(value, field.name, None) for field in attrs.fields(cls)}
     return dict(value) if is_model(cls) else None
+
+
+def _defaults_of(value: Any) -> list[tuple[str, object]]:
+    """The names and defaults of an object's fields. A factory counts only if it is an empty builtin: others may vary."""
+    cls: Any = type(cast("object", value))
+    found: list[tuple[str, object, object]] = []  # name, default and factory
+    if isinstance(value, msgspec.Struct):  # `msgspec.structs.fields` would evaluate the annotations
+        defaults = zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False)
+        found = [(name, default, getattr(default, "factory", None)) for name, default in defaults]
+    elif hasattr(cls, "_field_defaults"):
+        found = [(name, default, None) for name, default in cls._field_defaults.items()]
+    elif dataclasses.is_dataclass(cls):
+        found = [(field.name, field.default, field.default_factory) for field in dataclasses.fields(cls)]
+    elif attrs.has(cls):
+        optional = [field for field in attrs.fields(cls) if field.default is not attrs.NOTHING]
+        found = [(field.name, field.default, getattr(field.default, "factory", None)) for field in optional]
+    elif is_model(cls):
+        found = [(name, field.default, field.default_factory) for name, field in cls.model_fields.items()]
+    return [(name, EMPTY.get(id(get_origin(factory) or factory), default)) for name, default, factory in found]
 
 
 def _text_of(value: object) -> str:

@@ -60,7 +60,7 @@ def outcome_of(error: Exception) -> str:
 
 
 def name_pattern(name: str) -> str:
-    """Return the family name for a top-level actor's name.
+    """Return the name under which the metrics count a top-level actor. It has no numbers.
 
     Examples:
         >>> [name_pattern(name) for name in ("mail-sender", "worker-7", "worker7", "user-f3a9-bc", "$12")]

@@ -11,8 +11,9 @@ from casty_trio.entities.find import FoundEntities
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.history import EntityEvents
 from casty_trio.entities.proxy import new_proxy, target_of
+from casty_trio.model.context import EntityShape
 
-E = TypeVar("E", bound=Entity[Any])
+E = TypeVar("E", bound=EntityShape)
 T = TypeVar("T")
 S = TypeVar("S")
 

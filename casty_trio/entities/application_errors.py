@@ -13,10 +13,10 @@ from typing import Any
 from casty_trio.entities.messages import Raised
 from casty_trio.errors import ApplicationError, DecodeError, EncodeError, UnsupportedTypeError
 from casty_trio.model.message_types import UNRESOLVABLE, class_annotation
+from casty_trio.serialization.annotation_codec import AnnotationCodec
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import subclasses
 from casty_trio.serialization.type_names import wire_name
-from casty_trio.serialization.value_codec import ValueCodec
 
 
 class ErrorCodec:
@@ -24,8 +24,8 @@ class ErrorCodec:
 
     def __init__(self, codec: StateCodec) -> None:
         self._codec = codec
-        self._any = ValueCodec(codec, "casty_trio", "ApplicationError", "field", Any)
-        self._fields: dict[tuple[type, str], ValueCodec] = {}
+        self._any = AnnotationCodec(codec, "casty_trio", "ApplicationError", "field", Any)
+        self._fields: dict[tuple[type, str], AnnotationCodec] = {}
         self._classes: dict[str, type[ApplicationError]] = {}
 
     def encode(self, error: ApplicationError) -> Raised:
@@ -63,11 +63,11 @@ class ErrorCodec:
             self._classes = {wire_name(each): each for each in (ApplicationError, *subclasses(ApplicationError))}
         return self._classes.get(name)
 
-    def _field(self, cls: type, name: str) -> ValueCodec:
+    def _field(self, cls: type, name: str) -> AnnotationCodec:
         if (cls, name) not in self._fields:
             try:
                 annotation = class_annotation(cls, name)
-                self._fields[cls, name] = ValueCodec(self._codec, cls.__module__, cls.__qualname__, name, annotation)
+                self._fields[cls, name] = AnnotationCodec(self._codec, cls.__module__, cls.__qualname__, name, annotation)
             except (*UNRESOLVABLE, UnsupportedTypeError):
                 return self._any
         return self._fields[cls, name]

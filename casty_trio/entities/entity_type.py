@@ -16,12 +16,12 @@ from casty_trio.entities.index import EntityIndex
 from casty_trio.errors import DecodeError, EncodeError, InvalidCallError, UnsupportedTypeError, UsageError
 from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.message_types import resolved_annotation, signature_of, union_members
+from casty_trio.serialization.annotation_codec import AnnotationCodec
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.json_values import from_json
 from casty_trio.serialization.pydantic_models import generic_origin
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import runtime_class
-from casty_trio.serialization.value_codec import ValueCodec
 
 VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
 
@@ -55,9 +55,9 @@ class Method:
         self._positional = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
         self._required = frozenset(each.name for each in parameters if each.default is each.empty)
         self._parameters = {each.name: self._codec_of(cls, function, each.name, codec) for each in parameters}
-        self.result: ValueCodec = self._codec_of(cls, function, "return", codec)
+        self.result: AnnotationCodec = self._codec_of(cls, function, "return", codec)
 
-    def _codec_of(self, cls: type, function: Any, name: str, codec: StateCodec) -> ValueCodec:
+    def _codec_of(self, cls: type, function: Any, name: str, codec: StateCodec) -> AnnotationCodec:
         found = resolved_annotation(function, name)
         if not found:
             part = "the result (write '-> None' if there is none)" if name == "return" else f"the parameter {name!r}"
@@ -69,7 +69,7 @@ class Method:
         if isinstance(target, type) and issubclass(target, Entity):
             raise UnsupportedTypeError(f"{self.title}: an entity cannot be sent; send its id, and use self.ctx.entity(...)")
         field = "result" if name == "return" else name
-        return ValueCodec(codec, cls.__module__, f"{cls.__qualname__}.{self.name}", field, found[0])
+        return AnnotationCodec(codec, cls.__module__, f"{cls.__qualname__}.{self.name}", field, found[0])
 
     def may_wait(self, instance: object) -> bool:
         """Whether the method of an object contains an ``await``, or was replaced, for example by a mock."""

@@ -20,7 +20,6 @@ from casty_trio.validation import check_choice, check_count, check_number, check
 if TYPE_CHECKING:
     import logging
 
-    from casty_trio.entities.entity import Entity
     from casty_trio.model.entity import EntityInfo
     from casty_trio.model.events import EventStream
     from casty_trio.model.pubsub import PubSub
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
     from casty_trio.model.statistics import SystemStatistics
 
 
-E = TypeVar("E", bound="Entity[Any]")
+E = TypeVar("E", bound="EntityShape")
 M = TypeVar("M")
 M_contra = TypeVar("M_contra", contravariant=True)
 N = TypeVar("N")
@@ -281,6 +280,15 @@ class Asker(ABC):
             return await self.ask(ref, msg_factory, timeout=timeout, watch=watch, idempotency_key=idempotency_key)
         except AskTimeoutError:
             return None
+
+
+class EntityShape(Protocol):
+    """The members of `Entity`, for type checkers. The class itself belongs to a higher layer."""
+
+    @property
+    def state(self) -> Any: ...
+    @property
+    def ctx(self) -> Any: ...
 
 
 class System(Asker):

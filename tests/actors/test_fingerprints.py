@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import attrs
@@ -77,6 +77,27 @@ def test_different_values_have_different_fingerprints() -> None:
 )
 def test_values_that_look_alike_have_different_fingerprints(values: list[object]) -> None:
     assert len({fingerprint(value) for value in values}) == len(values)
+
+
+def _model(name: str, **fields: Any) -> type:
+    model: type = pydantic.create_model(name, **fields)
+    return model
+
+
+@pytest.mark.parametrize(
+    "later",
+    [
+        make_dataclass("Point", ["x", ("y", int, 0), ("tags", list[str], field(default_factory=list[str]))]),
+        attrs.make_class("Point", {"x": attrs.field(), "y": attrs.field(default=0), "tags": attrs.field(factory=list)}),
+        msgspec.defstruct("Point", ["x", ("y", int, 0), ("tags", list[str], [])]),
+        _model("Point", x=(int, ...), y=(int, 0), tags=(list[str], pydantic.Field(default_factory=list))),
+    ],
+    ids=["dataclass", "attrs", "msgspec", "pydantic"],
+)
+def test_a_new_field_counts_only_if_it_differs_from_its_default(later: type) -> None:
+    earlier = fingerprint(make_dataclass("Point", ["x"])(1))
+    assert fingerprint(later(x=1)) == earlier
+    assert earlier not in (fingerprint(later(x=1, y=2)), fingerprint(later(x=1, tags=["new"])))
 
 
 def test_fingerprint_does_not_depend_on_the_process() -> None:

@@ -14,7 +14,7 @@ from casty_trio.serialization.type_names import set_wire_name
 _numbers: Final = count()
 
 
-class ValueCodec:
+class AnnotationCodec:
     """Encodes the values of one annotation as plain MessagePack, without the name of their class.
 
     `Codec` works on classes. So the value is put into a class with one field, and the bytes of the field are cut out.
