@@ -456,7 +456,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def last_events(self, kind: str, entity_id: str, limit: int) -> list[StoredEvent]:
-        """Return the last events of one actor, the newest one first, at most ``limit``."""
+        """Return the last events of one actor that follow `StoredHistory.deleted`, the newest first, at most ``limit``."""
 
     @abstractmethod
     async def history(self, kind: str, entity_id: str, after: int, limit: int, size: int) -> StoredHistory:
@@ -824,10 +824,10 @@ class SqlStore(StateStore):
 
     async def last_events(self, kind: str, entity_id: str, limit: int) -> list[StoredEvent]:
         query = (
-            "SELECT position, kind, id, revision, at, event FROM casty_event WHERE kind = ? AND id = ? "
-            "ORDER BY revision DESC LIMIT ?"
+            "SELECT position, kind, id, revision, at, event FROM casty_event WHERE kind = ? AND id = ? AND revision > "
+            "(SELECT coalesce(max(revision), 0) FROM casty_erasure WHERE kind = ? AND id = ?) ORDER BY revision DESC LIMIT ?"
         )
-        return [StoredEvent(*row) for row in await self._execute(query, kind, entity_id, limit)]
+        return [StoredEvent(*row) for row in await self._execute(query, kind, entity_id, kind, entity_id, limit)]
 
     async def history(self, kind: str, entity_id: str, after: int, limit: int, size: int) -> StoredHistory:
         key = kind, entity_id

@@ -259,6 +259,8 @@ async def _check_long_histories(one: StateStore, other: StateStore) -> None:
     await _commit(one, StateCommit(erased, count + 2, 2, None, count + 1, (b"new",), (("long",),), erases_until=1))
     history = await other.history("long", "erased", 0, 2, 100)
     _expect((history.events, history.deleted), (((count + 2, b"new"),), count), "history() leaves out erased events")
+    last = [each.event for each in await other.last_events("long", "erased", 2)]
+    _expect(last, [b"new"], "last_events() leaves out erased events")
     await one.remove_empty(1_000_000, 1)
     found = [each.event for each in await other.events("long", 0, 2)]
     _expect(found, [b"new"], "remove_empty() deletes the erased events that a commit has left, with their tags")
@@ -278,6 +280,8 @@ async def _check_history(one: StateStore, other: StateStore) -> None:
     _expect((await read(start + 2, limit=1)).events, events[1:2], "history() continues after a revision, up to the limit")
     _expect((await read(size=5)).events, events[:2], "history() returns the events that fit into the size")
     _expect((await read(size=1)).events, events[:1], "history() returns the first event whatever its size is")
+    last = [(each.revision, each.event) for each in await other.last_events("followed", "ann", 2)]
+    _expect(last, [events[2], events[1]], "last_events() returns the newest events first, up to the limit")
     await one.delete_events([each.position for each in await one.replay("followed", "ann", 0, 2)])
     _expect(await read(), StoredHistory(events[2:], start + 4, start, start + 3, False), "delete_events() is recorded")
     await _commit(one, replace(_state(claim, start + 5, None), erases_until=-1))
