@@ -165,6 +165,7 @@ class EntityHost:
 
     async def _await_in_time(self, method: Method, arguments: dict[str, Any]) -> object:
         timeout, task, place = self.time_limit, running_task(), ""
+        frames = None
 
         def cancel() -> None:
             nonlocal place
@@ -175,6 +176,10 @@ class EntityHost:
             limit = self._runtime.call_later(timeout, cancel)
             try:
                 return await getattr(self._instance, method.name)(**arguments)
+            except BaseException as cancelled:
+                if scope.cancel_called and cancelled.__traceback__:
+                    frames = cancelled.__traceback__.tb_next
+                raise
             finally:
                 limit.close()
         error = HandlerTimeoutError(
@@ -182,7 +187,7 @@ class EntityHost:
             "keywords of its class"
         )
         error.add_note(f"It was {place}")  # in the log, and not in the error of the caller
-        raise error
+        raise error.with_traceback(frames)  # the log and the inspector show the lines at which the method has waited
 
     def finish(self, ctx: ActorContext[Call], state: Any, message: Any) -> Behavior[Call]:
         """The handler of the durable actor: send what the method has sent, and return its change.

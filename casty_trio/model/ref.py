@@ -166,11 +166,11 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
 
 
 def describe_recipient(ref: Any, message: object) -> str:
-    """Name the recipient of a message in an error. For the ref of a sharded type, this is the path of the entity."""
+    """Name the recipient of a message in an error. For an entity, also behind the ref of its type, this is its path."""
     message = bare_message(message)
     if isinstance(message, ShardEnvelope) and hasattr(ref, "path"):
         return f"{ref.path}/{quote_name(message.entity_id)}"
-    return repr(ref)
+    return ref.path if hasattr(ref, "entity_id") else repr(ref)
 
 
 R = TypeVar("R")

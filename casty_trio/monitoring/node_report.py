@@ -53,10 +53,12 @@ def report_node(node: ClusterRuntime) -> NodeReport:
     for region in node.sharding.spawned_regions:
         name = region.cell.meter.type.name
         types[name] = _add_region(types[name], region)
+    has_left = node.life_cycle.health == "left" and not state.cluster  # it has forgotten its cluster, and looks new
+    status = "removed" if has_left else str(node.cluster.self_node.status)
     return replace(
         report,
         cluster_id=f"{state.cluster:x}" if state.cluster else "",
-        status=str(node.cluster.self_node.status) if node.node.runtime.running else "",
+        status=status if node.node.runtime.running else "",
         members=_report_members(state),
         certificate_expires_at=node.node.connector.certificate_expires_at,
         types=tuple(types.values()),

@@ -44,7 +44,7 @@ class Problem(msgspec.Struct, frozen=True):
         is_severe: whether work remains undone. Otherwise it is a warning.
     """
 
-    kind: Literal["split", "store", "unreachable", "silent", "late", "certificate", "stuck", "flooded", "failing"]
+    kind: Literal["outside", "split", "store", "unreachable", "silent", "late", "certificate", "stuck", "flooded", "failing"]
     subject: str
     node: str
     text: str
@@ -65,7 +65,7 @@ def find_problems(cluster: ClusterDetail, top: Top) -> list[Problem]:
     now = max((report.time for report in reports), default=0.0)
     actors = {(each.node, each.path): each for each in (*top.stuck, *top.queued, *top.failing)}
     problems = [*_of_store(cluster), *_of_members(cluster)]
-    problems += [problem for report in reports for problem in _of_node(report)]
+    problems += [problem for report in reports for problem in _of_node(report, cluster.seen_by)]
     problems += [problem for each in actors.values() for problem in problems_of_actor(each, now)]
     return sorted(problems, key=lambda problem: not problem.is_severe)
 
@@ -83,7 +83,9 @@ def problems_of_actor(each: Activity, now: float) -> Iterator[Problem]:
         yield Problem("failing", each.name, each.node, text, each, last.error, last.place, each.failures >= SEVERE_FAILURES)
 
 
-def _of_node(report: NodeReport) -> Iterator[Problem]:
+def _of_node(report: NodeReport, seen_by: str) -> Iterator[Problem]:
+    if not report.cluster_id and report.node_id == seen_by:
+        yield Problem("outside", report.node_id, "", "is in no cluster, and sees only itself: ask another node")
     if report.loop_lateness >= SEVERE_AFTER:
         text = f"had its event loop blocked for {spoken(report.loop_lateness)} in the last minute"
         yield Problem("late", report.node_id, "", text, is_severe=False)

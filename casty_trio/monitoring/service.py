@@ -88,8 +88,9 @@ class InspectionService:
         if not (allows(access.client_operate) or (allows(access.client_inspect) and not is_action)):
             verb = "operate" if is_action else "inspect"
             raise RequestRefusedError(
-                f"this client may not {verb} the cluster: start the nodes with --client-{verb}, or with "
-                f"access=AccessSettings(client_{verb}=True). Instead of all clients, both can name client certificates"
+                f"this client may not {verb} the cluster: start the nodes with --client-{verb}, or in a program with "
+                f"ClusteredActorSystem(..., access=AccessSettings(client_{verb}=True)). To allow only some clients, give "
+                "the names of their certificates"
             )
 
     async def _reply(self, request: Request, slot: RemoteReplyRef, *, is_part: bool) -> None:

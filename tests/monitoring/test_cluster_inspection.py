@@ -11,8 +11,9 @@ import msgspec
 import pytest
 
 from casty_trio import ClusterClient, ClusteredActorSystem, tls
-from casty_trio.errors import AskTimeoutError, RequestRefusedError, SettingsError
+from casty_trio.errors import ActorFailedError, AskTimeoutError, RequestRefusedError, SettingsError
 from casty_trio.monitoring.inspector import Inspector
+from casty_trio.monitoring.problems import find_problems
 from casty_trio.settings import AccessSettings
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import run
@@ -140,6 +141,46 @@ def test_drained_node_hands_over_and_stays_outside() -> None:
             assert [(each.node, each.shards) for each in members] == [(other, {"Notebook": (0, 1)})]
             assert await client.entity(Notebook, "ann").read() == ["a"]
             assert [each.node for each in (await nodes.systems[drained].inspector.cluster()).members] == [drained]
+
+    run(scenario)
+
+
+def test_drained_node_does_not_look_like_a_healthy_cluster() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with notebooks(sim, [], "n1", "n2") as (nodes, _):
+            await nodes.systems["n1"].inspector.drain("n2")
+            await anyio.sleep(30)
+            for node, expected in (("n1", []), ("n2", [("outside", "n2")])):
+                inspector = nodes.systems[node].inspector
+                problems = find_problems(await inspector.cluster(), await inspector.top())
+                assert [(each.kind, each.subject) for each in problems] == expected
+            assert nodes.systems["n2"].report().status == "removed"
+
+    run(scenario)
+
+
+async def hang(notebook: Notebook) -> None:
+    await anyio.sleep_forever()
+
+
+def test_method_that_was_cancelled_at_its_time_limit_keeps_its_line() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with notebooks(sim, [hang], "n1", access=OPERATE) as (_, client):
+            with pytest.raises(ActorFailedError, match="took more than"):
+                await client.entity(Notebook, "ann").run(0)
+            [failing] = (await client.inspector.top()).failing
+            assert failing.last_failure is not None
+            assert failing.last_failure.place == f"test_cluster_inspection.py:{hang.__code__.co_firstlineno + 1} in hang"
+
+    run(scenario)
+
+
+def test_timeout_of_a_call_names_the_entity_by_its_path() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with notebooks(sim, [hang], "n1") as (nodes, client):
+            for caller in (client, nodes.systems["n1"]):
+                with pytest.raises(AskTimeoutError, match="no reply from /Notebook/ann within 1 s"):
+                    await caller.entity(Notebook, "ann", timeout=1).run(0)
 
     run(scenario)
 
