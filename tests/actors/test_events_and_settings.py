@@ -370,6 +370,7 @@ def test_every_public_setting_has_a_test() -> None:
         "ReceptionistSettings",
         "ShardingSettings",
         "SingletonSettings",
+        "TraceSettings",
     }
     assert settings == cluster_settings | feature_settings | {"ActorSettings", "Settings", "ShutdownSettings"}
 

@@ -11,4 +11,4 @@ from tests.internals import runtime_of
 def store_calls(system: ActorSystem) -> StoreCalls:
     actors = runtime_of(system).persistence
     assert isinstance(actors, PersistenceService)
-    return actors._calls
+    return actors.calls

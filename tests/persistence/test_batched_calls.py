@@ -68,7 +68,7 @@ async def test_shards_that_start_together_do_not_read_the_remembered_entities_on
     async with ActorSystem("shop", store=RecordingStore()) as system:
         actors = runtime_of(system).persistence
         assert isinstance(actors, PersistenceService)
-        entities = DurableEntityStore(actors._runtime.log, actors._calls, "cart", 20)
+        entities = DurableEntityStore(actors._runtime.log, actors.calls, "cart", 20)
         async with anyio.create_task_group() as nursery:
             for shard in range(20):
                 nursery.start_soon(entities.claim, ShardClaim(shard, 1, (1, 1)))
