@@ -27,6 +27,7 @@ from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.events import DeadLetter, EventTypes, MessageDropped
 from casty_trio.model.failures import ClosedDuringAskError
 from casty_trio.model.ref import ActorRef
+from casty_trio.model.traced_message import bare_message
 from casty_trio.serialization.codec import Codec
 from casty_trio.settings import Settings
 from casty_trio.transport.connection import Connector, Link
@@ -212,7 +213,7 @@ class ClientRuntime:
 
     def drop(self, message: object, reason: str, *, late: bool = False) -> None:
         """Count, log and publish that a message is lost. ``late`` is for late and second replies."""
-        self.count_dropped(f"a {type(message).__name__}", reason, late=late)
+        self.count_dropped(f"a {type(bare_message(message)).__name__}", reason, late=late)
 
     def drop_unsent(self, ask: ClientAsk | None, error: Exception) -> None:
         """Count a message that has waited for a connection as dropped, and fail its ask if it has one."""

@@ -49,7 +49,7 @@ from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import ActorRef
 from casty_trio.remote.admission import AdmissionControl
 from casty_trio.remote.watches import RemoteWatches, Target
-from casty_trio.serialization.codec import Codec
+from casty_trio.serialization.codec import KEYED, TRACED, Codec
 from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.transport import messages
 from casty_trio.transport.connection import Link
@@ -244,7 +244,7 @@ def read_undelivered(runtime: ActorRuntime, codec: Codec, frame: Any) -> Any:
     try:
         return codec.decode(frame.name, frame.body, read_ref)
     except DecodeError:  # without the body, because a search for refs in it could take seconds
-        return EncodedMessage(frame.name, b"", read_ref, codec.decode)
+        return EncodedMessage(frame.name.removeprefix(KEYED).removeprefix(TRACED), b"", read_ref, codec.decode)
 
 
 # --- Actors of clients ------------------------------------------------------------------------------------------------

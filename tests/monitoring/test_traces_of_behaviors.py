@@ -383,3 +383,23 @@ async def test_tracestate_travels() -> None:
         with trace.use_span(NonRecordingSpan(caller)):
             await system.ask(system.spawn(worker()), Job)
     assert traces.one("process Job").context.trace_state == caller.trace_state
+
+
+def test_log_names_a_lost_message_without_its_envelope(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "casty_trio")
+    traces = Traces()
+
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, "n1", settings=Settings(traces=traces.settings)) as nodes:
+            await nodes.form("n1")
+            async with ClusterClient([("n1", PORT)], NAME, env=sim.env("client"), settings=traces.settings) as client:
+                ref: ActorRef[Done] = client.service_ref("/nobody")
+                with traces.span("request"):
+                    ref.tell(Done())  # the node does not know the class
+                await anyio.sleep(1)
+            with traces.span("request"):
+                ref.tell(Done())
+
+    run(scenario)
+    assert f"(nothing is exposed at /nobody): {__name__}:Done" in caplog.text
+    assert "a Done was dropped" in caplog.text
