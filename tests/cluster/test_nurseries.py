@@ -22,7 +22,7 @@ async def test_each_service_of_a_node_has_a_nursery_of_its_own() -> None:
         assert tasks_by_nursery() == [
             {"asks", "timers", "gate"},
             {"store", "slow store", "stored messages", "old rows", "ended claims"},
-            {"connections", "circular asks"},
+            {"connections", "circular asks", "history"},
             {"membership"},
             {"discovery"},
             {"table of members"},
