@@ -160,7 +160,9 @@ def test_lease_is_still_valid_after_the_node_with_the_lowest_address_has_returne
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, *NODES[:4], downing=KeepLease(ExpiringLease())) as nodes:
-            await nodes.form("n1", "n2", "n3", "n4")
+            await nodes.form("n1", "n2", "n3")
+            nodes.start("n4")  # the youngest member, so the lease is not in its name
+            await nodes.wait_formed("n1", "n2", "n3", "n4")
             sim.host("n1").crash()
             await nodes.wait_formed("n2", "n3", "n4")
             crashed_at = trio.current_time()
