@@ -60,7 +60,7 @@ def outcome_of(error: Exception) -> str:
 
 
 def name_pattern(name: str) -> str:
-    """Return the name under which the metrics count a top-level actor. It has no numbers.
+    """Replace the generated parts of an actor name by a star, for the labels of metrics.
 
     Examples:
         >>> [name_pattern(name) for name in ("mail-sender", "worker-7", "worker7", "user-f3a9-bc", "$12")]

@@ -10,6 +10,7 @@ LIBRARIES = {"trio", "asyncio", "anyio", "uvloop"}
 OF_OTHER_MODULES = {
     "_current_frames",
     "_fields",
+    "_field_defaults",
     "_asdict",
     "_replace",
     "_actions",
