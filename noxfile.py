@@ -189,7 +189,7 @@ def mutants(session: nox.Session) -> None:
 def simulate(session: nox.Session) -> None:
     """Simulate a thousand clusters with faults. A run takes at most half an hour; the next one continues.
 
-    CI runs `nox -s simulate -- --seconds 120`. Arguments after `--` are passed to `python -m tests.sim.swarm`.
+    CI runs `nox -s simulate -- --seconds 60`. Arguments after `--` are passed to `python -m tests.sim.swarm`.
     """
     session.install("-e", ".", *group("test"))
     results = Path(session.create_tmp()) / "swarm.jsonl"

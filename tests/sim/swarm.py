@@ -1,7 +1,7 @@
 """Runs many seeds of the simulation and prints the totals. A long run can be continued later.
 
     python -m tests.sim.swarm --seeds 0..1000 --minutes 30 --results swarm.jsonl
-    python -m tests.sim.swarm --seconds 120                       (as many seeds as CI can run in its time)
+    python -m tests.sim.swarm --seconds 60                        (as many seeds as CI can run in its time)
 
 Each finished seed is a line of JSON in the results and is not run again. Every 50th seed is run twice and must give the
 same digest. The output ends with the totals of all lines.
