@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-TIMEOUT = 60.0  # seconds; programs take a few, but a slow machine needs more
+TIMEOUT = 100.0  # seconds; most programs take a few, but those that kill nodes take a minute on a busy machine
 
 
 def run_program(program: Path, *arguments: str) -> str:

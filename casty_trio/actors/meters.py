@@ -24,7 +24,7 @@ from casty_trio.model.outcomes import ASK_OUTCOMES
 
 if TYPE_CHECKING:
     from casty_trio.actors.actor_meter import ActorMeter
-    from casty_trio.monitoring.reports import TypeKind
+    from casty_trio.model.statistics import ActorKind
 
 OTHER: Final = "(other)"
 """The name for everything that has none of its own."""
@@ -127,9 +127,9 @@ class TypeMeter:
         backlog: the actors whose mailboxes contain something. Some may have taken their last item meanwhile.
     """
 
-    def __init__(self, meters: Meters, name: str, kind: TypeKind) -> None:
+    def __init__(self, meters: Meters, name: str, kind: ActorKind) -> None:
         self.name: str = name
-        self.kind: TypeKind = kind
+        self.kind: ActorKind = kind
         self.running: int = 0
         self.failures: int = 0
         self.dead_letters: int = 0
@@ -178,7 +178,7 @@ class Meters:
         self.types: dict[str, TypeMeter] = {}
         self._count_of_kind = Counter[str]()
 
-    def type_for(self, name: str, kind: TypeKind) -> TypeMeter:
+    def type_for(self, name: str, kind: ActorKind) -> TypeMeter:
         """The meter for a new top-level actor."""
         name = name_pattern(name) if kind == "actor" else name
         if name not in self.types:

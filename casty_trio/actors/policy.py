@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from casty_trio.actors.refs import ReplySlot
     from casty_trio.errors import AskError
     from casty_trio.model.context import Behavior
-    from casty_trio.monitoring.reports import TypeKind
+    from casty_trio.model.statistics import ActorKind
 
 
 class ActorPolicy:
@@ -37,7 +37,7 @@ class ActorPolicy:
     __slots__ = ()
     stops_escalation: ClassVar[bool] = False
     is_hosted: ClassVar[bool] = False
-    type_kind: ClassVar[TypeKind] = "actor"
+    type_kind: ClassVar[ActorKind] = "actor"
 
     @property
     def handler_timeout(self) -> float:

@@ -14,7 +14,7 @@ import anyio
 from casty_trio.cli.cluster_options import address
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError
-from casty_trio.logs import library_logger
+from casty_trio.logs import Log, library_logger
 from casty_trio.model.address import format_address
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.validation import import_extra
@@ -30,7 +30,7 @@ CLOSE_TIMEOUT: Final = 0.5
 RESTART_DELAY: Final = 0.1
 """Seconds between a failure of the server and its next start."""
 
-log = library_logger("web")
+log: Log = library_logger("web")
 
 
 def add_http_options(parser: argparse.ArgumentParser) -> None:

@@ -52,7 +52,7 @@ class NodeProcess:
         ready_file: Path | None,
         must_join: bool,
     ) -> None:
-        self.has_started = False
+        self.has_started: bool = False
         self._system = system
         self._programs = programs
         self._env = env

@@ -22,7 +22,7 @@ from anyio.abc import Process
 from casty_trio.actors.shutdown_signals import SIGNAL_RECEIVED, termination_signals
 from casty_trio.env import Env, start_thread
 from casty_trio.errors import SettingsError
-from casty_trio.logs import library_logger
+from casty_trio.logs import Log, library_logger
 
 NUMBER_VARIABLE: Final = "CASTY_WORKER"
 
@@ -34,7 +34,7 @@ FIRST_DELAY: Final = 0.5
 LONGEST_DELAY: Final = 30.0
 """Seconds. After a worker has run for so long, the delay is `FIRST_DELAY` again."""
 
-log = library_logger("node")
+log: Log = library_logger("node")
 
 
 def worker_number(env: Env) -> int | None:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Literal, TypeAlias
+
 import msgspec
+
+ActorKind: TypeAlias = Literal["sharded", "singleton", "actor"]
 
 
 class DetectorStatistics(msgspec.Struct, frozen=True):

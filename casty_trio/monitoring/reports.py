@@ -7,14 +7,13 @@ two reports, divided by the difference of their ``uptime``. All durations and ag
 from __future__ import annotations
 
 from itertools import accumulate
-from typing import Final, Literal, TypeAlias
+from typing import Final
 
 import msgspec
 
 from casty_trio.model.durations import BUCKETS
 from casty_trio.model.outcomes import ASK_OUTCOMES as ASK_OUTCOMES, CALL_OUTCOMES as CALL_OUTCOMES
-
-TypeKind: TypeAlias = Literal["sharded", "singleton", "actor"]
+from casty_trio.model.statistics import ActorKind
 
 FAILED_ASKS: Final = ASK_OUTCOMES[3:]
 """The outcomes that are failures. An `ApplicationError` is an answer, and a caller may cancel for its own reasons."""
@@ -111,7 +110,7 @@ class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     name: str
-    kind: TypeKind
+    kind: ActorKind
     running: int = 0
     handled: int = 0
     queued: int = 0

@@ -50,7 +50,7 @@ from casty_trio.model.events import HandOffAdvanced, ShardHomeChanged
 from casty_trio.model.failures import describe_error
 from casty_trio.model.keyed_message import KeyedMessage
 from casty_trio.model.ref import ActorRef, DaemonsRef, Destination
-from casty_trio.model.statistics import RegionState
+from casty_trio.model.statistics import ActorKind, RegionState
 from casty_trio.model.traced_message import TracedMessage
 from casty_trio.sharding.coordinator import describe_config
 from casty_trio.sharding.entities import EntityChildren
@@ -199,7 +199,7 @@ class RegionPolicy(ActorPolicy):
     """The policy of the actor that is the parent of a type's entities. Before it ends, it hands the shards off."""
 
     __slots__ = ("region",)
-    type_kind = "sharded"
+    type_kind: ClassVar[ActorKind] = "sharded"
     region: Region
 
     async def before_close(self, failure: Exception | None) -> None:

@@ -55,6 +55,7 @@ from casty_trio.model.failures import describe_error
 from casty_trio.model.lease import Lease, LeaseAcquired, LeaseFailed, LeaseLost, check_ttl
 from casty_trio.model.member import Member
 from casty_trio.model.ref import ActorRef
+from casty_trio.model.statistics import ActorKind
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.remote.node import Node
 from casty_trio.remote.peers import Peer
@@ -133,7 +134,7 @@ class SingletonParentPolicy(ActorPolicy):
     """The policy of the parent of a singleton's actor, on every node that has spawned it. The parent handles no messages."""
 
     __slots__ = ("manager",)
-    type_kind = "singleton"
+    type_kind: ClassVar[ActorKind] = "singleton"
     manager: SingletonManager
 
     async def before_close(self, failure: Exception | None) -> None:

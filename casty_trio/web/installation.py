@@ -9,13 +9,13 @@ from starlette.requests import HTTPConnection
 from starlette.responses import Response
 
 from casty_trio.errors import ApplicationError, UsageError
-from casty_trio.logs import library_logger
+from casty_trio.logs import Log, library_logger
 from casty_trio.model.failures import describe_error
 from casty_trio.validation import check_given, refuse
 from casty_trio.web.error_responses import STATUSES, error_response, status_of
 from casty_trio.web.lifespan import StopAfterFailedLifespan
 
-log = library_logger("web")
+log: Log = library_logger("web")
 
 
 def install(app: Starlette, *, statuses: Mapping[type[ApplicationError], int] | None = None) -> None:

@@ -10,9 +10,9 @@ import signal
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from casty_trio.logs import library_logger
+from casty_trio.logs import Log, library_logger
 
-log = library_logger("web")
+log: Log = library_logger("web")
 
 
 class StopAfterFailedLifespan:

@@ -20,13 +20,13 @@ from casty_trio.entities.entity import Entity
 from casty_trio.entities.history import EntityEvents
 from casty_trio.entities.proxy import target_of
 from casty_trio.errors import CastyError, EventsDeletedError
-from casty_trio.logs import library_logger
+from casty_trio.logs import Log, library_logger
 from casty_trio.model.failures import describe_error
 from casty_trio.persistence.store import LAST_POSITION
 from casty_trio.validation import check_given, check_seconds
 from casty_trio.web.json_values import to_json
 
-log = library_logger("web")
+log: Log = library_logger("web")
 
 RETRY: Final = 1_000
 """Milliseconds after which a browser connects again."""
