@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from casty_trio.model.statistics import ActorKind
 
 OTHER: Final = "(other)"
-"""The name for everything that has none of its own."""
+"""The label for actors and messages that are not counted under their own name."""
 
 MOST_TYPES: Final = 200
 """The limit of sharded types, that of singletons, and that of families."""

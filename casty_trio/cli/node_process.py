@@ -149,7 +149,7 @@ async def _call_regularly(beat: Callable[[], None]) -> None:
 async def _cancel_at_signal(
     node_id: str, signals: AsyncIterator[int], receiver: ExitStack, scope: anyio.CancelScope
 ) -> None:
-    """Do during the start what `shutdown_on_signals` does later."""
+    """Handle signals during the start. Later, `shutdown_on_signals` handles them."""
     with suppress(anyio.ClosedResourceError):  # the start has ended
         received = signal.Signals(await anext(signals))
         receiver.close()

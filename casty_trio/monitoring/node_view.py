@@ -42,7 +42,7 @@ class EntityPart(msgspec.Struct, frozen=True):
 
     @property
     def rank(self) -> tuple[bool, bool, float, bool]:
-        """Sorts the parts by their use: the running entity, then its last failure, and then its home."""
+        """The sort key for the answers of nodes: first the running entity, then its last failure, then its home."""
         activity = self.activity
         failed_at = 0.0 if activity is None or activity.last_failure is None else activity.last_failure.at
         return activity is not None and activity.status != "stopped", activity is not None, failed_at, self.node is not None

@@ -27,7 +27,7 @@ RECOVERED_AFTER: Final = 60.0
 """Seconds after the last failure of an actor."""
 
 CERTIFICATE_NOTICE: Final = 14 * 86_400.0
-"""Seconds before the expiry."""
+"""Seconds before the expiry of a certificate from which it is reported."""
 
 
 class Problem(msgspec.Struct, frozen=True):

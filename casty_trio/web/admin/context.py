@@ -1,4 +1,4 @@
-"""The things that the routes of the admin app need: the system of a request, and the place of the app."""
+"""Gives the routes of the admin app the system of a request, and the path at which the app is mounted."""
 
 from __future__ import annotations
 
