@@ -7,6 +7,7 @@ nav:
   - Use:
       - Tutorial: tutorial.md
       - Entities: entities.md
+      - Workflows: workflows.md
       - Cluster sharding: sharding.md
       - Durable state: persistence.md
       - Shared data: data.md
