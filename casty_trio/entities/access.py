@@ -51,7 +51,7 @@ class EntityAccess(ABC):
         proxy: E = new_proxy(self._entities, cls, id, timeout, idempotency_key)
         return proxy
 
-    def history(self, entity: Entity[Any], /, *event_types: type[T], after: int = 0) -> AsyncIterator[tuple[int, T]]:
+    def history(self, entity: EntityShape, /, *event_types: type[T], after: int = 0) -> AsyncIterator[tuple[int, T]]:
         """Iterate over the stored events of an entity, with their numbers. This does not start the entity, or wait for it.
 
         The iteration ends with the events that were stored at its first step. `follow` has the parameters and the errors.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, TypeVarTuple, cast, get_args, overload
 
@@ -337,6 +337,14 @@ class System(Asker):
 
     def entity(self, cls: type[E], id: str, /, *, timeout: float | None = None, idempotency_key: str | None = None) -> E:  # noqa: A002 - the usual name
         """Return a proxy for an entity with methods; see `ClusteredActorSystem.entity`.
+
+        Raises:
+            UsageError: the system is not a `ClusteredActorSystem`.
+        """
+        raise UsageError(f"{self.name} has no entities: only a ClusteredActorSystem has any")
+
+    def history(self, entity: EntityShape, /, *event_types: type[M], after: int = 0) -> AsyncIterator[tuple[int, M]]:
+        """Iterate over the stored events of an entity; see `ClusteredActorSystem.history`.
 
         Raises:
             UsageError: the system is not a `ClusteredActorSystem`.

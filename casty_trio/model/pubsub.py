@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from casty_trio.errors import UsageError
+from casty_trio.model.events import Lagged
 from casty_trio.model.ref import ActorRef
 from casty_trio.settings import ASK_TIMEOUT
 from casty_trio.validation import check_text
@@ -102,6 +106,30 @@ class PubSub(ABC):
     def unsubscribe(self, topic: Topic[M] | str, ref: ActorRef[M], *, group: str | None = None) -> None:
         """End a subscription. Do nothing if there is none."""
 
+    def follow(
+        self, topic: Topic[M] | str, *message_types: type[M], capacity: int = 1024
+    ) -> AbstractAsyncContextManager[AsyncIterator[M | Lagged]]:
+        """Iterate over the messages that any node publishes to a topic while the block runs. This needs no actor.
+
+        As with `ClusterClient.follow`, each message arrives at most once, and a `Lagged` stands wherever messages may be
+        missing. The iteration ends when this node stops.
+
+        Parameters:
+            topic: the topic, or its name.
+            message_types: the classes of the messages. Classes with a `message` name need not be given.
+            capacity: the number of messages that may wait for this iteration. `Lagged` replaces and counts further ones.
+
+        Raises:
+            SettingsError: the name of the topic is not allowed, or the capacity is less than 1.
+            UsageError: the caller runs in a `BehaviorTestKit`.
+
+        Examples:
+            >>> async with system.pubsub.follow("prices", Price) as prices:
+            ...     async for price in prices:
+            ...         print(price)
+        """
+        raise UsageError("only a node can follow a topic: run the actor in a ClusteredActorSystem")
+
     @abstractmethod
     def publish(self, topic: Topic[M] | str, message: M) -> int:
         """Send a message to each subscriber of a topic, and to one subscriber of each group.
@@ -109,8 +137,8 @@ class PubSub(ABC):
         Messages from one sender arrive in the order of the calls.
 
         Returns:
-            The number of copies that were sent. All clients of one node share a copy. If it is 0, the message becomes a dead
-            letter, unless this node has registered the topic for clients.
+            The number of copies that were sent. All followers of one node share a copy. If it is 0, the message becomes a
+            dead letter, unless this node has registered the topic for clients.
 
         Raises:
             EncodeError: the message cannot be sent to other nodes. Then no copy was sent.
@@ -183,7 +211,7 @@ class PubSub(ABC):
     def count_subscribers(self, topic: Topic[Any] | str) -> int:
         """Return the number of subscribers of a topic on all nodes.
 
-        Each member of a group counts. The clients of one node that follow the topic count as one subscriber.
+        Each member of a group counts. The clients and tasks of one node that follow the topic count as one subscriber.
         """
 
 

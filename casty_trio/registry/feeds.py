@@ -109,7 +109,7 @@ class Feeds:
         return feed
 
     def unfollow(self, topic: str) -> None:
-        """End the feed of a topic, after its last client."""
+        """End the feed of a topic, after its last follower."""
         feed = self._by_topic.pop(topic)
         del self._by_number[feed.number]
         if not self._by_topic:  # an empty dict keeps the memory of its largest size otherwise

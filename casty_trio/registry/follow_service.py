@@ -6,13 +6,15 @@
 Each receiver subscribes once for each topic, however many receivers are behind it. Both connections use the same frames, as
 the routes and clients of NATS do. These subscriptions are not in the replicated registry: a gap can be detected only if
 a subscription begins and ends on the connection that carries its messages.
+
+Tasks of a node follow topics through the same feeds as its clients (`LocalFollowers`).
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
 from casty_trio.cluster.service import ClusterService
@@ -31,6 +33,7 @@ from casty_trio.held_calls import (
 )
 from casty_trio.registry.feeds import Feeds
 from casty_trio.registry.followers import Followers
+from casty_trio.registry.local_followers import LocalFollower, LocalFollowers
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.transport import messages
@@ -66,10 +69,11 @@ class RegisteredTopics:
 
 
 class FollowService:
-    """Sends the messages of topics to the clients of this node, and to the nodes whose clients follow them.
+    """Sends the messages of topics to the clients and tasks of this node, and to the nodes that follow them.
 
     Attributes:
         feeds: the topics that this node follows at other members.
+        tasks: the ``follow`` blocks of this node.
     """
 
     def __init__(self, cluster: ClusterService) -> None:
@@ -77,8 +81,9 @@ class FollowService:
         self._registered: dict[str, RegisteredTopics] = {}  # by the name of the receptionist
         self._published: set[str] | None = set()  # None for too many
         self._nodes = Followers(node)
-        self._clients = Followers(node, lambda topic: self.feeds.unfollow(topic))
-        self.feeds: Feeds = Feeds(cluster, self._clients.report)
+        self._clients = Followers(node, self._on_follower_left)
+        self.tasks: LocalFollowers = LocalFollowers(node)
+        self.feeds: Feeds = Feeds(cluster, self._report)
         node.handlers[FrameKind.FOLLOW] = self._on_request
         node.handlers[FrameKind.FOLLOWING] = self._on_report
         node.handlers[FrameKind.PUBLISHED] = self._on_published
@@ -120,16 +125,39 @@ class FollowService:
     # --- Subscriptions ------------------------------------------------------------------------------------------------
 
     def topics(self) -> Iterable[str]:
-        """The topics that clients follow, on any node. A topic may occur twice."""
-        return (*self._nodes.topics(), *self._clients.topics())
+        """The topics that clients or tasks follow, on any node. A topic may occur several times."""
+        return (*self._nodes.topics(), *self._clients.topics(), *self.tasks.topics())
 
     def count_nodes(self, topic: str) -> int:
-        """The number of nodes, this one included, whose clients follow a topic."""
-        return len(self._nodes.of(topic)) + self.has_clients(topic)
+        """The number of nodes, this one included, whose clients or tasks follow a topic."""
+        return len(self._nodes.of(topic)) + self.has_followers(topic)
 
-    def has_clients(self, topic: str) -> bool:
-        """Whether clients of this node follow a topic."""
-        return topic in self._clients.topics()
+    def has_followers(self, topic: str) -> bool:
+        """Whether clients or tasks of this node follow a topic."""
+        return topic in self._clients.topics() or topic in self.tasks.topics()
+
+    @asynccontextmanager
+    async def follow(self, topic: str, capacity: int) -> AsyncGenerator[AsyncIterator[Any]]:
+        """See `PubSub.follow`."""
+        follower = LocalFollower(capacity)
+        feed = self.feeds.follow(topic)
+        self.tasks.add(topic, follower)
+        try:
+            if feed.is_ready:
+                follower.report(0, feed.in_gap)
+            await follower.ready.wait()
+            yield follower
+        finally:
+            self.tasks.remove(topic, follower)
+            self._on_follower_left(topic)
+
+    def _on_follower_left(self, topic: str) -> None:
+        if not self.has_followers(topic):
+            self.feeds.unfollow(topic)
+
+    def _report(self, topic: str, missed: int | None, in_gap: bool) -> None:
+        self._clients.report(topic, missed, in_gap)
+        self.tasks.report(topic, missed, in_gap)
 
     def _on_request(self, connection: PeerConnection, body: memoryview) -> None:
         request = messages.unpack_follow_request(body)
@@ -188,6 +216,7 @@ class FollowService:
                 self._published = None
         if self.feeds.is_ready(topic):
             self._clients.send(topic, message)
+            self.tasks.send(topic, message)
         return self._nodes.send(topic, message, publication)
 
     def _on_report(self, connection: PeerConnection, body: memoryview) -> None:
@@ -200,7 +229,7 @@ class FollowService:
                 raise ProtocolError("a node must not refuse the subscription of another node")
 
     def _on_published(self, connection: PeerConnection, body: memoryview) -> None:
-        """Pass a message of another node on to the clients. It stays encoded, so this node need not have its type."""
+        """Pass a message of another node on. It stays encoded for clients, so this node need not have its type."""
         frame, node = messages.unpack(PublishedFrame, body), self._node
         topic = self.feeds.on_report(connection, frame.number, frame.missed)
         if topic is not None:
@@ -212,6 +241,7 @@ class FollowService:
                 topic = None
             else:
                 self._clients.send(topic, message)
+                self.tasks.send(topic, message)
         if frame.publication:
             confirm_delivery(connection, frame.publication, int(topic is not None))
 

@@ -14,7 +14,7 @@ by path or topic (`RESERVED`), and barriers (`casty_trio.registry.barriers`).
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -155,7 +155,10 @@ class TopicService(PubSub):
         """Exchange subscriptions with other members."""
         async with self._nursery.open():
             self._nursery.start_soon(self.registry.run, "topics")
-            yield
+            try:
+                yield
+            finally:
+                self.followed.tasks.close()
 
     def cluster_changed(self) -> None:
         self.registry.cluster_changed()
@@ -184,6 +187,15 @@ class TopicService(PubSub):
 
     def unsubscribe(self, topic: Topic[Any] | str, ref: ActorRef[Any], *, group: str | None = None) -> None:
         self.unsubscribe_key(_topic_key(topic), _topic_subscriber(ref), group)
+
+    @asynccontextmanager
+    async def follow(
+        self, topic: Topic[Any] | str, *message_types: type[M], capacity: int = 1024
+    ) -> AsyncGenerator[AsyncIterator[Any]]:
+        self.check_usable()
+        self.cluster.node.codec.register(*message_types)
+        async with self.followed.follow(_topic_key(topic), capacity) as follower:
+            yield follower
 
     def put(self, ref: ActorRef[Any]) -> None:
         self.subscribe_key(PATHS, ref)
@@ -372,7 +384,7 @@ class TopicService(PubSub):
             self._send_to_nodes(number, pending, self._traced(message), remote)
             with leaving_methods_at_once():
                 pending.delivered += sum(self._tell(ref, self.cluster.node.check.copy(message)) for ref in local)
-                pending.delivered += self.followed.has_clients(name)
+                pending.delivered += self.followed.has_followers(name)
                 pending.missing.update(self.followed.publish(name, message, number))
             await cancel_shielded_checkpoint()
             with anyio.move_on_after(timeout):

@@ -8,13 +8,17 @@ sse-starlette sends the heartbeats, notices that the browser has gone, and ends 
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, aclosing
 from typing import Any, Final
 
+import anyio
+from anyio.abc import ObjectSendStream
 from sse_starlette import EventSourceResponse, ServerSentEvent
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
 
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.history import EntityEvents
@@ -23,7 +27,7 @@ from casty_trio.errors import CastyError, EventsDeletedError
 from casty_trio.logs import Log, library_logger
 from casty_trio.model.failures import describe_error
 from casty_trio.persistence.store import LAST_POSITION
-from casty_trio.validation import check_given, check_seconds
+from casty_trio.validation import check_given, check_seconds, refuse
 from casty_trio.web.json_values import to_json
 
 log: Log = library_logger("web")
@@ -35,10 +39,17 @@ RETRY_AFTER_FAILURE: Final = 10_000
 """The same after a failure, which may last until the program is corrected."""
 
 Events = AsyncIterator[tuple[int, object]]
+LiveValues = AbstractAsyncContextManager[AsyncIterator[object]]
 
 
 def event_stream(
-    request: Request, entity: Entity[Any], /, *event_types: type, after: int = 0, heartbeat: float = 15.0
+    request: Request,
+    entity: Entity[Any],
+    /,
+    *event_types: type,
+    after: int = 0,
+    live: LiveValues | None = None,
+    heartbeat: float = 15.0,
 ) -> Response:
     """Return a response that follows the events of an entity, for an ``EventSource`` in a browser.
 
@@ -51,6 +62,8 @@ def event_stream(
         entity: a proxy of a node or a client.
         event_types: the classes of the events, or their base class. Other events are left out.
         after: the number of the last event that the page has when it first connects; 0 for none.
+        live: a followed topic, such as ``system.pubsub.follow(topic, Token)``, for values that are not stored. They are sent
+            like events, but without an id, and in no fixed order with the events. A browser misses them while it is away.
         heartbeat: seconds between two comments, which keep proxies from closing an idle connection.
 
     Raises:
@@ -66,13 +79,51 @@ def event_stream(
     """
     check_given("request", request, Request)
     check_seconds("heartbeat", heartbeat)
+    if live is not None and not isinstance(live, AbstractAsyncContextManager):
+        refuse("live", live, "the result of system.pubsub.follow(...) or client.follow(topic)")
     target = target_of(entity)
 
     def follow(number: int) -> Events:
         return EntityEvents[object](target, event_types, number, follows=True)
 
     events = follow(_last_event_id(request, after))  # here, so that a wrong argument fails before the response begins
-    return EventSourceResponse(_messages(events, follow, request.scope["path"]), ping=heartbeat)
+    messages = _messages(events, follow, request.scope["path"])
+    return EventSourceResponse(messages, ping=heartbeat) if live is None else _MergedResponse(messages, live, heartbeat)
+
+
+class _MergedResponse(EventSourceResponse):
+    """A stream of events and of the values of a topic. It ends when one of the two ends."""
+
+    def __init__(self, messages: AsyncGenerator[ServerSentEvent], live: LiveValues, heartbeat: float) -> None:
+        super().__init__(messages, ping=heartbeat)
+        self._messages = messages
+        self._live = live
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        merged, receiver = anyio.create_memory_object_stream[ServerSentEvent]()
+        self.body_iterator = receiver
+        with merged, receiver:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self._merge, merged, scope["path"])
+                await super().__call__(scope, receive, send)
+                tasks.cancel_scope.cancel()
+
+    async def _merge(self, merged: ObjectSendStream[ServerSentEvent], path: str) -> None:
+        async def send_values(values: AsyncIterator[object], scope: anyio.CancelScope) -> None:
+            async for value in values:
+                await merged.send(_message(value))
+            scope.cancel()
+
+        try:  # the topic is followed first, so a page that has got an event misses no later value
+            async with merged, self._live as values, aclosing(self._messages), anyio.create_task_group() as tasks:
+                tasks.start_soon(send_values, values, tasks.cancel_scope)
+                async for message in self._messages:
+                    await merged.send(message)
+                tasks.cancel_scope.cancel()
+        except* anyio.BrokenResourceError:
+            pass  # the browser has gone
+        except* CastyError as errors:
+            log.warning("the stream of %s ends: %s", path, describe_error(errors.exceptions[0]))
 
 
 def _last_event_id(request: Request, default: int) -> int:
@@ -84,7 +135,7 @@ def _last_event_id(request: Request, default: int) -> int:
     return int(text)
 
 
-async def _messages(events: Events, follow: Callable[[int], Events], path: str) -> AsyncIterator[ServerSentEvent]:
+async def _messages(events: Events, follow: Callable[[int], Events], path: str) -> AsyncGenerator[ServerSentEvent]:
     yield ServerSentEvent(retry=RETRY)
     while True:
         try:
@@ -99,4 +150,8 @@ async def _messages(events: Events, follow: Callable[[int], Events], path: str) 
             yield ServerSentEvent(retry=RETRY_AFTER_FAILURE)
             return
         else:
-            yield ServerSentEvent(to_json(event).decode(), event=type(event).__name__, id=str(number))
+            yield _message(event, str(number))
+
+
+def _message(value: object, event_id: str | None = None) -> ServerSentEvent:
+    return ServerSentEvent(to_json(value).decode(), event=type(value).__name__, id=event_id)

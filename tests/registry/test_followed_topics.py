@@ -48,6 +48,45 @@ def test_client_gets_all_messages_that_any_node_publishes_in_the_block() -> None
     with_client(program)
 
 
+def test_task_of_a_node_gets_all_messages_that_any_node_publishes_in_the_block() -> None:
+    async def program(nodes: Cluster, client: ClusterClient) -> None:
+        async with nodes.systems["n1"].pubsub.follow(PRICES, Price) as prices:
+            publish(nodes, "n1", 1, 2)
+            publish(nodes, "n2", 3, 4)
+            assert await take(prices) == [1, 2, 3, 4]
+        await trio.sleep(1)
+        assert [system.pubsub.topics() for system in nodes.systems.values()] == [()] * len(nodes.systems)
+
+    with_client(program)
+
+
+def test_task_of_a_node_and_its_client_follow_a_topic_independently() -> None:
+    async def program(nodes: Cluster, client: ClusterClient) -> None:
+        pubsub = nodes.systems["n1"].pubsub
+        async with pubsub.follow(PRICES, Price) as prices:
+            async with client.follow(PRICES, Price):
+                pass
+            await trio.sleep(1)
+            publish(nodes, "n2", 1)
+            assert await take(prices) == [1]
+        async with client.follow(PRICES, Price) as prices:
+            async with pubsub.follow(PRICES, Price):
+                pass
+            publish(nodes, "n2", 2)
+            assert await take(prices) == [2]
+
+    with_client(program)
+
+
+def test_task_of_a_node_sees_the_gap_of_a_lost_connection() -> None:
+    async def program(nodes: Cluster, client: ClusterClient) -> None:
+        async with nodes.systems["n1"].pubsub.follow(PRICES, Price) as prices:
+            nodes.sim.network.cut("n1", "n2")
+            assert set(await take(prices)) == {Lagged(None)}
+
+    with_client(program)
+
+
 def test_each_message_arrives_once_after_the_client_has_changed_its_contact() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
         async with client.follow(PRICES, Price) as prices:

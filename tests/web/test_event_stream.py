@@ -142,6 +142,28 @@ async def test_models_and_other_values_become_json(room: Room) -> None:
         assert await browser.event() == ("2", "Shared", {"files": ["/a"]})
 
 
+async def test_stream_has_the_values_of_a_topic_without_ids_until_the_browser_goes(room: Room) -> None:
+    async with TestSystem() as system:
+        system.serve(Room)
+        room = system.entity(Room, "lobby")
+        async with connect(room, Said, live=system.pubsub.follow("typing", Said)) as browser:
+            system.pubsub.publish("typing", Said("h"))
+            assert await browser.fields() == {"event": "Said", "data": '{"text":"h"}'}
+            await room.say("hi")
+            assert await browser.event() == ("1", "Said", {"text": "hi"})
+            for _ in range(3):
+                system.pubsub.publish("typing", Said("never read"))
+        assert system.pubsub.topics() == ()
+
+
+async def test_stream_with_a_topic_ends_after_a_failure(room: Room) -> None:
+    async with TestSystem() as system:
+        live = system.pubsub.follow("typing", Said)
+        async with connect(system.entity(Room, "lobby"), Said, live=live) as browser:
+            assert await browser.fields() == {"retry": "10000"}
+            await browser.has_ended.wait()
+
+
 async def test_idle_stream_has_heartbeats(room: Room) -> None:
     async with connect(room, Said, heartbeat=5) as browser:
         began = anyio.current_time()
