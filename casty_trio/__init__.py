@@ -44,8 +44,10 @@ from casty_trio.errors import (
     NodeDownedError,
     OutcomeUnknownError,
     SettingsError,
+    StepFailedError,
     UnknownActorError,
     UsageError,
+    WorkflowCancelled,
 )
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.allocation import AllocationStrategy, ExplicitShards, LeastShards, RendezvousHash, ShardHost
@@ -79,6 +81,7 @@ from casty_trio.model.services import (
     Unsubscribe,
 )
 from casty_trio.model.shared_data import SharedCounter, SharedData, SharedFlag, SharedMap, SharedRegister, SharedSet
+from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo
 from casty_trio.persistence.postgres_store import PostgresStore
 from casty_trio.persistence.sqlite_store import MemoryStore, SqliteStore
 from casty_trio.persistence.store import StateStore
@@ -87,6 +90,8 @@ from casty_trio.serialization.codec import Serializer, as_converter
 from casty_trio.serialization.type_names import message
 from casty_trio.settings import Settings, ShardingSettings
 from casty_trio.system import ActorSystem, ClusteredActorSystem, shutdown_on_signals
+from casty_trio.workflows.context import WorkflowContext
+from casty_trio.workflows.workflow import Workflow, step
 
 __all__ = [
     "ActorAddress",
@@ -174,6 +179,7 @@ __all__ = [
     "SqliteStore",
     "StateStore",
     "StaticQuorum",
+    "StepFailedError",
     "Subscribe",
     "SupervisionStrategy",
     "System",
@@ -183,9 +189,15 @@ __all__ = [
     "UnknownActorError",
     "Unsubscribe",
     "UsageError",
+    "Workflow",
+    "WorkflowCancelled",
+    "WorkflowContext",
+    "WorkflowHandle",
+    "WorkflowInfo",
     "as_converter",
     "daemon_id",
     "message",
     "open_mailbox",
     "shutdown_on_signals",
+    "step",
 ]

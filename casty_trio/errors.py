@@ -56,14 +56,20 @@ __all__ = [
     "StaleOwnerError",
     "StashFullError",
     "StateVersionError",
+    "StepFailedError",
     "StoreLayoutError",
     "StoreUnavailableError",
     "SystemClosedError",
     "UnknownActorError",
     "UnknownTypeNameError",
+    "UnknownWorkflowError",
     "UnsupportedTypeError",
     "UsageError",
     "WaitTimeoutError",
+    "WorkflowCancelled",
+    "WorkflowEndedError",
+    "WorkflowInboxFullError",
+    "WorkflowPausedError",
 ]
 
 
@@ -83,6 +89,50 @@ class ApplicationError(Exception):
         ...         super().__init__(f"{missing} are missing")
         ...         self.missing = missing
     """
+
+
+# Workflows
+
+
+class StepFailedError(ApplicationError):
+    """All attempts of a step have failed. ``run`` may catch it; otherwise, the workflow ends as failed.
+
+    Attributes:
+        step: the names of the class and the method.
+        attempts: the number of attempts.
+        cause: the class and the text of the last failure. The log of the node has its traceback.
+    """
+
+    step: str
+    attempts: int
+    cause: str
+
+    def __init__(self, step: str, attempts: int, cause: str) -> None:
+        super().__init__(step, attempts, cause)
+        self.step, self.attempts, self.cause = step, attempts, cause
+
+    def __str__(self) -> str:
+        return f"attempt {self.attempts} of {self.step} has failed: {self.cause}"
+
+
+class WorkflowCancelled(CastyError):  # noqa: N818 - like the `Cancelled` of Trio, it reports no fault
+    """The workflow was cancelled. ``run`` gets it once, and may compensate. ``result()`` raises it, too."""
+
+
+class WorkflowPausedError(CastyError):
+    """The workflow has no result, because it is paused. The text has the reason. Ask again after a correction."""
+
+
+class UnknownWorkflowError(ApplicationError):
+    """No workflow with this id was started, or its retention is over."""
+
+
+class WorkflowEndedError(ApplicationError):
+    """The workflow has ended, so it receives no more messages."""
+
+
+class WorkflowInboxFullError(ApplicationError):
+    """Too many messages wait for the workflow, or too many workflows for its result. This one was not accepted."""
 
 
 # Wrong use of the library

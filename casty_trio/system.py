@@ -23,7 +23,6 @@ from casty_trio.cluster.downing import DowningStrategy
 from casty_trio.cluster_runtime.life_cycle import Health
 from casty_trio.cluster_runtime.runtime import ClusterRuntime
 from casty_trio.discovery.lookups import Addresses
-from casty_trio.entities.access import EntityAccess
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.env import Env
@@ -75,6 +74,8 @@ from casty_trio.validation import (
     import_extra,
     refuse,
 )
+from casty_trio.workflows.access import WorkflowAccess
+from casty_trio.workflows.workflow import Workflow, is_workflow
 
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector
@@ -490,7 +491,7 @@ class ActorSystem(System):
         return self._runtime.tree()
 
 
-class ClusteredActorSystem(EntityAccess, ActorSystem):
+class ClusteredActorSystem(WorkflowAccess, ActorSystem):
     """An actor system that is a node of a cluster. Other nodes and clients connect to it over TCP.
 
     With a store, a node needs no other argument: all nodes with the same name and store form one cluster.
@@ -651,12 +652,13 @@ class ClusteredActorSystem(EntityAccess, ActorSystem):
         """
         return self._cluster.actors.spawn(behavior, name, mailbox=mailbox)
 
-    def serve(self, cls: Callable[P, Entity[Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Let this node run entities of a class. They are distributed over all nodes that serve it.
+    def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Let this node run the entities or workflows of a class. They are distributed over all nodes that serve it.
 
         Parameters:
-            cls: a subclass of `Entity`.
-            args: arguments for its constructor, which runs whenever an entity starts on this node. They are not copied.
+            cls: a subclass of `Entity` or `Workflow`.
+            args: arguments for its constructor, which runs for each start of an entity, and for each replay. They are not
+                copied.
             kwargs: further arguments, by name.
 
         Raises:
@@ -670,7 +672,7 @@ class ClusteredActorSystem(EntityAccess, ActorSystem):
             >>> system.serve(Account)
             >>> system.serve(Order, payments)
         """
-        self._cluster.entities.serve(cls, args, kwargs)
+        (self._cluster.workflows if is_workflow(cls) else self._cluster.entities).serve(cls, args, kwargs)
 
     @property
     def _entities(self) -> EntityGateway:

@@ -28,7 +28,6 @@ from casty_trio.client.streams import ContactStream, Stream, StreamRouter
 from casty_trio.client.system import ClientSystem
 from casty_trio.client.topics import FollowedTopics
 from casty_trio.discovery.lookups import Addresses, Lookup
-from casty_trio.entities.access import EntityAccess
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.proxy import EntityProxy
@@ -76,6 +75,7 @@ from casty_trio.validation import (
     check_types,
     refuse,
 )
+from casty_trio.workflows.access import WorkflowAccess
 
 log: Log = library_logger("client")
 
@@ -109,7 +109,7 @@ class ClientStatistics(msgspec.Struct, frozen=True):
     topics: int = 0
 
 
-class ClusterClient(EntityAccess, Asker):
+class ClusterClient(WorkflowAccess, Asker):
     """Connects a program outside the cluster to its actors, as an ``async with`` block; on Trio and on asyncio.
 
     Inside the block, the client knows the state of the cluster, and messages go directly to the right nodes.

@@ -8,7 +8,6 @@ from typing import Any, TypeVar
 from anyio.lowlevel import checkpoint
 
 from casty_trio.client.refs import ClientData, ClientRefs
-from casty_trio.entities.access import EntityAccess
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.errors import NotSupportedOnClientError
 from casty_trio.model.behavior import Broadcasted, Durable, Sharded, Singleton, behavior_message_types, collect_wrappers
@@ -21,13 +20,14 @@ from casty_trio.model.services import Listing, ReceptionistMessage, ServiceKey
 from casty_trio.model.shared_data import SharedData
 from casty_trio.model.statistics import SystemStatistics
 from casty_trio.settings import ASK_TIMEOUT
+from casty_trio.workflows.access import WorkflowAccess
 
 M = TypeVar("M")
 
 NEEDS_NODE = (Broadcasted, Durable, Projection, Sharded, Singleton)
 
 
-class ClientSystem(EntityAccess, System):
+class ClientSystem(WorkflowAccess, System):
     """The client as its actors see it. `ClusterClient` describes the methods."""
 
     def __init__(self, refs: ClientRefs, data: ClientData) -> None:

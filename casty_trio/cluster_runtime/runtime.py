@@ -15,6 +15,7 @@ Programs use it through `ClusteredActorSystem`.
 | `DataService` | values of which each node has a copy |
 | `ShardingService`, `SingletonService` | entities, daemons and singletons |
 | `EntityService` | entities with methods |
+| `WorkflowService` | workflows |
 | `MemberLifeCycle` | leaving the cluster, and joining it again |
 """
 
@@ -57,6 +58,7 @@ from casty_trio.sharding.service import ShardingService
 from casty_trio.sharding.singleton import SingletonService
 from casty_trio.transport.messages import RoomQuery
 from casty_trio.validation import check_addresses, check_choice, check_count, check_instance, check_roles
+from casty_trio.workflows.service import WorkflowService
 
 
 class ClusterRuntime:
@@ -93,6 +95,7 @@ class ClusterRuntime:
         self.entities: EntityService = EntityService(
             node.runtime, codec, self.actors.spawn, self.actors.entity_ref, self.sharding.queries
         )
+        self.workflows: WorkflowService = WorkflowService(self.entities, calls, self.sharding.resolve_stored)
         self.clients: ClientSubscriptions = ClientSubscriptions(
             cluster, self.receptionist, self.topics, self.sharding.topology
         )

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator
 from typing import Any, TypeVar
 
 from casty_trio.entities.entity import Entity
-from casty_trio.entities.find import FoundEntities
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.history import EntityEvents
 from casty_trio.entities.proxy import new_proxy, target_of
@@ -15,7 +14,6 @@ from casty_trio.model.context import EntityShape
 
 E = TypeVar("E", bound=EntityShape)
 T = TypeVar("T")
-S = TypeVar("S")
 
 
 class EntityAccess(ABC):
@@ -84,29 +82,3 @@ class EntityAccess(ABC):
             ...     print(number, line.amount)
         """
         return EntityEvents(target_of(entity), event_types, after, follows=True)
-
-    def find(
-        self, cls: type[Entity[S]], /, *, prefix: str = "", after: str = "", **fields: object
-    ) -> AsyncIterator[tuple[str, S]]:
-        """Iterate over the ids and states of the entities of a class, in the order of the ids. This starts no entity.
-
-        The result contains each change that was confirmed before the iteration. It lacks entities that have never stored
-        a change. The iterator reads up to 100 states at a time, and you can leave it at any point.
-
-        Parameters:
-            cls: the class that a node serves.
-            prefix: only entities whose id begins with this text.
-            after: only entities with a greater id, for example the last one of the former page of a list.
-            fields: only entities whose state has all these values. Each name has to be in ``index=`` of the class.
-
-        Raises:
-            UsageError: a field is not indexed, or a value has the wrong type.
-            IndexNotReadyError: from the iterator, if a field is new in ``index=``, and is still being added to old states.
-            DecodeError: from the iterator, if a state cannot be read. For one of a newer program, `StateVersionError`.
-            AskError: from the iterator, if no node serves the type, or there is no answer for 30 seconds.
-
-        Examples:
-            >>> async for order_id, state in system.find(Order, prefix="acme/", status="open"):
-            ...     print(order_id, state.total)
-        """
-        return FoundEntities[S](self._entities, cls, prefix, after, fields)

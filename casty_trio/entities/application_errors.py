@@ -73,6 +73,15 @@ class ErrorCodec:
         return self._fields[cls, name]
 
 
+def application_error_in(error: BaseException) -> ApplicationError | None:
+    """The answer in an exception. A task group in the method wraps it, and its tasks may have raised several."""
+    if isinstance(error, BaseExceptionGroup):
+        group: BaseExceptionGroup[BaseException] = error  # pyright: ignore[reportUnknownVariableType] # any exceptions
+        answers = [application_error_in(each) for each in group.exceptions]
+        return None if None in answers else answers[0]
+    return error if isinstance(error, ApplicationError) else None
+
+
 def fields_of(error: ApplicationError) -> dict[str, Any]:
     """The attributes of an error by name, also those in slots."""
     classes = [each for each in type(error).__mro__ if "__slots__" in vars(each)]

@@ -14,12 +14,13 @@ from casty_trio.entities.find import FoundEntities
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.history import EntityEvents
 from casty_trio.entities.messages import Call
-from casty_trio.entities.proxy import RemoteMethod, new_proxy, target_of
+from casty_trio.entities.proxy import ProxyWrapper, RemoteMethod, new_proxy, target_of
 from casty_trio.entities.transaction import transaction_of
 from casty_trio.env import Env
 from casty_trio.errors import InvalidCallError, UsageError
 from casty_trio.held_calls import HeldTimer, start_holding, stop_holding
 from casty_trio.model.context import ActorContext, System
+from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
 from casty_trio.validation import check_seconds, refuse
 
 E = TypeVar("E", bound=Entity[Any])
@@ -87,6 +88,14 @@ class EntityContext:
         proxy: E = new_proxy(self._gateway, cls, id, timeout, idempotency_key)
         return proxy
 
+    def workflow(self, cls: type[WorkflowShape[T, S]], id: str, /) -> WorkflowHandle[T, S]:  # noqa: A002 - the usual name
+        """Return the handle of a workflow; see `ClusteredActorSystem.workflow`.
+
+        Examples:
+            >>> self.ctx.tell(self.ctx.workflow(Checkout, self.ctx.id).start, order)  # with the commit of this method
+        """
+        return self.system.workflow(cls, id)
+
     def find(
         self, cls: type[Entity[S]], /, *, prefix: str = "", after: str = "", **fields: object
     ) -> AsyncIterator[tuple[str, S]]:
@@ -101,7 +110,7 @@ class EntityContext:
         """Call a method after the commit, exactly once, without waiting for it. Tells to one entity keep their order.
 
         Parameters:
-            method: a public method of a proxy, or of ``self``.
+            method: a public method of a proxy or of ``self``, or a method of the handle of a workflow.
 
         Raises:
             InvalidCallError: the arguments do not fit the method.
@@ -110,8 +119,14 @@ class EntityContext:
         Examples:
             >>> self.ctx.tell(self.ctx.entity(Account, "bob").deposit, 30)
         """
-        remote = self._remote_method("tell", method)
-        call, ref = self._new_call(remote, args, kwargs), remote.target.ref()
+        if inspect.ismethod(method) and isinstance(method.__self__, ProxyWrapper):
+            wrapped, values = method.__self__.as_tell(method.__name__, args, kwargs)
+            remote = self._remote_method("tell", wrapped)
+            call = self._new_call(remote, (), values)
+        else:
+            remote = self._remote_method("tell", method)
+            call = self._new_call(remote, args, kwargs)
+        ref = remote.target.ref()
         with self._holding("self.ctx.tell"):
             ref.tell(call)
 
@@ -141,7 +156,7 @@ class EntityContext:
         remote = self._remote_method("schedule", method)
         if (remote.target.type.name, remote.target.id) != (self._actor.entity.shard_type, self.id):
             raise UsageError(f"a timer calls a method of its own entity, not {remote!r}: schedule one that uses ctx.tell")
-        call, delay = self._new_call(remote, args, kwargs), self._seconds_until(when)
+        call, delay = self._new_call(remote, args, kwargs), seconds_until("when", when, self._env.wall_time())
         with self._holding("self.ctx.schedule"):
             self._actor.timers.once(name, delay, call)
 
@@ -204,15 +219,6 @@ class EntityContext:
         arguments = remote.method.encode_arguments(remote.method.bind(args, kwargs), check=True)
         return Call(remote.method.name, arguments, id=self._env.token(16).hex())
 
-    def _seconds_until(self, when: float | timedelta | datetime) -> float:
-        if isinstance(when, datetime):
-            if when.utcoffset() is None:
-                refuse("when", when, "a datetime with a time zone, such as datetime.now(UTC)")
-            return max(0.0, when.timestamp() - self._env.wall_time())
-        seconds = when.total_seconds() if isinstance(when, timedelta) else when
-        check_seconds("when", seconds, finite=True)
-        return seconds
-
     @contextmanager
     def _holding(self, member: str) -> Generator[None]:
         """Add the sends of the block to the transaction, from whichever task of the method they come."""
@@ -221,3 +227,14 @@ class EntityContext:
             yield
         finally:
             stop_holding()
+
+
+def seconds_until(what: str, when: float | timedelta | datetime, now: float) -> float:
+    """Check a delay or a point in time, and return the seconds until then. ``now`` is in seconds since 1970."""
+    if isinstance(when, datetime):
+        if when.utcoffset() is None:
+            refuse(what, when, "a datetime with a time zone, such as datetime.now(UTC)")
+        return max(0.0, when.timestamp() - now)
+    seconds = when.total_seconds() if isinstance(when, timedelta) else when
+    check_seconds(what, seconds, finite=True)
+    return seconds

@@ -32,6 +32,7 @@ class Method:
     Attributes:
         name: its name.
         title: the names of the class and the method, for errors.
+        parameters: encodes each argument, by name.
         result: encodes its result.
 
     Raises:
@@ -54,7 +55,9 @@ class Method:
             raise UsageError(f"{self.title}: arguments travel by name, so a method cannot have *args, **kwargs or /")
         self._positional = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
         self._required = frozenset(each.name for each in parameters if each.default is each.empty)
-        self._parameters = {each.name: self._codec_of(cls, function, each.name, codec) for each in parameters}
+        self.parameters: dict[str, AnnotationCodec] = {
+            each.name: self._codec_of(cls, function, each.name, codec) for each in parameters
+        }
         self.result: AnnotationCodec = self._codec_of(cls, function, "return", codec)
 
     def _codec_of(self, cls: type, function: Any, name: str, codec: StateCodec) -> AnnotationCodec:
@@ -94,7 +97,7 @@ class Method:
             InvalidCallError: a value does not fit its annotation.
         """
         try:
-            return {name: self._parameters[name].encode(value, check=check) for name, value in values.items()}
+            return {name: self.parameters[name].encode(value, check=check) for name, value in values.items()}
         except EncodeError as error:
             raise InvalidCallError(f"{self} has got a wrong argument: {error}") from error
 
@@ -106,7 +109,7 @@ class Method:
         """
         self._check_names(arguments)
         try:
-            return {name: self._parameters[name].decode(value, stored=stored) for name, value in arguments.items()}
+            return {name: self.parameters[name].decode(value, stored=stored) for name, value in arguments.items()}
         except DecodeError as error:
             raise InvalidCallError(f"{self} has got a wrong argument: {error}") from error
 
@@ -120,23 +123,23 @@ class Method:
         values: dict[str, Any] = {}
         for name, value in given.items():
             try:
-                values[name] = from_json(value, self._parameters[name].annotation)
+                values[name] = from_json(value, self.parameters[name].annotation)
             except ValueError as error:
                 raise InvalidCallError(f"{self} has got a wrong argument {name!r}: {error}") from error
         return values
 
     def knows(self, names: Mapping[str, object]) -> bool:
         """Whether the method has a parameter for each name."""
-        return names.keys() <= self._parameters.keys()
+        return names.keys() <= self.parameters.keys()
 
     def _check_names(self, given: Mapping[str, object]) -> None:
         if not self.knows(given):
-            raise InvalidCallError(f"{self} has no parameter '{escaped(min(given.keys() - self._parameters.keys()))}'")
+            raise InvalidCallError(f"{self} has no parameter '{escaped(min(given.keys() - self.parameters.keys()))}'")
         if not given.keys() >= self._required:
             raise InvalidCallError(f"{self} needs the argument {min(self._required - given.keys())!r}")
 
     def __str__(self) -> str:
-        return f"{self.title}({', '.join(self._parameters)})"
+        return f"{self.title}({', '.join(self.parameters)})"
 
 
 class EntityType:

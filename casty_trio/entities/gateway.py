@@ -31,6 +31,7 @@ class EntityGateway:
         errors: encodes application errors.
         log: the log of the system.
         local_queries: the handlers for the types that this node serves, by the name of the type and the class of the query.
+        wrapped_types: the data of a higher layer about its own classes, which it runs as entities.
     """
 
     def __init__(
@@ -43,6 +44,7 @@ class EntityGateway:
         self.errors: ErrorCodec = ErrorCodec(codec)
         self.log: ThrottledLogger = ThrottledLogger(runtime.log, runtime.env.now)
         self.local_queries: dict[tuple[str, type], QueryHandler] = {}
+        self.wrapped_types: dict[type, object] = {}
         self._runtime = runtime
         self._types: dict[type, EntityType] = {}
 

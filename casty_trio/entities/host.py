@@ -18,14 +18,14 @@ from casty_trio.actors.keyed_asks import AskKey
 from casty_trio.actors.refs import ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.watchdog import waiting_place
+from casty_trio.entities.application_errors import application_error_in
 from casty_trio.entities.context import EntityContext
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.entity_type import EntityType, Method
 from casty_trio.entities.gateway import EntityGateway
-from casty_trio.entities.messages import Call, Refused, Reply, Returned
+from casty_trio.entities.messages import Call, Refused, Reply, Returned, stored_reply
 from casty_trio.entities.transaction import Transaction, current_transaction
 from casty_trio.errors import (
-    ApplicationError,
     EncodeError,
     HandlerTimeoutError,
     InvalidCallError,
@@ -139,7 +139,7 @@ class EntityHost:
             self._result = Returned(_encode_result(method, result)), transaction
         except BaseException as error:
             drop_calls(transaction.held)
-            answer = _application_error(error)
+            answer = application_error_in(error)
             if answer is None:
                 raise
             self.outcome = "application_error"
@@ -203,7 +203,9 @@ class EntityHost:
         calls = held_calls()
         assert calls is not None  # the handler of a durable actor runs
         calls += () if transaction is None else transaction.held
-        if message.reply_to is not None:
+        if message.reply_to is not None and message.id:
+            message.reply_to.tell(stored_reply(message.id, self._gateway.codec.encode(reply, check=False)))
+        elif message.reply_to is not None:
             message.reply_to.tell(reply)
         if transaction is None:
             return MethodResult(state, is_discarded=True)
@@ -217,15 +219,6 @@ def _encode_result(method: Method, result: object) -> bytes:
         return method.result.encode(result, check=True)
     except EncodeError as error:
         raise EncodeError(f"the result of {method.title} does not fit its annotation: {error}") from error
-
-
-def _application_error(error: BaseException) -> ApplicationError | None:
-    """The answer in an exception. A task group in the method wraps it, and its tasks may have raised several."""
-    if isinstance(error, BaseExceptionGroup):
-        group: BaseExceptionGroup[BaseException] = error  # pyright: ignore[reportUnknownVariableType] # any exceptions
-        answers = [_application_error(each) for each in group.exceptions]
-        return None if None in answers else answers[0]
-    return error if isinstance(error, ApplicationError) else None
 
 
 def sharded_behavior(

@@ -11,6 +11,7 @@ from typing import TypeAlias
 import msgspec
 
 from casty_trio.model.ref import ActorRef
+from casty_trio.serialization.state_codec import encode
 from casty_trio.serialization.type_names import message
 from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
 
@@ -57,13 +58,19 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True):
         method: the name of the method.
         arguments: the encoded arguments by name, without those that the caller has left out.
         reply_to: the caller; None for a tell or a timer.
-        id: the random ``call_id`` of a tell or a timer. An ask has its own id.
+        id: the random ``call_id`` of a stored message. An ask has its own id. With both ``reply_to`` and ``id``, the
+            caller is a workflow, and gets a `stored_reply`.
     """
 
     method: str
     arguments: dict[str, bytes]
     reply_to: ActorRef[Reply] | None = None
     id: str = ""
+
+
+def stored_reply(call_id: str, reply: bytes) -> Call:
+    """The message with which a workflow gets the encoded `Reply` to its call."""
+    return Call("on_reply", {"call_id": encode(call_id), "reply": encode(reply)}, id=call_id)
 
 
 @message(QUERY_PREFIX + "ReadEvents")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
-from typing import Any, Final, cast
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine, Mapping
+from contextvars import ContextVar
+from typing import Any, Final, Protocol, cast
 
 import msgspec
 
@@ -73,17 +75,23 @@ class RemoteMethod:
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         """Copy the arguments now. The call is sent when the result is awaited."""
+        return self.call(args, kwargs)
+
+    def call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], identity: object = None) -> Coroutine[Any, Any, Any]:
+        """Like `__call__`. If the arguments are encoded already, ``identity`` takes their place in the fingerprint."""
+        if (calls := stored_calls.get()) is not None:
+            return calls.call(self, args, kwargs, identity)
         method, target = self.method, self.target
         values = method.bind(args, kwargs)
-        arguments = method.encode_arguments(values)
+        arguments, identity = method.encode_arguments(values), values if identity is None else identity
         outer = current_transaction.get()
         if outer is not None and not outer.is_open:
             outer = None
         key = None
         if target.key is not None:
-            key = user_key(method.name, target.key, fingerprint(values), 0 if outer is None else outer.position)
+            key = user_key(method.name, target.key, fingerprint(identity), 0 if outer is None else outer.position)
         elif outer is not None:
-            key = outer.nested_key(target.type.name, target.id, method.name, fingerprint(values))
+            key = outer.nested_key(target.type.name, target.id, method.name, fingerprint(identity))
         call: Any = self._call(arguments, key)
         call.__qualname__ = method.title  # for Python's warning about a call that was never awaited
         if outer is not None:
@@ -117,6 +125,33 @@ class RemoteMethod:
                 raise InvalidCallError(reason)
             case _:
                 raise ReplyDecodeError(f"{target.type.name!r} is a sharded behaviour, and no entity with methods")
+
+
+class StoredCalls(Protocol):
+    """Takes the calls of proxies in the ``run`` of a workflow, which are stored messages instead of asks."""
+
+    def call(
+        self, remote: RemoteMethod, args: tuple[Any, ...], kwargs: Mapping[str, Any], identity: object
+    ) -> Coroutine[Any, Any, Any]:
+        """See `RemoteMethod.call`."""
+        ...
+
+    def result(self, target: EntityTarget, decode: Callable[[bytes], Any]) -> Coroutine[Any, Any, Any]:
+        """Wait for the end of another workflow, and return its decoded result."""
+        ...
+
+
+stored_calls: Final[ContextVar[StoredCalls | None]] = ContextVar("casty_trio.stored_calls", default=None)
+
+
+class ProxyWrapper(ABC):
+    """An object whose methods call an entity, and can be passed to ``ctx.tell``: the handle of a workflow."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def as_tell(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[RemoteMethod, dict[str, Any]]:
+        """Translate the call of a method into a method of the proxy, and its arguments by name."""
 
 
 def user_key(method: str, key: str, arguments_fingerprint: bytes, position: int = 0) -> AskKey:

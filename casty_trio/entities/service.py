@@ -8,7 +8,6 @@ from typing import Any
 
 from casty_trio.actors.meters import OTHER, MethodMeter, TypeMeter
 from casty_trio.actors.runtime import ActorRuntime
-from casty_trio.entities.entity import Entity
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.find import FindQuery, FoundStates, read_page
 from casty_trio.entities.gateway import EntityGateway
@@ -66,30 +65,23 @@ class EntityService:
             raise UsageError(f"{class_name} stores its state: give the system a store, such as store='state.db'")
         if name in self.served:
             raise NameInUseError(f"this node already serves {name!r}: serve a class once, or give it another name=")
-        try:
-            signature_of(cls).bind(*args, **kwargs)
-        except TypeError as error:
-            raise UsageError(f"serve({class_name}, ...) passes its further arguments to the constructor: {error}") from None
-
-        def construct(instance: Entity[Any]) -> None:
-            cls.__init__(instance, *args, **kwargs)
-
+        construct = constructor_of(cls, args, kwargs)
         self._spawn(sharded_behavior(entity_type, construct, self.gateway, self._runtime), name)
         self.served[name] = entity_type
         _count_by_method(self._runtime.meters.type_for(name, "sharded"), entity_type)
-        self._answer(name, ArgumentsFromJson, partial(encode_arguments, entity_type))
-        self._answer(name, ReplyToJson, partial(format_reply, entity_type, self.gateway.errors))
-        self._answer(name, ReadEvents, partial(self._read_events, name))
+        self.answer(name, ArgumentsFromJson, partial(encode_arguments, entity_type))
+        self.answer(name, ReplyToJson, partial(format_reply, entity_type, self.gateway.errors))
+        self.answer(name, ReadEvents, partial(self._read_events, name))
         self._serve_find(name, entity_type.index)
 
     def _serve_find(self, name: str, index: EntityIndex) -> None:
         persistence = self._runtime.require_persistence()
         self.gateway.codec.declare(FindQuery, FoundStates)
-        self._answer(name, FindQuery, lambda _, query: read_page(persistence, name, query))
+        self.answer(name, FindQuery, lambda _, query: read_page(persistence, name, query))
         if fields := list(index.stored_names.values()):
             persistence.fill_index(name, fields, lambda state: index.values_of(index.decode(state)))
 
-    def _answer(self, name: str, query_class: type[ShardQuery], handler: QueryHandler) -> None:
+    def answer(self, name: str, query_class: type[ShardQuery], handler: QueryHandler) -> None:
         """Answer the queries of one class for a served type, from anywhere."""
         self.gateway.local_queries[name, query_class] = handler
         self._queries.add(name, query_class, handler)
@@ -98,6 +90,19 @@ class EntityService:
         if not is_storable(entity_id) or not 0 <= query.after < 2**63:  # the store would fail, and all actors would wait
             raise RequestRefusedError("the id or the number of an event cannot be stored")
         return await self._runtime.require_persistence().read_history(name, entity_id, query.after, query.seen)
+
+
+def constructor_of(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[object], None]:
+    """Return a function that calls the constructor of a served class with a new object.
+
+    Raises:
+        UsageError: the arguments do not fit.
+    """
+    try:
+        signature_of(cls).bind(*args, **kwargs)
+    except TypeError as error:
+        raise UsageError(f"serve({cls.__name__}, ...) passes its further arguments to the constructor: {error}") from None
+    return lambda instance: cls.__init__(instance, *args, **kwargs)
 
 
 def _count_by_method(meter: TypeMeter, entity_type: EntityType) -> None:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from casty_trio.model.services import Listing, ReceptionistMessage, ServiceKey
     from casty_trio.model.shared_data import SharedData
     from casty_trio.model.statistics import SystemStatistics
+    from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
 
 
 E = TypeVar("E", bound="EntityShape")
@@ -350,6 +351,14 @@ class System(Asker):
             UsageError: the system is not a `ClusteredActorSystem`.
         """
         raise UsageError(f"{self.name} has no entities: only a ClusteredActorSystem has any")
+
+    def workflow(self, cls: type[WorkflowShape[M, R]], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[M, R]:  # noqa: A002 - the usual name
+        """Return the handle of a workflow; see `ClusteredActorSystem.workflow`.
+
+        Raises:
+            UsageError: the system is not a `ClusteredActorSystem`.
+        """
+        raise UsageError(f"{self.name} has no workflows: only a ClusteredActorSystem has any")
 
     @property
     @abstractmethod

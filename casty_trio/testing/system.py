@@ -31,6 +31,7 @@ from casty_trio.settings import Settings, SettingsSection
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.testing.failures import LivelockError
 from casty_trio.validation import check_instance, check_seconds
+from casty_trio.workflows.workflow import Workflow
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -115,7 +116,7 @@ class TestSystem(ClusteredActorSystem):
         async with super()._live():
             yield
 
-    def serve(self, cls: Callable[P, Entity[Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See `ClusteredActorSystem.serve`. A fixture that is a plain function may call it, too."""
         serve, loop = super().serve, self._native_loop
 
@@ -153,7 +154,7 @@ class TestSystem(ClusteredActorSystem):
         await self._skip(max(0.0, left))
 
     async def settle(self) -> None:
-        """Wait until entities have handled all stored tells and due timers, and those that follow from them.
+        """Wait until entities have handled all stored tells and due timers, and until workflows wait or have ended.
 
         A message whose method has failed is tried again a second later. This method does not wait for that; `advance` does.
 
@@ -166,6 +167,7 @@ class TestSystem(ClusteredActorSystem):
         self._runtime.check_running()
         await checkpoint()
         for _ in range(MOST_ROUNDS):
+            await self._wait_for_workflows()
             self._settled_at = self._clock.now()
             due = await self._due_messages()
             served = [each for each in due if self._cluster.sharding.spawned_region(each.kind) is not None]
@@ -173,7 +175,7 @@ class TestSystem(ClusteredActorSystem):
                 await self._wait_for_one(served)
             elif due:
                 raise UnknownActorError(f"a stored message waits for {_recipients(due)}: serve the type in this test")
-            else:
+            elif not self._has_busy_workflows():
                 return
         raise LivelockError(
             f"messages for {_recipients(await self._due_messages())} follow each other without end. If a method computes "
@@ -216,6 +218,23 @@ class TestSystem(ClusteredActorSystem):
         blocked = {(each.kind, each.entity_id) for each in await self.store.messages([*first], 1) if _has_to_wait(each)}
         return [message for key, message in first.items() if message.kind and key not in blocked]
 
+    def _has_busy_workflows(self) -> bool:
+        workflows = self._cluster.workflows
+        cells = [cell for cell in self._persistence.running_entities() if cell.context.entity.shard_type in workflows.served]
+        if any(cell.mailbox.items or cell.handles_message or cell.extras.is_storing for cell in cells):
+            return True
+        tasks = [task for cell in cells if cell.children is not None for task in cell.children.open_work(-1.0)]
+        return len(tasks) > sum(replay.only_waits for replay in workflows.replays)
+
+    async def _wait_for_workflows(self) -> None:
+        with anyio.move_on_after(STALL_TIMEOUT):
+            looks = 0
+            while self._has_busy_workflows():
+                looks += 1
+                await _let_others_run(looks)
+            return
+        raise WaitTimeoutError(f"a step of a workflow has not ended for {STALL_TIMEOUT:g} s")
+
     async def _wait_for_one(self, due: list[DueMessage]) -> None:
         """Wake the recipients of some messages, and wait until one of them has handled a message or has failed."""
         with anyio.move_on_after(STALL_TIMEOUT):
@@ -224,12 +243,16 @@ class TestSystem(ClusteredActorSystem):
                 looks += 1
                 for message in due:  # each time, because the node may not have got its shards yet
                     self._persistence.wake_actor(message.kind, message.entity_id, message.position)
-                for _ in range(TURNS):
-                    await checkpoint()
-                if looks > QUICK_LOOKS:
-                    await anyio.sleep(min(0.001 * (looks - QUICK_LOOKS), 0.1))
+                await _let_others_run(looks)
             return
         raise WaitTimeoutError(f"{_recipients(due)} has not handled a stored message for {STALL_TIMEOUT:g} s")
+
+
+async def _let_others_run(looks: int) -> None:
+    for _ in range(TURNS):
+        await checkpoint()
+    if looks > QUICK_LOOKS:
+        await anyio.sleep(min(0.001 * (looks - QUICK_LOOKS), 0.1))
 
 
 def _has_to_wait(message: StoredMessage) -> bool:

@@ -1,0 +1,138 @@
+"""The side of the caller: a handle encodes arguments, and calls the entity of its workflow through a proxy."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import new_class
+from typing import Any, NamedTuple, TypeVar, cast
+
+from casty_trio.entities.gateway import EntityGateway
+from casty_trio.entities.messages import Raised
+from casty_trio.entities.proxy import ProxyWrapper, RemoteMethod, new_proxy, stored_calls, target_of
+from casty_trio.errors import (
+    DecodeError,
+    InvalidCallError,
+    ReplyDecodeError,
+    UnknownActorError,
+    WorkflowEndedError,
+    WorkflowPausedError,
+)
+from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo
+from casty_trio.workflows.host import WorkflowHost
+from casty_trio.workflows.records import Entry, WorkflowState, decode_error
+from casty_trio.workflows.results import ReadWorkflow, WorkflowReply, unknown_workflow
+from casty_trio.workflows.workflow import options_of
+from casty_trio.workflows.workflow_type import WorkflowType, check_size
+
+A = TypeVar("A")
+R = TypeVar("R")
+
+
+class HostedType(NamedTuple):
+    """A workflow class, and the class of its entities."""
+
+    workflow: WorkflowType
+    host: type[WorkflowHost]
+
+
+def hosted_type(gateway: EntityGateway, cls: Any) -> HostedType:
+    """Check a workflow class when a node or client first uses it.
+
+    Raises:
+        UsageError: it is no workflow class, or one that cannot be served.
+    """
+    options = options_of(cls)
+    if cls not in gateway.wrapped_types:
+        gateway.codec.declare(WorkflowState, Entry, ReadWorkflow, WorkflowReply)
+        keywords = {"name": options.name, "num_shards": options.num_shards, "role": options.role}
+        host = new_class(cls.__name__, (WorkflowHost,), keywords, lambda members: members.update(__module__=cls.__module__))
+        gateway.wrapped_types[cls] = HostedType(WorkflowType(cls, gateway.codec), host)
+    return cast("HostedType", gateway.wrapped_types[cls])
+
+
+class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
+    """Implements `WorkflowHandle`."""
+
+    __slots__ = ("_proxy", "_target", "_type")
+
+    def __init__(self, gateway: EntityGateway, cls: Any, workflow_id: str, timeout: float | None) -> None:
+        self._type, host = hosted_type(gateway, cls)
+        self._proxy = new_proxy(gateway, host, workflow_id, timeout, None)
+        self._target = target_of(self._proxy)
+
+    def __repr__(self) -> str:
+        return f"<workflow {self._name}>"
+
+    @property
+    def id(self) -> str:
+        return self._target.id
+
+    async def start(self, argument: Any = None, /) -> bool:
+        remote, values = self._start(argument)
+        return bool(await remote.call((), values, identity=[argument]))
+
+    async def send(self, message: object, /) -> None:
+        remote, values = self._send(message)
+        if not await remote.call((), values, identity=[message]):
+            raise WorkflowEndedError(f"the workflow {self._name} has ended, so it receives no more messages")
+
+    async def cancel(self, *, force: bool = False) -> None:
+        await self._proxy.cancel(force)
+
+    async def resume(self) -> None:
+        await self._proxy.resume()
+
+    async def info(self) -> WorkflowInfo:
+        if stored_calls.get() is not None:
+            return cast("WorkflowInfo", await self._proxy.info())
+        return (await self._read(waits=False))[0]
+
+    async def result(self) -> R:
+        decode = self._type.run.result.decode
+        if (calls := stored_calls.get()) is not None:
+            return cast("R", await calls.result(self._target, decode))
+        info, reply = await self._read(waits=True)
+        if reply.outcome is None:
+            raise WorkflowPausedError(f"the workflow {self._name} is paused, because {info.reason}")
+        if isinstance(reply.outcome, Raised):
+            raise decode_error(self._target.gateway.errors, reply.outcome)
+        try:
+            return cast("R", decode(reply.outcome.value))
+        except DecodeError as error:
+            raise ReplyDecodeError(f"the workflow {self._name} has ended, but its result cannot be read: {error}") from error
+
+    def as_tell(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[RemoteMethod, dict[str, Any]]:
+        """See `ProxyWrapper`."""
+        if name in ("cancel", "resume"):
+            remote: RemoteMethod = getattr(self._proxy, name)
+            return remote, remote.method.bind(args, kwargs)
+        if name == "start" and len(args) <= 1 and not kwargs:
+            return self._start(*args)
+        if name == "send" and len(args) == 1 and not kwargs:
+            return self._send(*args)
+        raise InvalidCallError(
+            f"self.ctx.tell takes start, send, cancel or resume of a workflow with their arguments: {name}"
+        )
+
+    @property
+    def _name(self) -> str:
+        return f"{self._target.type.name}/{self._target.id}"
+
+    def _start(self, argument: object = None) -> tuple[RemoteMethod, dict[str, Any]]:
+        return self._proxy.start, {"argument": self._type.encode_argument(argument)}
+
+    def _send(self, message: object) -> tuple[RemoteMethod, dict[str, Any]]:
+        codec = self._target.gateway.codec
+        codec.declare(type(message))  # only `receive` decodes it, and that names the classes
+        return self._proxy.send, {"message": check_size(codec.encode(message))}
+
+    async def _read(self, *, waits: bool) -> tuple[WorkflowInfo, WorkflowReply]:
+        target = self._target
+        try:
+            query = ReadWorkflow(waits)
+            reply: WorkflowReply = await target.gateway.query(target.type.name, target.id, query, needs_owner=waits)
+        except UnknownActorError:
+            raise target.not_served() from None
+        if reply.info is None:
+            raise unknown_workflow(target.type.name, target.id)
+        return reply.info, reply

@@ -1,0 +1,116 @@
+"""Answers ``result`` and ``info`` from the store, without starting the entity of the workflow.
+
+A waiting ``result`` is a `ShardQuery` to the owner of the shard, so it delays no move, and is sent again after a crash. The
+entity wakes it after its last commit. It also reads the store now and then, because a former owner may have made it.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import anyio
+import msgspec
+
+from casty_trio.entities.messages import Raised, Returned
+from casty_trio.errors import RequestRefusedError, UnknownWorkflowError
+from casty_trio.model.workflow import WorkflowInfo
+from casty_trio.persistence.store import is_storable
+from casty_trio.persistence.store_calls import StoreCalls
+from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.serialization.type_names import message
+from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
+from casty_trio.workflows.records import WorkflowState
+
+FIRST_LOOK: Final = 0.02
+"""Seconds until the store is read again while the start is under way. Each further delay is twice as long."""
+
+SHORTEST_WAIT: Final = 2.0
+"""The same, for a workflow that runs."""
+
+LONGEST_WAIT: Final = 30.0
+
+
+@message(QUERY_PREFIX + "ReadWorkflow")
+class ReadWorkflow(ShardQuery, frozen=True):
+    """Asks for the `WorkflowReply`; with ``waits``, when the workflow has ended or is paused."""
+
+    waits: bool
+
+
+@message("casty_trio.WorkflowReply")
+class WorkflowReply(msgspec.Struct, frozen=True):
+    """The reply to `ReadWorkflow`. ``info`` is None if there is no such workflow."""
+
+    info: WorkflowInfo | None = None
+    outcome: Returned | Raised | None = None
+
+
+class _Waiter:
+    """A query that waits, and the state that has woken it."""
+
+    __slots__ = ("state", "woken")
+
+    def __init__(self) -> None:
+        self.state: WorkflowState | None = None
+        self.woken = anyio.Event()
+
+
+class WorkflowResults:
+    """The queries for the workflows of one type on this node."""
+
+    def __init__(self, type_name: str, calls: StoreCalls, codec: StateCodec) -> None:
+        self._type_name = type_name
+        self._calls = calls
+        self._codec = codec
+        self._waiters: dict[str, dict[_Waiter, None]] = {}
+
+    def publish(self, workflow_id: str, state: WorkflowState) -> None:
+        """A workflow has stored its end or its pause."""
+        for waiter in self._waiters.get(workflow_id, ()):
+            waiter.state = state
+            waiter.woken.set()
+
+    async def answer(self, workflow_id: str, query: ReadWorkflow) -> WorkflowReply:
+        """The `QueryHandler` for `ReadWorkflow`."""
+        if not is_storable(workflow_id):  # the store would fail, and all actors would wait
+            raise RequestRefusedError("the id of the workflow cannot be stored")
+        waiter = _Waiter()
+        waiters = self._waiters.setdefault(workflow_id, {})
+        waiters[waiter] = None
+        try:
+            state = await self._wait(workflow_id, waiter, until_end=query.waits)
+        finally:
+            del waiters[waiter]
+            if not waiters:
+                del self._waiters[workflow_id]
+        return WorkflowReply() if state is None else WorkflowReply(state.info(), state.outcome if query.waits else None)
+
+    async def _wait(self, workflow_id: str, waiter: _Waiter, *, until_end: bool) -> WorkflowState | None:
+        delay = FIRST_LOOK
+        while waiter.state is None:
+            state = await self._read(workflow_id)
+            if state is None and not await self._has_messages(workflow_id):  # an entity may have told it to start
+                state = await self._read(workflow_id)  # the commit of the start deletes its message
+                if state is None:
+                    return None
+            if state is not None and not (until_end and state.status == "running"):
+                return state
+            delay = min(2 * delay if state is None else max(2 * delay, SHORTEST_WAIT), LONGEST_WAIT)
+            with anyio.move_on_after(delay):
+                await waiter.woken.wait()
+        return waiter.state
+
+    async def _read(self, workflow_id: str) -> WorkflowState | None:
+        stored = await self._calls.retry(partial(self._calls.store.read, self._type_name, workflow_id))
+        state = None if stored is None or stored.state is None else self._codec.decode(stored.state)
+        return state if isinstance(state, WorkflowState) and state.run_id else None
+
+    async def _has_messages(self, workflow_id: str) -> bool:
+        return bool(await self._calls.retry(partial(self._calls.store.messages, [(self._type_name, workflow_id)], 1)))
+
+
+def unknown_workflow(type_name: str, workflow_id: str) -> UnknownWorkflowError:
+    return UnknownWorkflowError(
+        f"there is no workflow {type_name}/{workflow_id}: start it first. An ended one is kept only for its retention"
+    )

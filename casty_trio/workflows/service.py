@@ -1,0 +1,55 @@
+"""The workflow types that one node serves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from casty_trio.entities.service import EntityService, constructor_of
+from casty_trio.errors import UsageError
+from casty_trio.model.ref import ActorRef
+from casty_trio.persistence.store_calls import StoreCalls
+from casty_trio.workflows.handle import hosted_type
+from casty_trio.workflows.host import ServedType
+from casty_trio.workflows.replay import Replay
+from casty_trio.workflows.results import ReadWorkflow, WorkflowResults
+from casty_trio.workflows.set_aside import SetAsideCalls
+
+
+class WorkflowService:
+    """Turns workflow classes into entity classes.
+
+    Parameters:
+        entities: serves them.
+        calls: calls the store; None without one.
+        entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
+
+    Attributes:
+        served: the types that this node serves, by name.
+        replays: the replays that run on this node.
+    """
+
+    def __init__(
+        self, entities: EntityService, calls: StoreCalls | None, entity_ref: Callable[[str, str], ActorRef[Any]]
+    ) -> None:
+        self.served: dict[str, ServedType] = {}
+        self.replays: dict[Replay, None] = {}
+        self._entities = entities
+        self._calls = calls
+        self._entity_ref = entity_ref
+        self._set_aside: SetAsideCalls | None = None
+
+    def serve(self, cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """See `ClusteredActorSystem.serve`."""
+        gateway = self._entities.gateway
+        workflow_type, host = hosted_type(gateway, cls)
+        name = workflow_type.options.name
+        if self._calls is None:
+            raise UsageError(f"{cls.__name__} stores its journal: give the system a store, such as store='state.db'")
+        self._set_aside = self._set_aside or SetAsideCalls(self._calls)
+        results = WorkflowResults(name, self._calls, gateway.codec)
+        construct = constructor_of(cls, args, kwargs)
+        served = ServedType(workflow_type, construct, gateway, self._entity_ref, results, self._set_aside, self.replays)
+        self._entities.serve(host, (served,), {})
+        self._entities.answer(name, ReadWorkflow, results.answer)
+        self.served[name] = served
