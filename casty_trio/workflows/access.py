@@ -78,7 +78,8 @@ class WorkflowAccess(EntityAccess):
             return FoundEntities[Any](self._entities, cls, prefix, after, fields)
         for name in fields.keys() - {"status"}:
             raise UsageError(f"find({cls.__name__}, ...) searches workflows by status= and prefix=, and not by {name}=")
-        return _FoundWorkflows(FoundEntities(self._entities, hosted_type(self._entities, cls).host, prefix, after, fields))
+        host = hosted_type(self._entities, cls).host
+        return _FoundWorkflows(FoundEntities[WorkflowState](self._entities, host, prefix, after, fields))
 
 
 class _FoundWorkflows(AsyncIterator[tuple[str, WorkflowInfo]]):

@@ -17,9 +17,10 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from casty_trio.actors.actor_task import running_task
+from casty_trio.actors.cell import ActorCell
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Raised, Refused, Returned, stored_reply
@@ -85,7 +86,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         task = running_task()
         assert task is not None  # the actor calls the constructor
         self._served = served
-        self._cell: Any = task.cell
+        self._cell = cast("ActorCell[Any]", task.cell)
         self._journal = Journal(self._cell, partial(self.ctx.history, Entry))
         self._replay: Replay | None = None
 

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar, cast
 
 import anyio
 import msgspec
@@ -104,7 +104,7 @@ class Replay:
         self.is_closed: bool = False
         self._scope = StopScope()
         self._branches = 1  # without those that wait in `gather`
-        self._created: list[Coroutine[Any, Any, Any]] = []  # steps and calls that may not be awaited yet
+        self._created: list[Any] = []  # the coroutines of steps and calls that may not be awaited yet
 
     @property
     def only_waits(self) -> bool:
@@ -177,13 +177,13 @@ class Replay:
         except CastyError as error:
             self.refuse(f"{what} cannot be read, so let the annotation allow the stored value: {error}", error)
 
-    def expect_await(self, title: str, coroutine: Any) -> Coroutine[Any, Any, Any]:
+    def expect_await(self, title: str, coroutine: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         """Return the coroutine of a step or a call. If the program forgets to await it, the workflow pauses in the end."""
-        coroutine.__qualname__ = title
+        cast("Any", coroutine).__qualname__ = title
         self._created.append(coroutine)
-        return self._created[-1]
+        return coroutine
 
-    def _unawaited(self) -> list[Coroutine[Any, Any, Any]]:
+    def _unawaited(self) -> list[Any]:
         return [each for each in self._created if inspect.getcoroutinestate(each) == inspect.CORO_CREATED]
 
     def _check_awaited(self) -> None:
