@@ -98,6 +98,7 @@ class RuntimeView(Protocol):
     system: System
     thread: int
     tracer: Tracer | None
+    uid: int
 
     @property
     def clock(self) -> Callable[[], float]: ...
