@@ -310,7 +310,7 @@ def bench(session: nox.Session) -> None:
 
 @nox.session(python=newest(), default=False)
 def peers(session: nox.Session) -> None:
-    """Compare calls of entities with casty, Restate and DBOS. `-- --update-docs` writes the table of the documentation."""
+    """Compare entities and workflows with casty, Restate and DBOS. `-- --update-docs` writes the documented tables."""
     session.install("-e", ".", *group("peers"))
     npm = ["npm", "install", "--ignore-scripts", "--prefix", session.virtualenv.location]
     session.run_install(*npm, "@restatedev/restate-server@1", external=True, silent=True)

@@ -19,6 +19,7 @@ __all__ = [
     "PROGRAMS",
     "ROWS",
     "SOURCES",
+    "WORKFLOW_ROWS",
     "Figure",
     "Program",
     "Row",
@@ -129,6 +130,9 @@ CASTY_CALLS = Program("casty", "calls_casty", ("sqlite",))
 CASTY_CALLS_POSTGRES = Program("casty", "calls_casty", ("postgres",))
 RESTATE_CALLS = Program("restate", "calls_restate")
 DBOS_CALLS = Program("dbos", "calls_dbos")
+OURS_WORKFLOWS = Program("casty_trio", "workflows", ("postgres",))
+RESTATE_WORKFLOWS = Program("restate", "calls_restate", ("workflows",))
+DBOS_WORKFLOWS = Program("dbos", "calls_dbos", ("workflows",))
 
 # Programs that are compared run one after the other, so that a slow minute of the machine affects both.
 PROGRAMS = (
@@ -175,6 +179,9 @@ PROGRAMS = (
     RESTATE_CALLS,
     OURS_CALLS,
     CASTY_CALLS,
+    DBOS_WORKFLOWS,
+    OURS_WORKFLOWS,
+    RESTATE_WORKFLOWS,
     OURS_MONITORED_CALLS,
 )
 
@@ -400,6 +407,18 @@ CALL_ROWS = (
 )
 """Calls that change a stored counter, on each framework. Restate has a store of its own, and casty has no keys."""
 
+WORKFLOW_ROWS = tuple(
+    row(
+        f"peers_{load}",
+        title,
+        None,
+        casty_trio=(OURS_WORKFLOWS, f"{load}_per_s"),
+        restate=(RESTATE_WORKFLOWS, f"{load}_per_s"),
+        dbos=(DBOS_WORKFLOWS, f"{load}_per_s"),
+    )
+    for load, title in (("workflow", "workflows, one caller"), ("workflow_64", "workflows, 64 callers"))
+)
+"""Workflows of three steps, from the start to the result, on PostgreSQL. Restate has a store of its own."""
 
 MONITORING_ROWS = tuple(
     row(
@@ -509,6 +528,7 @@ ROWS = (
     *CROWD_ROWS,
     *DURABLE_ROWS,
     *CALL_ROWS,
+    *WORKFLOW_ROWS,
     *MONITORING_ROWS,
 )
 

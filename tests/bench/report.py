@@ -39,6 +39,8 @@ LOOPS_BEGIN = "<!-- figures of event loops: written by python -m tests.bench --u
 LOOPS_END = "<!-- end of figures of event loops -->"
 CALLS_BEGIN = "<!-- figures of calls: written by python -m tests.bench --update-docs, not by hand -->"
 CALLS_END = "<!-- end of figures of calls -->"
+WORKFLOWS_BEGIN = "<!-- figures of workflows: written by python -m tests.bench --update-docs, not by hand -->"
+WORKFLOWS_END = "<!-- end of figures of workflows -->"
 MONITORING_BEGIN = "<!-- figures of monitoring: written by python -m tests.bench --update-docs, not by hand -->"
 MONITORING_END = "<!-- end of figures of monitoring -->"
 PEERS: dict[Source, str] = {"casty": "casty", "restate": "Restate", "dbos": "DBOS"}
@@ -46,6 +48,7 @@ HEADINGS = (
     *("", "casty_trio", "limit", "of the limit", "promised", "to pykka", "to xoscar", "to casty"),
     *("asyncio", "of Trio", "uvloop", "of Trio", "baseline", "of the baseline"),
     *PEERS.values(),
+    *("to Restate", "to DBOS"),
 )
 NOTHING = "-"
 
@@ -56,6 +59,7 @@ COLUMNS: dict[Part, tuple[int, ...]] = {
     "crowd": (0, 1),
     "durable": (0, 1, 2, 3, 7),
     "calls": (0, 1, 2, 3, 4, 14, 15, 16),
+    "workflows": (0, 1, 15, 17, 16, 18),
     "monitoring": (0, 1, 2, 3, 4),
 }
 """The columns of the table of each part."""
@@ -67,6 +71,7 @@ COMMENTS: dict[Part, tuple[str, str]] = {
     "crowd": (CROWD_BEGIN, CROWD_END),
     "durable": (DURABLE_BEGIN, DURABLE_END),
     "calls": (CALLS_BEGIN, CALLS_END),
+    "workflows": (WORKFLOWS_BEGIN, WORKFLOWS_END),
     "monitoring": (MONITORING_BEGIN, MONITORING_END),
 }
 """The comments before and after the tables of each part."""
@@ -125,6 +130,8 @@ def cells(row: RowResult) -> tuple[str, ...]:
         with_spread(row.spread("baseline"), row.unit),
         with_rounds(row.ratio("baseline")),
         *(with_spread(row.spread(peer), row.unit) for peer in PEERS),
+        to_peer(row, "restate"),
+        to_peer(row, "dbos"),
     )
 
 

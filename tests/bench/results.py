@@ -6,7 +6,17 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Literal, get_args
 
-from tests.bench.catalog import CALL_ROWS, CLUSTER_ROWS, CROWD_ROWS, DURABLE_ROWS, LOOP_ROWS, MONITORING_ROWS, Row, Source
+from tests.bench.catalog import (
+    CALL_ROWS,
+    CLUSTER_ROWS,
+    CROWD_ROWS,
+    DURABLE_ROWS,
+    LOOP_ROWS,
+    MONITORING_ROWS,
+    WORKFLOW_ROWS,
+    Row,
+    Source,
+)
 from tests.bench.runner import Measured
 from tests.bench.summary import Ratio, Spread, ratio, spread
 
@@ -15,7 +25,7 @@ __all__ = ["RUNS", "Part", "Results", "RowResult", "collect", "load", "save", "s
 RUNS = Path(__file__).parent / "runs"
 """The runs in docs/performance.md: a file for each part of the page and Python version."""
 
-Part = Literal["python", "loops", "cluster", "crowd", "durable", "calls", "monitoring"]
+Part = Literal["python", "loops", "cluster", "crowd", "durable", "calls", "workflows", "monitoring"]
 """A part of docs/performance.md. "python" has a table for each version."""
 
 
@@ -108,6 +118,7 @@ def store_run(run: Results) -> list[Part]:
     parts.update(dict.fromkeys((row.name for row in CROWD_ROWS), "crowd"))
     parts.update(dict.fromkeys((row.name for row in DURABLE_ROWS), "durable"))
     parts.update(dict.fromkeys((row.name for row in CALL_ROWS), "calls"))
+    parts.update(dict.fromkeys((row.name for row in WORKFLOW_ROWS), "workflows"))
     parts.update(dict.fromkeys((row.name for row in MONITORING_ROWS), "monitoring"))
     rows: dict[Part, list[RowResult]] = {part: [] for part in get_args(Part)}
     for row in run.rows:

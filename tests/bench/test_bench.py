@@ -105,6 +105,13 @@ def test_table_of_calls_has_the_rates_of_the_other_frameworks(results: Results) 
     assert table.endswith("| at least 0.80 | - | - | 70/s (70..70) |")
 
 
+def test_table_of_workflows_has_the_ratios_to_the_other_frameworks(results: Results) -> None:
+    row = RowResult("peers_workflow", "workflow", "/s", None, {"casty_trio": [300.0], "dbos": [200.0]}, {})
+    table = as_markdown(dataclasses.replace(results, rows=[row]), "workflows")
+    assert "| Restate | to Restate | DBOS | to DBOS |" in table
+    assert "| - | - | 200/s (200..200) | 1.50 " in table
+
+
 def test_failed_program_has_a_reason_and_no_figures() -> None:
     [row] = select(["ask"])
     ours, limit = row.figures["casty_trio"].program, row.figures["limit"].program
@@ -178,7 +185,7 @@ def test_rows_of_many_clients_have_their_own_file_and_table(
 def test_page_contains_the_tables_of_the_stored_runs() -> None:
     assert stored_runs()
     assert between(stored_runs()) in PAGE.read_text(encoding="utf-8")
-    parts: tuple[Part, ...] = ("loops", "cluster", "crowd", "durable", "calls", "monitoring")
+    parts: tuple[Part, ...] = ("loops", "cluster", "crowd", "durable", "calls", "workflows", "monitoring")
     for part in parts:
         for run in stored_runs(part):
             assert as_markdown(run, part) in PAGE.read_text(encoding="utf-8")

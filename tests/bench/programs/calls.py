@@ -1,4 +1,4 @@
-"""The callers that measure durable counters in the same way on each framework. They run on asyncio.
+"""The callers that measure durable counters and workflows in the same way on each framework. They run on asyncio.
 
 Frameworks differ in speed by a factor of a hundred, so the callers work for a fixed time instead of a fixed count.
 """
@@ -9,10 +9,22 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 
-from tests.bench.programs.measuring import CALL_TURNS, CALLERS, TURN_SECONDS, Result, check
+from tests.bench.programs.measuring import (
+    CALL_TURNS,
+    CALLERS,
+    TURN_SECONDS,
+    WORKFLOW_SECONDS,
+    WORKFLOW_STEPS,
+    WORKFLOW_WARM_UP_SECONDS,
+    Result,
+    check,
+)
 
 AddOne = Callable[[str, str | None], Awaitable[int]]
 """Adds 1 to the counter with this id, with an idempotency key or without, and returns the stored total."""
+
+RunWorkflow = Callable[[str, int], Awaitable[int]]
+"""Starts the workflow with this id, in which each step adds 1 to the number, and returns its result."""
 
 Operation = Callable[[], Awaitable[object]]
 
@@ -101,4 +113,19 @@ async def measure_counters(contenders: Mapping[str, AddOne], loads: Iterable[str
         result |= await rates({key: each.operations(callers) for key, each in counters.items()})
         for each in counters.values():
             await each.verify()
+    return result
+
+
+async def measure_workflows(run_workflow: RunWorkflow) -> Result:
+    """Measure one caller and many. Each starts a new workflow when it has the result of its last one."""
+
+    async def run_one() -> None:
+        check(await run_workflow(uuid.uuid4().hex, 0), WORKFLOW_STEPS)
+
+    result: Result = {}
+    for key, count in (("workflow_per_s", 1), ("workflow_64_per_s", CALLERS)):
+        await Callers([run_one] * count).work(WORKFLOW_WARM_UP_SECONDS)
+        callers = Callers([run_one] * count)
+        await callers.work(WORKFLOW_SECONDS)
+        result[key] = callers.rate
     return result

@@ -1,6 +1,6 @@
-"""Calls over HTTP to a counter that is a durable object of DBOS, on PostgreSQL.
+"""Calls over HTTP to a counter that is a durable object of DBOS, or to a workflow, on PostgreSQL.
 
-python -m tests.bench.programs.calls_dbos
+python -m tests.bench.programs.calls_dbos [workflows]
 
 DBOS is a library, so a web server runs the workflows in its own process, and a lock keeps the calls of a counter apart. The
 client of DBOS would do that with a queue, also for several processes. It is slower, because it polls.
@@ -16,8 +16,8 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from tests.bench.programs.calls import measure_counters
-from tests.bench.programs.measuring import Result, print_result
+from tests.bench.programs.calls import measure_counters, measure_workflows
+from tests.bench.programs.measuring import WORKFLOW_STEPS, Result, print_result
 from tests.bench.programs.serving import free_ports, new_store, server
 
 dbos: Any = importlib.import_module("dbos")  # type checkers may run without it
@@ -32,6 +32,18 @@ class Counter(dbos.DurableObject):  # type: ignore[misc] # the base class is Any
         return total
 
 
+@dbos.DBOS.step()  # type: ignore[untyped-decorator] # the module is Any
+async def increment(number: int) -> int:
+    return number + 1
+
+
+@dbos.DBOS.workflow(name="steps")  # type: ignore[untyped-decorator] # the module is Any
+async def steps(number: int) -> int:
+    for _ in range(WORKFLOW_STEPS):
+        number = await increment(number)
+    return number
+
+
 async def serve() -> None:
     """Run the web server, and print its port."""
     locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -42,8 +54,14 @@ async def serve() -> None:
             with dbos.SetWorkflowID(request.headers.get("Idempotency-Key") or uuid.uuid4().hex):
                 return web.json_response(await Counter.ref(name).add(amount))
 
+    async def run_steps(request: web.Request) -> web.Response:
+        number = await request.json()
+        with dbos.SetWorkflowID(request.match_info["name"]):
+            return web.json_response(await steps(number))
+
     app = web.Application()
     app.router.add_post("/counter/{name}/add", add)
+    app.router.add_post("/steps/{name}/run", run_steps)
     runner, [port] = web.AppRunner(app), free_ports(1)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", port).start()
@@ -51,7 +69,7 @@ async def serve() -> None:
     await asyncio.Event().wait()
 
 
-async def measure(port: int) -> Result:
+async def measure(port: int, *, workflows: bool) -> Result:
     async with aiohttp.ClientSession(f"http://127.0.0.1:{port}", raise_for_status=True) as http:
 
         async def add_one(name: str, key: str | None) -> int:
@@ -59,12 +77,16 @@ async def measure(port: int) -> Result:
             async with http.post(f"/counter/{name}/add", json=1, headers=headers) as response:
                 return int(await response.read())
 
-        return await measure_counters({"": add_one})
+        async def run_workflow(name: str, number: int) -> int:
+            async with http.post(f"/steps/{name}/run", json=number) as response:
+                return int(await response.read())
+
+        return await (measure_workflows(run_workflow) if workflows else measure_counters({"": add_one}))
 
 
 def main() -> None:
     with new_store("postgres") as store, server("-m", "tests.bench.programs.calls_dbos", "serve", store) as port:
-        print_result(asyncio.run(measure(int(port))))
+        print_result(asyncio.run(measure(int(port), workflows="workflows" in sys.argv)))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""Calls over HTTP to a counter that is a virtual object of Restate. Its server stores the state in its own database.
+"""Calls over HTTP to a counter that is a virtual object of Restate, or to a workflow. Its server has its own database.
 
-python -m tests.bench.programs.calls_restate
+python -m tests.bench.programs.calls_restate [workflows]
 
 The service runs in granian and the callers use aiohttp, because both are faster than hypercorn and the client of the SDK.
 `nox -s peers` installs the server into the environment.
@@ -15,8 +15,8 @@ from typing import Any
 
 import aiohttp
 
-from tests.bench.programs.calls import measure_counters
-from tests.bench.programs.measuring import Result, print_result
+from tests.bench.programs.calls import measure_counters, measure_workflows
+from tests.bench.programs.measuring import WORKFLOW_STEPS, Result, print_result
 from tests.bench.programs.serving import free_ports, running
 
 restate: Any = importlib.import_module("restate")  # type checkers may run without it
@@ -37,6 +37,7 @@ bind-address = "127.0.0.1:{ingress}"
 START_SECONDS = 60
 
 counter = restate.VirtualObject("counter")
+steps = restate.Workflow("steps")
 
 
 @counter.handler()  # type: ignore[untyped-decorator] # the module is Any
@@ -46,7 +47,18 @@ async def add(ctx: Any, amount: int) -> int:
     return total
 
 
-app = restate.app([counter])
+async def increment(number: int) -> int:
+    return number + 1
+
+
+@steps.main()  # type: ignore[untyped-decorator] # the module is Any
+async def run(ctx: Any, number: int) -> int:
+    for _ in range(WORKFLOW_STEPS):
+        number = await ctx.run_typed("increment", increment, number=number)
+    return number
+
+
+app = restate.app([counter, steps])
 
 
 async def post_when_ready(http: aiohttp.ClientSession, url: str, body: object) -> None:
@@ -59,7 +71,7 @@ async def post_when_ready(http: aiohttp.ClientSession, url: str, body: object) -
                 await asyncio.sleep(0.1)
 
 
-async def measure(admin: int, ingress: int, service: int) -> Result:
+async def measure(admin: int, ingress: int, service: int, *, workflows: bool) -> Result:
     calls = f"http://127.0.0.1:{ingress}/restate/call"
     async with aiohttp.ClientSession(raise_for_status=True) as http:
 
@@ -68,9 +80,13 @@ async def measure(admin: int, ingress: int, service: int) -> Result:
             async with http.post(f"{calls}/counter/{name}/add", json=1, headers=headers) as response:
                 return int(await response.read())
 
+        async def run_workflow(name: str, number: int) -> int:
+            async with http.post(f"{calls}/steps/{name}/run", json=number) as response:
+                return int(await response.read())
+
         await post_when_ready(http, f"http://127.0.0.1:{admin}/deployments", {"uri": f"http://127.0.0.1:{service}"})
         await post_when_ready(http, f"{calls}/counter/first/add", 1)
-        return await measure_counters({"": add_one})
+        return await (measure_workflows(run_workflow) if workflows else measure_counters({"": add_one}))
 
 
 def main() -> None:
@@ -86,7 +102,7 @@ def main() -> None:
             running(sys.executable, *granian, "tests.bench.programs.calls_restate:app"),
             running(str(program), "-c", str(settings)),
         ):
-            print_result(asyncio.run(measure(admin, ingress, service)))
+            print_result(asyncio.run(measure(admin, ingress, service, workflows="workflows" in sys.argv)))
 
 
 if __name__ == "__main__":

@@ -45,6 +45,11 @@ READ_TURNS = 50
 CALL_TURNS = 6
 TURN_SECONDS = 0.1
 
+WORKFLOW_STEPS = 3
+WORKFLOW_WARM_UP_SECONDS = 2.0
+WORKFLOW_SECONDS = 8.0
+"""Long enough to include the work that a framework does some seconds after a workflow has ended."""
+
 PEER_TELLS = 50_000
 PEER_ASKS = 10_000
 PEER_CALLS = 100
