@@ -22,6 +22,7 @@ import trio
 from trio.testing import MockClock
 
 from casty_trio.errors import UsageError
+from casty_trio.testing.virtual_clock import VirtualClock
 
 Args = TypeVarTuple("Args")
 Ready = list[tuple[selectors.SelectorKey, int]]
@@ -59,6 +60,13 @@ def virtual_time(backend: str, clock: MockClock | None = None) -> tuple[str, dic
     if backend == "asyncio":
         return backend, {"loop_factory": partial(ClockedLoop, clock)}
     raise UsageError(f"virtual time needs the backend 'trio' or 'asyncio', not {backend!r}")
+
+
+def is_on_real_time() -> bool:
+    """Whether the running event loop has its usual clock."""
+    if trio.lowlevel.in_trio_task():
+        return not isinstance(trio.lowlevel.current_clock(), MockClock | VirtualClock)
+    return not isinstance(asyncio.get_running_loop(), ClockedLoop)
 
 
 async def wait_all_tasks_blocked() -> None:

@@ -79,8 +79,8 @@ class ActorFailures:
 
     An actor fails when an exception leaves its handler, its setup, one of its hooks or one of its background tasks. It does
     not matter whether a strategy then restarts or resumes the actor, or whether an ask has raised `ActorFailedError`.
-    Actors of every system, simulated node and client count. The pytest fixture ``actor_failures`` is such a block around
-    the whole test.
+    A workflow that pauses fails with `WorkflowPausedError`; a failed attempt of a step does not count. Actors of every
+    system, simulated node and client count. The pytest fixture ``actor_failures`` is such a block around the whole test.
 
     Examples:
         >>> async def main() -> None:

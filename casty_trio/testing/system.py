@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, ParamSpec, TypeVar
@@ -20,20 +20,26 @@ import cattrs
 from anyio.abc import ByteStream, Listener, SocketAttribute, TaskGroup
 from anyio.lowlevel import checkpoint, current_token
 
+from casty_trio.actors.actor_task import running_task
 from casty_trio.entities.entity import Entity
 from casty_trio.env import LOOPBACK, Env, RealEnv
 from casty_trio.errors import UnknownActorError, WaitTimeoutError
+from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
 from casty_trio.persistence.service import PersistenceService
 from casty_trio.persistence.sqlite_store import MemoryClock, MemoryStore
 from casty_trio.persistence.store import MOST_FAILURES, DueMessage, StoredMessage
 from casty_trio.persistence.store_calls import BATCH
 from casty_trio.settings import Settings, SettingsSection
 from casty_trio.system import ClusteredActorSystem
+from casty_trio.testing.event_loops import is_on_real_time
 from casty_trio.testing.failures import LivelockError
 from casty_trio.validation import check_instance, check_seconds
+from casty_trio.workflows.handle import ProxyHandle
 from casty_trio.workflows.workflow import Workflow
 
+A = TypeVar("A")
 P = ParamSpec("P")
+R = TypeVar("R")
 T = TypeVar("T")
 
 PORT: Final = 25_520
@@ -55,6 +61,11 @@ ROUNDING: Final = 1e-5
 """Seconds. The clock moves so much past a timer, so that no rounding error keeps the timer from firing."""
 
 NEXT_DUE: Final = f"SELECT min(due) - now() FROM casty_message WHERE failures < {MOST_FAILURES} AND due > ?"
+
+NEXT_ATTEMPT: Final = "SELECT min(due) - now() FROM casty_message WHERE name LIKE '%#%/backoff'"
+
+RESULT_INTERVAL: Final = 0.005
+"""Seconds of real time between two looks at a workflow whose result a test awaits."""
 
 _wall_times_at_zero: WeakKeyDictionary[MemoryClock, float] = WeakKeyDictionary()
 """The time of a system continues in the next system with the same store."""
@@ -128,6 +139,12 @@ class TestSystem(ClusteredActorSystem):
         else:
             serve(cls, *args, **kwargs)
 
+    def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
+        """See `ClusteredActorSystem.workflow`. ``result()`` spends no real time on the delays between attempts of steps."""
+        handle = _TestHandle[A, R](self._entities, cls, id, timeout)
+        handle.skip_backoff = self._skip_backoff
+        return handle
+
     def now(self) -> datetime:
         """Return the time of the system in UTC. It begins at the real time, and `advance` moves it."""
         return datetime.fromtimestamp(self._runtime.env.wall_time(), UTC)
@@ -156,12 +173,13 @@ class TestSystem(ClusteredActorSystem):
     async def settle(self) -> None:
         """Wait until entities have handled all stored tells and due timers, and until workflows wait or have ended.
 
-        A message whose method has failed is tried again a second later. This method does not wait for that; `advance` does.
+        A message whose method has failed is tried again a second later, and a step after its back-off. This method does not
+        wait for that; `advance` does.
 
         Raises:
             UnknownActorError: a message waits for a type that is not served.
             LivelockError: entities send tells or set due timers without end.
-            WaitTimeoutError: no message was handled for two minutes.
+            WaitTimeoutError: no message was handled for two minutes, or a step has run for so long.
             SystemClosedError: the system is not running.
         """
         self._runtime.check_running()
@@ -183,7 +201,7 @@ class TestSystem(ClusteredActorSystem):
         )
 
     async def restart_entities(self) -> None:
-        """Stop all durable entities after `settle`. The next call or timer starts an entity from the store."""
+        """Stop all durable entities and workflows after `settle`. The next call or timer starts them from the store."""
         await self.settle()
         cells = self._persistence.running_entities()
         for cell in cells:
@@ -206,6 +224,11 @@ class TestSystem(ClusteredActorSystem):
         await self._persistence.skip_time(int(before + seconds) - int(before))
         self._clock.skip(seconds)
         await self.settle()
+
+    async def _skip_backoff(self) -> None:
+        [(delay,)] = self._database.execute(NEXT_ATTEMPT)
+        if delay is not None:
+            await self.advance(max(0.0, delay))
 
     async def _due_messages(self) -> list[DueMessage]:
         """The first due message of each entity, unless it waits behind a message that has failed."""
@@ -246,6 +269,20 @@ class TestSystem(ClusteredActorSystem):
                 await _let_others_run(looks)
             return
         raise WaitTimeoutError(f"{_recipients(due)} has not handled a stored message for {STALL_TIMEOUT:g} s")
+
+
+class _TestHandle(ProxyHandle[A, R]):
+    """A handle whose ``result`` moves the time to the next attempt of a step. Virtual time moves there by itself."""
+
+    __slots__ = ("skip_backoff",)
+    skip_backoff: Callable[[], Awaitable[None]]
+
+    async def result(self) -> R:
+        if running_task() is None and is_on_real_time():  # in a step, `advance` would wait for its own caller
+            while await self.status() == "running":
+                await self.skip_backoff()
+                await anyio.sleep(RESULT_INTERVAL)
+        return await super().result()
 
 
 async def _let_others_run(looks: int) -> None:

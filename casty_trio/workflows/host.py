@@ -25,8 +25,9 @@ from casty_trio.entities.entity import Entity
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Raised, Refused, Returned, stored_reply
 from casty_trio.entities.proxy import stored_calls
-from casty_trio.errors import CastyError, UnknownWorkflowError, WorkflowInboxFullError
+from casty_trio.errors import CastyError, UnknownWorkflowError, WorkflowInboxFullError, WorkflowPausedError
 from casty_trio.held_calls import hold
+from casty_trio.model.failures import notify_failure_observers
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.workflow import WorkflowInfo
 from casty_trio.workflows.calls import WorkflowCalls
@@ -289,6 +290,9 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         hold(self._log_pause, pause)
 
     def _log_pause(self, pause: Pause) -> None:
+        failure = WorkflowPausedError(f"the workflow is paused, because {pause.reason}")
+        failure.__cause__ = pause.error
+        notify_failure_observers(self._cell.ref, failure)
         if self._cell.runtime.repeat_log.allows(f"paused workflows of {self._served.type.options.name}"):
             self.ctx.log.error("the workflow is paused, because %s", pause.reason, exc_info=pause.error)
 

@@ -1,0 +1,102 @@
+"""Workflows in a `TestSystem`, and in its fixture."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+import anyio
+import pytest
+
+from casty_trio import Backoff, Workflow, WorkflowHandle, step
+from casty_trio.errors import WorkflowPausedError
+from casty_trio.testing import ActorFailures, TestSystem, UnexpectedFailureError
+
+pytestmark = pytest.mark.anyio
+
+HOUR = 3600.0
+
+
+@dataclass
+class Mailer:
+    outages: int = 0
+    sent: list[str] = field(default_factory=list)
+    replays: int = 0
+
+
+@dataclass
+class Answer:
+    text: str
+
+
+class Survey(Workflow[str, str]):
+    def __init__(self, mailer: Mailer) -> None:
+        self.mailer = mailer
+        mailer.replays += 1
+
+    @step(backoff=Backoff(HOUR, HOUR, jitter=0))
+    async def mail(self, text: str) -> None:
+        for _ in range(30):
+            await anyio.lowlevel.checkpoint()
+        if self.mailer.outages:
+            self.mailer.outages -= 1
+            raise ConnectionError
+        self.mailer.sent.append(text)
+
+    async def run(self, question: str) -> str:
+        await self.ctx.gather(self.mail(question), self.mail(question))
+        if question == "bug?":
+            raise ZeroDivisionError
+        answer = await self.ctx.receive(Answer, timeout=timedelta(days=1))
+        await self.mail("thanks" if answer else "too late")
+        return answer.text if answer else ""
+
+
+async def start(system: TestSystem, mailer: Mailer, question: str = "why?") -> WorkflowHandle[str, str]:
+    system.serve(Survey, mailer)
+    survey = system.workflow(Survey, "ann")
+    await survey.start(question)
+    return survey
+
+
+async def test_settle_waits_until_a_workflow_waits_or_has_ended(entity_system: TestSystem) -> None:
+    survey = await start(entity_system, mailer := Mailer())
+    await entity_system.settle()
+    assert (mailer.sent, (await survey.info()).waits_for) == (["why?", "why?"], ("receive Answer",))
+    await survey.send(Answer("because"))
+    await entity_system.settle()
+    assert await survey.status() == "completed"
+
+
+async def test_advance_ends_the_wait_of_a_workflow(entity_system: TestSystem) -> None:
+    survey = await start(entity_system, mailer := Mailer())
+    await entity_system.advance(timedelta(hours=23))
+    assert await survey.status() == "running"
+    await entity_system.advance(timedelta(hours=1))
+    assert (mailer.sent[2:], await survey.status()) == (["too late"], "completed")
+
+
+async def test_restart_entities_lets_a_workflow_replay(entity_system: TestSystem) -> None:
+    survey = await start(entity_system, mailer := Mailer())
+    await entity_system.restart_entities()
+    await survey.send(Answer("because"))
+    assert (await survey.result(), mailer.sent, mailer.replays) == ("because", ["why?", "why?", "thanks"], 2)
+
+
+async def test_result_skips_the_delays_of_failed_attempts_which_do_not_fail_the_test(entity_system: TestSystem) -> None:
+    began = entity_system.now()
+    survey = await start(entity_system, Mailer(outages=3))
+    await survey.send(Answer("because"))
+    assert await survey.result() == "because"
+    assert round((entity_system.now() - began) / timedelta(hours=1)) == 2
+
+
+async def test_paused_workflow_fails_the_test_with_its_reason(
+    entity_system: TestSystem, actor_failures: ActorFailures
+) -> None:
+    await start(entity_system, Mailer(), "bug?")
+    await entity_system.settle()
+    with pytest.raises(UnexpectedFailureError, match=r"paused, because Survey\.run has raised ZeroDivisionError") as caught:
+        actor_failures.check()
+    assert isinstance(caught.value.__cause__, WorkflowPausedError)
+    assert isinstance(caught.value.__cause__.__cause__, ZeroDivisionError)
