@@ -1,0 +1,104 @@
+"""Workflows: steps, handles, branches, messages and lists. No call needs an annotation."""
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import assert_type
+from uuid import UUID
+
+from casty_trio import Backoff, ClusterClient, ClusteredActorSystem, Entity, Workflow, WorkflowHandle, WorkflowInfo, step
+
+
+@dataclass
+class Order:
+    total: int = 0
+
+
+@dataclass
+class Approval:
+    by: str
+
+
+@dataclass
+class Rejection:
+    reason: str
+
+
+class Checkout(Workflow[Order, str]):
+    def __init__(self, fee: int) -> None:
+        self.fee = fee
+
+    @step
+    async def price(self, order: Order) -> int:
+        assert_type(self.ctx.call_id, str)
+        return order.total + self.fee
+
+    @step(attempts=3, timeout=30, backoff=Backoff(1, 60), shield=True, name="pay")
+    async def charge(self, amount: int, note: str = "") -> str:
+        return f"{amount} {note}"
+
+    async def run(self, order: Order) -> str:
+        assert_type(await self.price(order), int)
+        assert_type(await self.ctx.entity(Cart, "ann").count(), int)
+        assert_type(await self.ctx.workflow(Checkout, "next").result(), str)
+        assert_type(await self.ctx.gather(self.price(order), self.charge(1)), tuple[int, str])
+        assert_type(await self.ctx.gather(self.charge(1), self.ctx.sleep(1), self.price(order)), tuple[str, None, int])
+        prices = await self.ctx.gather(*[self.price(each) for each in [order]])
+        assert_type(prices[0], int)
+        return await self.charge(amount=1, note="piano")
+
+    async def wait(self) -> None:
+        await self.ctx.sleep(timedelta(days=1))
+        await self.ctx.sleep(datetime(2040, 1, 1, tzinfo=UTC))
+        assert_type(await self.ctx.receive(Approval), Approval)
+        assert_type(await self.ctx.receive(Approval, timeout=60), Approval | None)
+        answer: Approval | Rejection | None = await self.ctx.receive(Approval | Rejection, timeout=timedelta(days=1))
+        print(answer)
+        assert_type(self.ctx.now(), datetime)
+        assert_type(self.ctx.random(), float)
+        assert_type(self.ctx.uuid(), UUID)
+
+    async def make_mistakes(self) -> None:
+        await self.price(1)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+        await self.charge()  # type: ignore[call-arg] # pyright: ignore[reportCallIssue]
+        self.charge(1)  # type: ignore[unused-coroutine] # pyright: ignore[reportUnusedCoroutine]
+        self.ctx.sleep(1)  # type: ignore[unused-coroutine] # pyright: ignore[reportUnusedCoroutine]
+        await self.ctx.sleep("long")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+        answer = await self.ctx.receive(Approval, timeout=60)
+        print(answer.by)  # type: ignore[union-attr] # pyright: ignore[reportOptionalMemberAccess]
+
+
+class WrongResult(Workflow[Order, str]):
+    async def run(self, order: Order) -> int:  # type: ignore[override] # pyright: ignore[reportIncompatibleMethodOverride]
+        return order.total
+
+
+class Cart(Entity[Order]):
+    async def count(self) -> int:
+        return self.state.total
+
+    async def order(self) -> None:
+        checkout = self.ctx.workflow(Checkout, self.ctx.id)
+        self.ctx.tell(checkout.start, self.state)
+        self.ctx.tell(checkout.send, Approval("bob"))
+        self.ctx.tell(checkout.cancel, force=True)
+        self.ctx.tell(checkout.start, 5)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+
+
+def serve(system: ClusteredActorSystem) -> None:
+    system.serve(Checkout, 5)
+    system.serve(Checkout)  # type: ignore[call-arg] # pyright: ignore[reportCallIssue]
+    system.serve(Checkout, "high")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+
+
+async def call(system: ClusteredActorSystem, client: ClusterClient) -> None:
+    checkout = system.workflow(Checkout, "order-17")
+    assert_type(checkout, WorkflowHandle[Order, str])
+    assert_type(await checkout.start(Order()), bool)
+    assert_type(await checkout.info(), WorkflowInfo)
+    assert_type(await client.workflow(Checkout, "order-17").result(), str)
+    await checkout.start("piano")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+    print(await checkout.status() == "finished")  # type: ignore[comparison-overlap] # pyright: ignore[reportUnnecessaryComparison]
+    async for found in system.find(Checkout, status="paused"):
+        assert_type(found, tuple[str, WorkflowInfo])
+    async for found in client.find(Checkout):
+        assert_type(found, tuple[str, WorkflowInfo])

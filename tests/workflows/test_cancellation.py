@@ -1,0 +1,187 @@
+"""Cancelling a workflow, and its compensation."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+from casty_trio import ActorFailedError, ApplicationError, Backoff, ClusterClient, ClusteredActorSystem, MemoryStore, PostgresStore, SettingsError, SqliteStore, StepFailedError, UsageError, Workflow, WorkflowCancelled, step
+from casty_trio.errors import InvalidCallError, UnknownWorkflowError, UnsupportedTypeError, WorkflowEndedError, WorkflowInboxFullError, WorkflowPausedError
+from casty_trio.testing import Simulation, TestSystem
+from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
+from tests.persistence.postgres import new_database
+from tests.workflows.jobs import DAY, HOUR, TIME_LIMIT, Approval, DeclinedError, Job, Ledger, Office, Plan, Rejection, Script, decline, fail, open_office, result_of, take_a_while, wait_for_approval
+
+pytestmark = pytest.mark.anyio
+
+@pytest.mark.parametrize(
+    "wait",
+    [wait_for_approval, lambda job: job.ctx.sleep(DAY), lambda job: job.act("hang"), lambda job: job.act_patiently("fail")],
+    ids=["receive", "sleep", "step", "delay"],
+)
+async def test_cancellation_is_raised_once_where_run_waits(office: Office, wait: Script) -> None:
+    """F6."""
+
+    async def script(job: Job) -> None:
+        try:
+            await wait(job)
+        except WorkflowCancelled:
+            await job.act("compensate")
+            await job.ctx.sleep(1)
+            raise
+        finally:
+            await job.ledger.add("finally")
+
+    await office.start(script, hang=lambda job: anyio.sleep_forever(), fail=fail)
+    await office.job.cancel()
+    with anyio.fail_after(3), pytest.raises(WorkflowCancelled):
+        await office.result()
+    assert await office.job.status() == "cancelled"
+    assert (office.plan.attempts.count("compensate"), await office.ledger.read()) == (1, ["finally"])
+
+
+async def test_replay_raises_the_cancellation_at_the_same_place(office: Office) -> None:
+    """F6: the message that has arrived meanwhile does not change this."""
+
+    async def script(job: Job) -> list[str]:
+        first = await job.act("a")
+        with pytest.raises(WorkflowCancelled):
+            await wait_for_approval(job)
+        return [first, await job.act("b"), await wait_for_approval(job)]
+
+    await office.start(script)
+    await office.job.cancel()
+    await office.replay()
+    assert (await office.result(), office.plan.attempts) == (["A", "B", "bob"], ["a", "b"])
+
+
+async def test_second_cancel_does_not_interrupt_the_compensation(office: Office) -> None:
+    """F6."""
+
+    async def script(job: Job) -> Any:
+        with suppress(WorkflowCancelled):
+            await wait_for_approval(job)
+        return await job.act("slow")
+
+    await office.start(script, slow=take_a_while)
+    for _ in range(2):
+        await office.job.cancel()
+        await anyio.sleep(1)
+    assert await office.result() == "done"
+
+
+async def test_cancellation_reaches_a_workflow_that_has_left_the_memory(office: Office) -> None:
+    async def script(job: Job) -> None:
+        await job.act("a")
+        try:
+            await wait_for_approval(job)
+        finally:
+            await job.act("undo a")
+
+    await office.start(script)
+    await office.node.restart_entities()
+    await office.job.cancel()
+    with pytest.raises(WorkflowCancelled):
+        await office.result()
+    assert office.plan.attempts == ["a", "undo a"]
+
+
+async def test_cancellation_is_raised_once_in_each_branch(office: Office) -> None:
+    """F6."""
+
+    async def branch(job: Job, name: str) -> None:
+        try:
+            await job.ctx.sleep(DAY)
+        finally:
+            await job.act(name)
+
+    async def script(job: Job) -> Any:
+        with pytest.raises(WorkflowCancelled):
+            await job.ctx.gather(branch(job, "a"), branch(job, "b"))
+        return await job.ctx.gather(job.act("c"), job.act("d"))
+
+    await office.start(script)
+    await office.job.cancel()
+    assert list(await office.result()) == ["C", "D"]
+    assert sorted(office.plan.attempts) == ["a", "b", "c", "d"]
+
+
+@pytest.mark.parametrize("wait", [lambda job: job.ledger.add("a", 3), lambda job: job.pay("slow")], ids=["call", "shield"])
+async def test_sent_call_or_shielded_step_returns_before_the_cancellation(office: Office, wait: Script) -> None:
+    """F6: the next step does not begin."""
+
+    async def script(job: Job) -> object:
+        result = await wait(job)
+        with pytest.raises(WorkflowCancelled):
+            await job.act("next")
+        return result
+
+    await office.start(script, slow=take_a_while)
+    await office.job.cancel()
+    assert await office.result() in (1, "done")
+    assert "next" not in office.plan.attempts
+
+
+async def test_running_step_is_cancelled_before_the_compensation_begins(office: Office) -> None:
+    async def hang(job: Job) -> None:
+        try:
+            await anyio.sleep_forever()
+        finally:
+            with anyio.CancelScope(shield=True):
+                await anyio.sleep(1)
+            job.plan.attempts.append("ended")
+
+    async def script(job: Job) -> None:
+        with suppress(WorkflowCancelled):
+            await job.act("hang")
+        await job.act("compensate")
+
+    await office.start(script, hang=hang)
+    await office.job.cancel()
+    await office.result()
+    assert office.plan.attempts == ["hang", "ended", "compensate"]
+
+
+async def test_forced_cancellation_ends_a_workflow_without_compensation(office: Office) -> None:
+    async def script(job: Job) -> None:
+        try:
+            await job.pay("slow")
+        finally:
+            await job.act("compensate")
+
+    await office.start(script, slow=take_a_while)
+    await office.job.cancel(force=True)
+    assert await office.job.status() == "cancelled"
+    await anyio.sleep(5)
+    with pytest.raises(WorkflowCancelled):
+        await office.result()
+    assert office.plan.attempts == ["slow"]
+
+
+async def test_forced_cancellation_ends_a_paused_workflow(office: Office) -> None:
+    await office.start(fail)
+    await office.job.cancel(force=True)
+    assert await office.job.status() == "cancelled"
+
+
+async def test_paused_workflow_keeps_its_cancellation(office: Office) -> None:
+    """F7."""
+    await office.start(fail)
+    await office.job.cancel()
+    await office.reason()
+    with pytest.raises(WorkflowCancelled):
+        await office.correct(wait_for_approval)
+
+
+@pytest.mark.parametrize("force", [False, True])
+async def test_cancel_after_the_end_changes_nothing(office: Office, force: bool) -> None:
+    await office.run(lambda job: job.act("a"))
+    await office.job.cancel(force=force)
+    assert await office.result() == "A"

@@ -1,0 +1,84 @@
+"""Branches that run side by side."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+from casty_trio import ActorFailedError, ApplicationError, Backoff, ClusterClient, ClusteredActorSystem, MemoryStore, PostgresStore, SettingsError, SqliteStore, StepFailedError, UsageError, Workflow, WorkflowCancelled, step
+from casty_trio.errors import InvalidCallError, UnknownWorkflowError, UnsupportedTypeError, WorkflowEndedError, WorkflowInboxFullError, WorkflowPausedError
+from casty_trio.testing import Simulation, TestSystem
+from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
+from tests.persistence.postgres import new_database
+from tests.workflows.jobs import DAY, HOUR, TIME_LIMIT, Approval, DeclinedError, Job, Ledger, Office, Plan, Rejection, Script, decline, fail, open_office, result_of, take_a_while, wait_for_approval
+
+pytestmark = pytest.mark.anyio
+
+async def test_branches_run_side_by_side_and_return_in_the_order_of_the_arguments(office: Office) -> None:
+    async def script(job: Job) -> list[object]:
+        return list(await job.ctx.gather(job.act("slow"), job.act("slow"), job.act("a"), job.ledger.add("line")))
+
+    start = anyio.current_time()
+    assert await office.run(script, slow=take_a_while) == ["done", "done", "A", 1]
+    assert anyio.current_time() - start < 4
+
+
+async def test_each_branch_counts_its_steps_on_its_own(office: Office) -> None:
+    """F1: in the replay, the branches reach their steps in another order."""
+
+    async def branch(job: Job, first: str, second: str) -> list[str]:
+        return [await job.act(first), *await job.ctx.gather(job.act(second), job.act(second * 2))]
+
+    async def script(job: Job) -> list[object]:
+        results = await job.ctx.gather(branch(job, "slow", "a"), branch(job, "b", "c"))
+        return [*results, await wait_for_approval(job)]
+
+    await office.start(script, slow=take_a_while)
+    await office.replay()
+    assert await office.result() == [["done", "A", "AA"], ["B", "C", "CC"], "bob"]
+    assert len(set(office.plan.call_ids)) == len(office.plan.attempts) == 6
+
+
+async def test_first_failure_in_the_order_of_the_arguments_is_raised_after_all_have_ended(office: Office) -> None:
+    async def decline_late(job: Job) -> None:
+        await anyio.sleep(1)
+        raise DeclinedError(1)
+
+    async def script(job: Job) -> int:
+        with pytest.raises(DeclinedError) as caught:
+            await job.ctx.gather(job.act("late"), job.act("early"), job.ledger.add("slow", 2))
+        assert await job.ledger.add("after") == 2
+        return caught.value.missing
+
+    assert await office.run(script, late=decline_late, early=decline) == 1
+
+
+async def test_gather_without_arguments_returns_nothing(office: Office) -> None:
+    assert list(await office.run(lambda job: job.ctx.gather())) == []
+
+
+async def test_two_branches_receive_different_messages(office: Office) -> None:
+    """F4."""
+    await office.start(lambda job: job.ctx.gather(wait_for_approval(job), wait_for_approval(job)))
+    await office.job.send(Approval("ann"))
+    await office.replay()
+    assert sorted(await office.result()) == ["ann", "bob"]
+
+
+async def test_bug_in_a_branch_pauses_although_an_earlier_branch_has_failed(office: Office) -> None:
+    """F7: otherwise, the failure would hide the bug."""
+    await office.start(lambda job: job.ctx.gather(job.act("a"), fail(job)), a=decline)
+    assert "no route" in await office.reason()
+
+
+async def test_bug_in_a_branch_pauses_although_another_branch_waits(office: Office) -> None:
+    """F7."""
+    await office.start(lambda job: job.ctx.gather(wait_for_approval(job), fail(job)))
+    assert "no route" in await office.reason()

@@ -1,0 +1,163 @@
+"""Sleeps, messages, and the values that a replay gets again."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+
+from casty_trio import ActorFailedError, ApplicationError, Backoff, ClusterClient, ClusteredActorSystem, MemoryStore, PostgresStore, SettingsError, SqliteStore, StepFailedError, UsageError, Workflow, WorkflowCancelled, step
+from casty_trio.errors import InvalidCallError, UnknownWorkflowError, UnsupportedTypeError, WorkflowEndedError, WorkflowInboxFullError, WorkflowPausedError
+from casty_trio.testing import Simulation, TestSystem
+from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
+from tests.persistence.postgres import new_database
+from tests.workflows.jobs import DAY, HOUR, TIME_LIMIT, Approval, DeclinedError, Job, Ledger, Office, Plan, Rejection, Script, decline, fail, open_office, result_of, take_a_while, wait_for_approval
+
+pytestmark = pytest.mark.anyio
+
+@pytest.mark.parametrize(
+    "when", [lambda now: DAY, lambda now: timedelta(days=1), lambda now: now + timedelta(days=1)], ids=["s", "delta", "time"]
+)
+async def test_sleep_ends_at_its_stored_time(office: Office, when: Callable[[datetime], Any]) -> None:
+    """F4."""
+    await office.start(lambda job: job.ctx.sleep(when(job.ctx.now())))
+    await office.node.advance(DAY / 2)
+    await office.replay()
+    await office.node.advance(DAY / 2 - 60)
+    assert await office.job.status() == "running"
+    await office.node.advance(120)
+    assert await office.job.status() == "completed"
+
+
+async def test_sleep_until_a_past_time_ends_at_once(office: Office) -> None:
+    await office.start(lambda job: job.ctx.sleep(datetime(2000, 1, 1, tzinfo=UTC)))
+    assert await office.job.status() == "completed"
+
+
+async def test_messages_are_received_once_and_in_order(office: Office) -> None:
+    """F4: a replay gets the same ones."""
+
+    async def script(job: Job) -> list[str]:
+        await job.ctx.sleep(10)
+        return [await wait_for_approval(job) for _ in range(4)]
+
+    await office.start(script)
+    for name in ("ann", "eve", "ann"):
+        await office.job.send(Approval(name))
+    await office.node.advance(20)
+    await office.replay()
+    assert await office.result() == ["ann", "eve", "ann", "bob"]
+
+
+async def test_message_is_kept_until_receive_asks_for_its_class(office: Office) -> None:
+    async def script(job: Job) -> list[str]:
+        first = await job.ctx.receive(Approval)
+        return [repr(each) for each in (first, await job.ctx.receive(Approval | Rejection))]
+
+    await office.start(script)
+    await office.job.send(Rejection())
+    await office.job.send(Approval())
+    assert await office.result() == [repr(Approval()), repr(Rejection())]
+
+
+async def test_timeout_that_has_won_wins_in_each_replay(office: Office) -> None:
+    """F4: the late message is kept for the next `receive`."""
+
+    async def script(job: Job) -> list[object]:
+        return [await job.ctx.receive(Approval, timeout=timedelta(days=1)), await wait_for_approval(job)]
+
+    await office.start(script)
+    await office.node.advance(DAY + 1)
+    await office.replay()
+    assert await office.result() == [None, "bob"]
+
+
+async def test_message_that_has_won_wins_in_each_replay(office: Office) -> None:
+    """F4."""
+
+    async def script(job: Job) -> list[object]:
+        return [repr(await job.ctx.receive(Rejection, timeout=HOUR)), await wait_for_approval(job)]
+
+    await office.start(script)
+    await office.job.send(Rejection())
+    await office.node.advance(DAY)
+    await office.replay()
+    assert await office.result() == [repr(Rejection()), "bob"]
+
+
+async def test_time_and_random_values_are_the_same_in_each_replay(office: Office) -> None:
+    """F4."""
+    seen: list[list[object]] = []
+
+    async def script(job: Job) -> None:
+        seen.append([job.ctx.now(), job.ctx.random(), job.ctx.random(), job.ctx.uuid(), job.ctx.uuid()])
+        await wait_for_approval(job)
+
+    await office.start(script)
+    await office.node.advance(HOUR)
+    await office.replay()
+    assert seen == [seen[0]] * 2
+    assert len(set(seen[0])) == 5
+
+
+async def test_now_moves_with_the_time_of_the_system(office: Office) -> None:
+    async def script(job: Job) -> float:
+        start = job.ctx.now()
+        await job.ctx.sleep(DAY)
+        return (job.ctx.now() - start).total_seconds()
+
+    await office.start(script)
+    await office.node.advance(DAY)
+    assert await office.result() == pytest.approx(DAY, abs=5)
+
+
+async def test_waiting_workflow_leaves_the_memory_without_running_its_finally_block(office: Office) -> None:
+    """F5: Python runs the block, but its steps and calls raise the cancellation again."""
+    ended: list[str] = []
+
+    async def script(job: Job) -> str:
+        try:
+            return await wait_for_approval(job)
+        finally:
+            ended.append("run")
+            try:
+                await job.act("clean up")
+            finally:
+                await job.ledger.add("clean up")
+
+    await office.start(script)
+    await anyio.sleep(40)
+    assert (ended, office.plan.attempts, await office.ledger.read()) == (["run"], [], [])
+    await office.job.send(Approval())
+    assert await office.result() == "bob"
+    assert (office.plan.attempts, await office.ledger.read()) == (["clean up"], ["clean up"])
+
+
+@pytest.mark.parametrize("ending", ["step", "return", "raise"])
+async def test_run_that_catches_its_passivation_stores_nothing(office: Office, ending: str) -> None:
+    """F5."""
+
+    async def script(job: Job) -> Any:
+        with suppress(BaseException):
+            return await wait_for_approval(job)
+        if ending == "raise":
+            raise DeclinedError(1)
+        with anyio.CancelScope(shield=True):
+            return await job.act("compensate") if ending == "step" else "interrupted"
+
+    await office.start(script)
+    await office.replay()
+    assert (await office.result(), office.plan.attempts) == ("bob", [])
+
+
+async def test_waiting_workflow_is_not_replayed_by_time_or_by_questions(office: Office) -> None:
+    await office.start(wait_for_approval)
+    await office.node.advance(30 * DAY)
+    assert "Approval" in str(await office.job.info())
+    assert (await office.job.status(), office.plan.runs) == ("running", 1)
