@@ -51,7 +51,7 @@ class Checkout(Workflow[Order, str]):
         await self.ctx.sleep(datetime(2040, 1, 1, tzinfo=UTC))
         assert_type(await self.ctx.receive(Approval), Approval)
         assert_type(await self.ctx.receive(Approval, timeout=60), Approval | None)
-        answer: Approval | Rejection | None = await self.ctx.receive(Approval | Rejection, timeout=timedelta(days=1))
+        answer: Approval | Rejection | None = await self.ctx.receive(Approval, Rejection, timeout=timedelta(days=1))
         print(answer)
         assert_type(self.ctx.now(), datetime)
         assert_type(self.ctx.random(), float)

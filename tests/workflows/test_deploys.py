@@ -2,24 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
-import anyio
 import pytest
 
-from casty_trio import ActorFailedError, ApplicationError, Backoff, ClusterClient, ClusteredActorSystem, MemoryStore, PostgresStore, SettingsError, SqliteStore, StepFailedError, UsageError, Workflow, WorkflowCancelled, step
-from casty_trio.errors import InvalidCallError, UnknownWorkflowError, UnsupportedTypeError, WorkflowEndedError, WorkflowInboxFullError, WorkflowPausedError
-from casty_trio.testing import Simulation, TestSystem
-from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
-from tests.persistence.postgres import new_database
-from tests.workflows.jobs import DAY, HOUR, TIME_LIMIT, Approval, DeclinedError, Job, Ledger, Office, Plan, Rejection, Script, decline, fail, open_office, result_of, take_a_while, wait_for_approval
+from casty_trio import (
+    StepFailedError,
+    Workflow,
+    WorkflowCancelled,
+    step,
+)
+from casty_trio.testing import TestSystem
+from tests.workflows.jobs import (
+    HOUR,
+    Approval,
+    Job,
+    Ledger,
+    Office,
+    Plan,
+    Script,
+    fail,
+    open_office,
+    result_of,
+    take_a_while,
+    wait_for_approval,
+)
 
 pytestmark = pytest.mark.anyio
+
 
 def steps(*calls: str) -> Script:
     """A script that makes calls such as ``"act a"``, and then waits for an approval."""
@@ -96,7 +106,9 @@ async def test_timer_that_fires_during_a_pause_is_not_lost(office: Office) -> No
     ],
     ids=["add", "remove", "reorder"],
 )
-async def test_deploy_may_change_the_steps(office: Office, calls: list[str], results: list[str], attempts: list[str]) -> None:
+async def test_deploy_may_change_the_steps(
+    office: Office, calls: list[str], results: list[str], attempts: list[str]
+) -> None:
     await office.start(steps("act a", "pay b"))
     await office.replay(steps(*calls))
     assert (await office.result(), office.plan.attempts) == (results, attempts)

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
-from pathlib import Path
-from typing import Any
-
 import anyio
 import pytest
 
-from casty_trio import ActorFailedError, ApplicationError, Backoff, ClusterClient, ClusteredActorSystem, MemoryStore, PostgresStore, SettingsError, SqliteStore, StepFailedError, UsageError, Workflow, WorkflowCancelled, step
-from casty_trio.errors import InvalidCallError, UnknownWorkflowError, UnsupportedTypeError, WorkflowEndedError, WorkflowInboxFullError, WorkflowPausedError
-from casty_trio.testing import Simulation, TestSystem
-from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
-from tests.persistence.postgres import new_database
-from tests.workflows.jobs import DAY, HOUR, TIME_LIMIT, Approval, DeclinedError, Job, Ledger, Office, Plan, Rejection, Script, decline, fail, open_office, result_of, take_a_while, wait_for_approval
+from tests.workflows.jobs import (
+    Approval,
+    DeclinedError,
+    Job,
+    Office,
+    decline,
+    fail,
+    take_a_while,
+    wait_for_approval,
+)
 
 pytestmark = pytest.mark.anyio
+
 
 async def test_branches_run_side_by_side_and_return_in_the_order_of_the_arguments(office: Office) -> None:
     async def script(job: Job) -> list[object]:

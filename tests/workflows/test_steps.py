@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
-from pathlib import Path
-from typing import Any
-
 import anyio
 import pytest
 
-from casty_trio import ActorFailedError, ApplicationError, Backoff, ClusterClient, ClusteredActorSystem, MemoryStore, PostgresStore, SettingsError, SqliteStore, StepFailedError, Topic, UsageError, Workflow, WorkflowCancelled, step
-from casty_trio.errors import InvalidCallError, UnknownWorkflowError, UnsupportedTypeError, WorkflowEndedError, WorkflowInboxFullError, WorkflowPausedError
-from casty_trio.testing import Simulation, TestSystem
-from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
-from tests.persistence.postgres import new_database
-from tests.workflows.jobs import DAY, HOUR, TIME_LIMIT, Approval, DeclinedError, Job, Ledger, Office, Plan, Rejection, Script, decline, fail, open_office, result_of, take_a_while, wait_for_approval
+from casty_trio import (
+    StepFailedError,
+    Workflow,
+    step,
+)
+from casty_trio.testing import TestProbe
+from tests.workflows.jobs import (
+    HOUR,
+    TIME_LIMIT,
+    DeclinedError,
+    Job,
+    Office,
+    decline,
+    fail,
+    open_office,
+    result_of,
+    wait_for_approval,
+)
 
 pytestmark = pytest.mark.anyio
 
-TOKENS = Topic("tokens", str)
 
 async def test_finished_step_does_not_run_in_a_replay(office: Office) -> None:
     """F1."""
@@ -170,10 +174,9 @@ async def test_equal_entity_calls_of_two_steps_both_take_effect(office: Office) 
 
 async def test_step_publishes_before_it_ends(office: Office) -> None:
     async def publish(job: Job) -> None:
-        job.ctx.system.publish(TOKENS, "token")
-        await anyio.sleep(10)
+        job.ctx.system.pubsub.publish("tokens", "one")
+        await probe.expect("one")
 
-    async with office.node.follow(TOKENS) as tokens:
-        await office.start(lambda job: job.act("a"), a=publish)
-        with anyio.fail_after(1):
-            assert await tokens.receive() == "token"
+    probe = TestProbe[str](office.node)
+    office.node.pubsub.subscribe("tokens", probe.ref)
+    await office.run(lambda job: job.act("a"), a=publish)

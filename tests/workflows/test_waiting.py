@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 import anyio
 import pytest
 
-from casty_trio import ActorFailedError, ApplicationError, Backoff, ClusterClient, ClusteredActorSystem, MemoryStore, PostgresStore, SettingsError, SqliteStore, StepFailedError, UsageError, Workflow, WorkflowCancelled, step
-from casty_trio.errors import InvalidCallError, UnknownWorkflowError, UnsupportedTypeError, WorkflowEndedError, WorkflowInboxFullError, WorkflowPausedError
-from casty_trio.testing import Simulation, TestSystem
-from tests.cluster.simulated_clusters import NAME, PORT, Cluster, cluster, run
-from tests.persistence.postgres import new_database
-from tests.workflows.jobs import DAY, HOUR, TIME_LIMIT, Approval, DeclinedError, Job, Ledger, Office, Plan, Rejection, Script, decline, fail, open_office, result_of, take_a_while, wait_for_approval
+from tests.workflows.jobs import (
+    DAY,
+    HOUR,
+    Approval,
+    DeclinedError,
+    Job,
+    Office,
+    Rejection,
+    wait_for_approval,
+)
 
 pytestmark = pytest.mark.anyio
+
 
 @pytest.mark.parametrize(
     "when", [lambda now: DAY, lambda now: timedelta(days=1), lambda now: now + timedelta(days=1)], ids=["s", "delta", "time"]
@@ -58,7 +61,7 @@ async def test_messages_are_received_once_and_in_order(office: Office) -> None:
 async def test_message_is_kept_until_receive_asks_for_its_class(office: Office) -> None:
     async def script(job: Job) -> list[str]:
         first = await job.ctx.receive(Approval)
-        return [repr(each) for each in (first, await job.ctx.receive(Approval | Rejection))]
+        return [repr(each) for each in (first, await job.ctx.receive(Approval, Rejection))]
 
     await office.start(script)
     await office.job.send(Rejection())
