@@ -102,7 +102,7 @@ class WorkflowContext:
         """
         return self.system.workflow(cls, id)
 
-    async def sleep(self, time: float | timedelta | datetime, /) -> None:
+    def sleep(self, time: float | timedelta | datetime, /) -> Coroutine[Any, Any, None]:
         """Wait with a stored timer. The workflow needs no memory meanwhile.
 
         Parameters:
@@ -114,6 +114,10 @@ class WorkflowContext:
         Examples:
             >>> await self.ctx.sleep(timedelta(days=3))
         """
+        self._replay.branch("self.ctx.sleep")
+        return self._replay.expect_await("self.ctx.sleep", self._sleep(time))
+
+    async def _sleep(self, time: float | timedelta | datetime) -> None:
         replay = self._replay
         branch = replay.branch("self.ctx.sleep")
         with replay.checking():
@@ -183,7 +187,7 @@ class WorkflowContext:
         Each argument is a branch that counts its steps on its own, so the order of their tasks does not matter.
 
         Raises:
-            Exception: when all have ended, the first failure in the order of the arguments.
+            Exception: when all have ended, the first failure in the order of the arguments. A bug comes before the others.
 
         Examples:
             >>> flight, hotel = await self.ctx.gather(self.book_flight(trip), self.book_hotel(trip))

@@ -38,6 +38,9 @@ USE_GATHER: Final = (
 
 CANCELLED_BY_SCOPE: Final = Pause(f"run has cancelled a step or a wait, which a replay could not repeat: {USE_GATHER}")
 
+OUTCOMES: Final = (ApplicationError, WorkflowCancelled)
+"""The exceptions that end a workflow. All others are bugs."""
+
 
 class Interrupted(BaseException):
     """Ends the task of ``run`` or of a step. It is no `Exception`, because the program must not compensate for it.
@@ -288,8 +291,8 @@ class Replay:
             raise
         self.branch("self.ctx.gather")  # a branch may have closed the replay
         parent.was_cancelled |= any(branch.was_cancelled for branch in branches)
-        if failures:
-            raise failures[min(failures)]
+        if failures:  # a bug comes first, because another failure would hide it, and might end the workflow
+            raise failures[min(failures, key=lambda place: (isinstance(failures[place], OUTCOMES), place))]
         return tuple(results[place] for place in range(len(branches)))
 
     def _enter(self, branch: Branch) -> None:

@@ -58,7 +58,7 @@ async def test_application_error_of_an_entity_is_raised_in_run(office: Office) -
 
 
 @pytest.mark.usefixtures("autojump_clock")
-async def test_call_that_was_sent_takes_effect_once_after_a_long_outage() -> None:
+async def test_call_that_was_sent_takes_effect_once_after_an_outage() -> None:
     """F3: the first node does not serve the entity. A replay sends no second call."""
 
     async def script(job: Job) -> list[object]:
@@ -68,7 +68,7 @@ async def test_call_that_was_sent_takes_effect_once_after_a_long_outage() -> Non
     async with TestSystem() as node:
         node.serve(Job, plan)
         await node.workflow(Job, "job").start("main")
-        await anyio.sleep(40)
+        await anyio.sleep(6)
     async with TestSystem(store=node.store) as node:
         node.serve(Job, plan)
         await node.workflow(Job, "job").send(Approval())

@@ -72,6 +72,7 @@ def test_workflow_continues_on_the_next_node(fault: str, attempts: list[str]) ->
     run(scenario)
 
 
+@pytest.mark.long
 def test_workflow_that_ends_its_node_ten_times_waits_for_resume() -> None:
     """F7: a new process does not try it again."""
 

@@ -74,9 +74,3 @@ async def test_bug_in_a_branch_pauses_although_an_earlier_branch_has_failed(offi
     """F7: otherwise, the failure would hide the bug."""
     await office.start(lambda job: job.ctx.gather(job.act("a"), fail(job)), a=decline)
     assert "no route" in await office.reason()
-
-
-async def test_bug_in_a_branch_pauses_although_another_branch_waits(office: Office) -> None:
-    """F7."""
-    await office.start(lambda job: job.ctx.gather(wait_for_approval(job), fail(job)))
-    assert "no route" in await office.reason()

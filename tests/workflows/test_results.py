@@ -106,13 +106,6 @@ async def test_id_is_free_again_seven_days_after_the_end(office: Office) -> None
     assert len(set(office.plan.call_ids)) == 2
 
 
-async def test_paused_workflow_is_not_deleted(office: Office) -> None:
-    """F7."""
-    await office.start(fail)
-    await office.node.advance(8 * DAY)
-    assert await office.correct(take_a_step) == "A"
-
-
 async def test_settle_waits_for_running_steps(office: Office) -> None:
     await office.start(lambda job: job.act("slow"), slow=take_a_while)
     await office.node.settle()

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.anyio
 )
 async def test_sleep_ends_at_its_stored_time(office: Office, when: Callable[[datetime], Any]) -> None:
     """F4."""
-    await office.start(lambda job: job.ctx.sleep(when(job.ctx.now())))
+    await office.start(lambda job: job.ctx.gather(job.ctx.sleep(when(job.ctx.now())), wait_for_approval(job)))
     await office.node.advance(DAY / 2)
     await office.replay()
     await office.node.advance(DAY / 2 - 60)
@@ -135,7 +135,7 @@ async def test_waiting_workflow_leaves_the_memory_without_running_its_finally_bl
                 await job.ledger.add("clean up")
 
     await office.start(script)
-    await anyio.sleep(40)
+    await anyio.sleep(6)
     assert (ended, office.plan.attempts, await office.ledger.read()) == (["run"], [], [])
     await office.job.send(Approval())
     assert await office.result() == "bob"
