@@ -3,6 +3,7 @@
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
+from types import new_class
 from typing import Any
 
 import pytest
@@ -19,6 +20,8 @@ from casty_trio import (
     OneForOneStrategy,
     Passivation,
     UsageError,
+    Workflow,
+    step,
 )
 from casty_trio.errors import SettingsError
 from casty_trio.events import Event
@@ -146,6 +149,21 @@ def distributed_behaviors() -> Iterator[Row]:
     yield "EntitySettings.stop_timeout", keyword(EntitySettings, "stop_timeout"), *REQUIRED
 
 
+def workflow_class(**keywords: Any) -> type:
+    return new_class("Checkout", (Workflow,), keywords)
+
+
+def workflows() -> Iterator[Row]:
+    """Keywords of workflow classes and of steps."""
+    yield "retention", keyword(workflow_class, "retention"), *POSITIVE
+    yield "journal_limit", keyword(workflow_class, "journal_limit"), *whole_number(1)
+    yield "num_shards", keyword(workflow_class, "num_shards"), *whole_number(1, 65_536)
+    yield "attempts", keyword(step, "attempts"), "a whole number, 1 or more, or math.inf", whole_number(1)[1]
+    yield "timeout", keyword(step, "timeout"), *POSITIVE
+    yield "shield", keyword(step, "shield"), *FLAG
+    yield "the name of a step", keyword(step, "name"), "a name that a method could have", ["", "a#1", 5]
+
+
 def settings_classes() -> Iterator[Row]:
     """Fields of settings and of other configuration classes."""
     yield "num_shards", lambda value: Behaviors.sharded(behavior, num_shards=value), *whole_number(1, 65_536)
@@ -266,6 +284,7 @@ def clients() -> Iterator[Row]:
 TABLE = [
     *settings_classes(),
     *distributed_behaviors(),
+    *workflows(),
     *wrappers_and_subscriptions(),
     *shutdown_hooks(),
     *systems(),

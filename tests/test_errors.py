@@ -4,7 +4,7 @@ import pickle
 
 import pytest
 
-from casty_trio import ActorStoppedError
+from casty_trio import ActorStoppedError, StepFailedError
 from casty_trio.errors import BroadcastAskTimeoutError, HandshakeError, HandshakeTimeoutError
 from casty_trio.testing import InvariantError
 
@@ -13,6 +13,7 @@ ERRORS: list[Exception] = [
     HandshakeError("busy", "try later", by_peer=True),
     HandshakeTimeoutError("timeout", "it took more than 5 s"),
     InvariantError("C5 no wrong downing", "n1", 12.5, "n2 is down"),
+    StepFailedError("Checkout.charge", 5, "ConnectionError: no route"),
 ]
 
 

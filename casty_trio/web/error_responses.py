@@ -27,14 +27,21 @@ from casty_trio.errors import (
     ReplyDecodeError,
     ReplyNotSentError,
     StateVersionError,
+    StepFailedError,
     SystemClosedError,
+    UnknownWorkflowError,
     UnsupportedTypeError,
+    WorkflowCancelled,
+    WorkflowInboxFullError,
+    WorkflowPausedError,
 )
 from casty_trio.model.failures import ClosedDuringAskError, UnstorableIdError, was_not_handled
 from casty_trio.web.json_values import to_json
 
 STATUSES: Final[dict[type[Exception], int]] = {
+    UnknownWorkflowError: 404,
     ApplicationError: 409,
+    WorkflowCancelled: 409,
     MessageTooLargeError: 413,
     EncodeError: 422,
     InvalidCallError: 422,
@@ -44,12 +51,15 @@ STATUSES: Final[dict[type[Exception], int]] = {
     ActorFailedError: 500,
     CircularAskError: 500,
     PoisonMessageError: 500,
+    StepFailedError: 500,
+    WorkflowPausedError: 500,  # not 503, because the workflow has started
     DecodeError: 500,  # a stored state or event that `find` or `history` cannot read
     StateVersionError: 500,
     ReplyDecodeError: 502,
     ReplyNotSentError: 502,
     IndexNotReadyError: 503,
     SystemClosedError: 503,
+    WorkflowInboxFullError: 503,
     ClosedDuringAskError: 504,
     AskError: 504,  # unless the message was not handled
     NotEnoughNodesError: 504,
@@ -76,7 +86,7 @@ def error_response(error: Exception, status: int) -> Response:
     """Create a response whose JSON has ``error`` and ``detail``, and for an `ApplicationError` also its values."""
     name, detail = _SERVER_ERRORS.get(status) or (type(error).__name__, str(error))
     content: dict[str, object] = {"error": name, "detail": detail}
-    if isinstance(error, ApplicationError):
+    if isinstance(error, ApplicationError) and status not in _SERVER_ERRORS:
         content |= {"args": error.args, "fields": {key: value for key, value in fields_of(error).items() if key[0] != "_"}}
     headers = {"Retry-After": str(RETRY_AFTER)} if status == 503 else None
     return Response(to_json(content), status, headers, "application/json")

@@ -276,6 +276,40 @@ MUTANTS = [
         ),
     ),
     _mutant(
+        "F3",
+        "a replay sends an open call again",
+        "workflows/test_calls.py::test_call_that_was_sent_takes_effect_once_after_an_outage",
+        (
+            "Ledger._serve",
+            "wait or self._begin_wait(request)",
+            "self._begin_wait(request) if request.call else wait or self._begin_wait(request)",
+        ),
+    ),
+    _mutant(
+        "F4",
+        "a message that was received stays in the inbox",
+        "workflows/test_waiting.py::test_messages_are_received_once_and_in_order",
+        ("Ledger._receive", "del self.state.inbox[place]", "pass"),
+    ),
+    _mutant(
+        "F5",
+        "a node that leaves starts new steps",
+        "workflows/test_clusters.py::test_workflow_continues_on_the_next_node",
+        ("Journal._begin_step", "self.is_leaving", "False"),
+    ),
+    _mutant(
+        "F6",
+        "the steps of a compensation are cancelled, too",
+        "workflows/test_cancellation.py::test_cancellation_is_raised_once_where_run_waits",
+        ("Replay.perform", "branch.was_cancelled = True", "pass"),
+    ),
+    _mutant(
+        "F7",
+        "a replay with other arguments gets the stored result",
+        "workflows/test_deploys.py::test_replay_with_other_arguments_pauses",
+        ("Replay.perform", "entry.operation.fingerprint != operation.fingerprint", "False"),
+    ),
+    _mutant(
         "D8-clock",
         "messages wait after the clock of the store has jumped back",
         "persistence/test_message_order.py::test_jump_of_the_clock_neither_reorders_nor_delays_messages",

@@ -49,10 +49,12 @@ ASK_ERRORS = {
     ],
 }
 OTHER_ERRORS = {
+    404: ["UnknownWorkflowError"],
+    409: ["WorkflowCancelled", "WorkflowEndedError"],
     413: ["MessageTooLargeError"],
     422: ["EncodeError", "InvalidCallError"],
-    500: ["DecodeError", "StateVersionError", "UnsupportedTypeError"],
-    503: ["SystemClosedError"],
+    500: ["DecodeError", "StateVersionError", "UnsupportedTypeError", "WorkflowPausedError"],
+    503: ["SystemClosedError", "WorkflowInboxFullError"],
     504: ["NotEnoughNodesError"],
 }
 
@@ -129,6 +131,11 @@ async def test_status_tells_whether_a_call_has_taken_effect() -> None:
             assert response.status_code == status, name
             assert response.headers.get("Retry-After") == ("1" if status == 503 else None), name
             assert ("10.0.0.1" in response.text) == (status < 500), name
+
+
+async def test_failed_step_has_status_500_without_details() -> None:
+    response = await response_to(raising(errors.StepFailedError("Checkout.charge", 5, "the password is 1234")))
+    assert (response.status_code, response.json()) == (500, {"error": "InternalError", "detail": "The request has failed."})
 
 
 async def test_cause_of_a_server_error_is_logged(caplog: pytest.LogCaptureFixture) -> None:

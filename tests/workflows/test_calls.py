@@ -15,6 +15,7 @@ from casty_trio.errors import (
     UnknownWorkflowError,
 )
 from casty_trio.testing import TestSystem
+from tests.event_loops import long_on_asyncio
 from tests.workflows.jobs import (
     DAY,
     HOUR,
@@ -30,7 +31,7 @@ from tests.workflows.jobs import (
     wait_for_approval,
 )
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 async def test_call_of_an_entity_is_not_repeated_in_a_replay(office: Office) -> None:

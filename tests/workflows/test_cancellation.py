@@ -11,6 +11,7 @@ import pytest
 from casty_trio import (
     WorkflowCancelled,
 )
+from tests.event_loops import long_on_asyncio
 from tests.workflows.jobs import (
     DAY,
     Job,
@@ -50,6 +51,7 @@ async def test_cancellation_is_raised_once_where_run_waits(office: Office, wait:
     assert (office.plan.attempts.count("compensate"), await office.ledger.read()) == (1, ["finally"])
 
 
+@long_on_asyncio
 async def test_replay_raises_the_cancellation_at_the_same_place(office: Office) -> None:
     """F6: the message that has arrived meanwhile does not change this."""
 
@@ -65,6 +67,7 @@ async def test_replay_raises_the_cancellation_at_the_same_place(office: Office) 
     assert (await office.result(), office.plan.attempts) == (["A", "B", "bob"], ["a", "b"])
 
 
+@long_on_asyncio
 async def test_second_cancel_does_not_interrupt_the_compensation(office: Office) -> None:
     """F6."""
 
@@ -80,6 +83,7 @@ async def test_second_cancel_does_not_interrupt_the_compensation(office: Office)
     assert await office.result() == "done"
 
 
+@long_on_asyncio
 async def test_cancellation_reaches_a_workflow_that_has_left_the_memory(office: Office) -> None:
     async def script(job: Job) -> None:
         await job.act("a")
@@ -117,6 +121,7 @@ async def test_cancellation_is_raised_once_in_each_branch(office: Office) -> Non
 
 
 @pytest.mark.parametrize("wait", [lambda job: job.ledger.add("a", 3), lambda job: job.pay("slow")], ids=["call", "shield"])
+@long_on_asyncio
 async def test_sent_call_or_shielded_step_returns_before_the_cancellation(office: Office, wait: Script) -> None:
     """F6: the next step does not begin."""
 
@@ -168,12 +173,14 @@ async def test_forced_cancellation_ends_a_workflow_without_compensation(office: 
     assert office.plan.attempts == ["slow"]
 
 
+@long_on_asyncio
 async def test_forced_cancellation_ends_a_paused_workflow(office: Office) -> None:
     await office.start(fail)
     await office.job.cancel(force=True)
     assert await office.job.status() == "cancelled"
 
 
+@long_on_asyncio
 async def test_paused_workflow_keeps_its_cancellation(office: Office) -> None:
     """F7."""
     await office.start(fail)
@@ -184,6 +191,7 @@ async def test_paused_workflow_keeps_its_cancellation(office: Office) -> None:
 
 
 @pytest.mark.parametrize("force", [False, True])
+@long_on_asyncio
 async def test_cancel_after_the_end_changes_nothing(office: Office, force: bool) -> None:
     await office.run(lambda job: job.act("a"))
     await office.job.cancel(force=force)

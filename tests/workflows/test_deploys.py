@@ -13,6 +13,7 @@ from casty_trio import (
     step,
 )
 from casty_trio.testing import TestSystem
+from tests.event_loops import long_on_asyncio
 from tests.workflows.jobs import (
     HOUR,
     Approval,
@@ -28,7 +29,7 @@ from tests.workflows.jobs import (
     wait_for_approval,
 )
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 def steps(*calls: str) -> Script:

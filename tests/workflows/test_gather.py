@@ -5,6 +5,7 @@ from __future__ import annotations
 import anyio
 import pytest
 
+from tests.event_loops import long_on_asyncio
 from tests.workflows.jobs import (
     Approval,
     DeclinedError,
@@ -16,7 +17,7 @@ from tests.workflows.jobs import (
     wait_for_approval,
 )
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 async def test_branches_run_side_by_side_and_return_in_the_order_of_the_arguments(office: Office) -> None:

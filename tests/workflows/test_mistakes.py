@@ -20,7 +20,7 @@ from casty_trio.errors import (
     WorkflowPausedError,
 )
 from casty_trio.testing import TestSystem
-from tests.event_loops import only_on_asyncio, only_on_trio
+from tests.event_loops import long_on_asyncio, only_on_asyncio, only_on_trio
 from tests.workflows.jobs import DAY, Approval, Job, Ledger, Office, Plan, Script, result_of, take_a_while, wait_for_approval
 
 pytestmark = pytest.mark.anyio
@@ -107,23 +107,23 @@ def with_compensation(script: Script) -> Script:
     return compensated
 
 
-@pytest.mark.parametrize("name", MISTAKES_OF_RUN)
-async def test_mistake_of_run_pauses_without_compensation(office: Office, name: str) -> None:
-    script, text = MISTAKES_OF_RUN[name]
-    await office.start(with_compensation(script), slow=take_a_while)
-    assert re.search(text, await office.reason())
-    assert not {"a", "compensate"} & set(office.plan.attempts)
+async def test_mistake_of_run_pauses_without_compensation(office: Office) -> None:
+    for name, (script, text) in MISTAKES_OF_RUN.items():
+        office.job = office.node.workflow(Job, name)
+        await office.start(with_compensation(script), slow=take_a_while)
+        assert re.search(text, await office.reason()), name
+        assert not {"a", "compensate"} & set(office.plan.attempts), name
 
 
-@pytest.mark.parametrize("name", MISTAKES_OF_STEPS)
-async def test_mistake_of_a_step_pauses_without_another_attempt(office: Office, name: str) -> None:
-    action, text = MISTAKES_OF_STEPS[name]
-    await office.start(with_compensation(lambda job: job.act("wrong")), wrong=action)
-    assert re.search(text, await office.reason())
-    assert office.plan.attempts == ["wrong"]
-    office.plan.actions.clear()
-    await office.job.resume()
-    assert await office.result() == "WRONG"
+async def test_mistake_of_a_step_pauses_without_another_attempt(office: Office) -> None:
+    for name, (action, text) in MISTAKES_OF_STEPS.items():
+        office.job, office.plan.attempts = office.node.workflow(Job, name), []
+        await office.start(with_compensation(lambda job: job.act("wrong")), wrong=action)
+        assert re.search(text, await office.reason()), name
+        assert office.plan.attempts == ["wrong"], name
+        office.plan.actions.clear()
+        await office.job.resume()
+        assert await office.result() == "WRONG", name
 
 
 async def limit_with_asyncio(job: Job) -> None:
@@ -158,6 +158,7 @@ class Longer(Short, name="Short", journal_limit=10):
     pass
 
 
+@long_on_asyncio
 @pytest.mark.usefixtures("autojump_clock")
 async def test_workflow_with_a_full_journal_is_kept_until_the_limit_is_raised() -> None:
     """F7: the retention applies only to the one that has ended."""
@@ -247,7 +248,7 @@ async def test_wrong_calls_are_refused_before_anything_is_stored(office: Office)
         office.node.find(Job, reason="")
     with pytest.raises(UsageError, match="a subclass of Workflow"):
         office.node.workflow(Ledger, "a")  # type: ignore[arg-type] # the mistake
-    with pytest.raises(UsageError, match=r"\.workflow\("):
+    with pytest.raises(UsageError, match="a subclass of Entity"):
         office.node.entity(Job, "a")  # type: ignore[type-var] # the mistake
     assert [each async for each in office.node.find(Job)] == []
 

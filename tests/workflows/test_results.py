@@ -18,6 +18,7 @@ from casty_trio.errors import (
     UnknownWorkflowError,
     WorkflowEndedError,
 )
+from tests.event_loops import long_on_asyncio
 from tests.persistence.postgres import new_database
 from tests.workflows.jobs import (
     DAY,
@@ -34,7 +35,7 @@ from tests.workflows.jobs import (
     wait_for_approval,
 )
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 async def test_second_start_changes_nothing(office: Office) -> None:

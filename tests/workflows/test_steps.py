@@ -11,6 +11,7 @@ from casty_trio import (
     step,
 )
 from casty_trio.testing import TestProbe
+from tests.event_loops import long_on_asyncio
 from tests.workflows.jobs import (
     HOUR,
     TIME_LIMIT,
@@ -24,7 +25,7 @@ from tests.workflows.jobs import (
     wait_for_approval,
 )
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 async def test_finished_step_does_not_run_in_a_replay(office: Office) -> None:

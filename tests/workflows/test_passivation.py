@@ -1,0 +1,66 @@
+"""Workflows that only wait leave the memory."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import anyio
+import pytest
+
+from tests.workflows.jobs import (
+    DAY,
+    Approval,
+    DeclinedError,
+    Job,
+    Office,
+    wait_for_approval,
+)
+
+pytestmark = pytest.mark.anyio
+
+
+async def test_waiting_workflow_leaves_the_memory_without_running_its_finally_block(office: Office) -> None:
+    """F5: Python runs the block, but its steps and calls raise the cancellation again."""
+    ended: list[str] = []
+
+    async def script(job: Job) -> str:
+        try:
+            return await wait_for_approval(job)
+        finally:
+            ended.append("run")
+            try:
+                await job.act("clean up")
+            finally:
+                await job.ledger.add("clean up")
+
+    await office.start(script)
+    await anyio.sleep(6)
+    assert (ended, office.plan.attempts, await office.ledger.read()) == (["run"], [], [])
+    await office.job.send(Approval())
+    assert await office.result() == "bob"
+    assert (office.plan.attempts, await office.ledger.read()) == (["clean up"], ["clean up"])
+
+
+@pytest.mark.parametrize("ending", ["step", "return", "raise"])
+async def test_run_that_catches_its_passivation_stores_nothing(office: Office, ending: str) -> None:
+    """F5."""
+
+    async def script(job: Job) -> Any:
+        with suppress(BaseException):
+            return await wait_for_approval(job)
+        if ending == "raise":
+            raise DeclinedError(1)
+        with anyio.CancelScope(shield=True):
+            return await job.act("compensate") if ending == "step" else "interrupted"
+
+    await office.start(script)
+    await office.replay()
+    assert (await office.result(), office.plan.attempts) == ("bob", [])
+
+
+async def test_waiting_workflow_is_not_replayed_by_time_or_by_questions(office: Office) -> None:
+    await office.start(wait_for_approval)
+    await office.node.advance(30 * DAY)
+    assert "Approval" in str(await office.job.info())
+    assert (await office.job.status(), office.plan.runs) == ("running", 1)
