@@ -3,10 +3,12 @@
 import pytest
 from trio.testing import MockClock
 
-from casty_trio.testing import TestSystem
+from casty_trio.errors import WorkflowPausedError
+from casty_trio.testing import ActorFailures, TestSystem
 from tests.workflows.jobs import Office, Plan
 
 
 @pytest.fixture
-def office(autojump_clock: MockClock, entity_system: TestSystem) -> Office:
+def office(autojump_clock: MockClock, entity_system: TestSystem, actor_failures: ActorFailures) -> Office:
+    actor_failures.allow(WorkflowPausedError)  # `Office.result` raises it
     return Office(entity_system, Plan())

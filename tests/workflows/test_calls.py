@@ -16,6 +16,7 @@ from casty_trio.errors import (
 )
 from casty_trio.testing import TestSystem
 from tests.event_loops import long_on_asyncio
+from tests.long_cases import long_after
 from tests.workflows.jobs import (
     DAY,
     HOUR,
@@ -127,7 +128,7 @@ async def test_result_of_a_child_that_has_ended_is_returned_at_once(office: Offi
     assert await office.run(parent) == ["completed", "A"]
 
 
-@pytest.mark.parametrize(("action", "error"), [(decline, DeclinedError), (fail, StepFailedError)])
+@pytest.mark.parametrize(("action", "error"), long_after(1, [(decline, DeclinedError), (fail, StepFailedError)]))
 async def test_failure_of_a_child_is_raised_in_its_parent(office: Office, action: Script, error: type[Exception]) -> None:
     async def parent(job: Job) -> None:
         child = job.ctx.workflow(Job, "child")

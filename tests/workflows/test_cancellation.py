@@ -12,6 +12,7 @@ from casty_trio import (
     WorkflowCancelled,
 )
 from tests.event_loops import long_on_asyncio
+from tests.long_cases import long_after
 from tests.workflows.jobs import (
     DAY,
     Job,
@@ -27,7 +28,15 @@ pytestmark = pytest.mark.anyio
 
 @pytest.mark.parametrize(
     "wait",
-    [wait_for_approval, lambda job: job.ctx.sleep(DAY), lambda job: job.act("hang"), lambda job: job.act_patiently("fail")],
+    long_after(
+        1,
+        [
+            wait_for_approval,
+            lambda job: job.ctx.sleep(DAY),
+            lambda job: job.act("hang"),
+            lambda job: job.act_patiently("fail"),
+        ],
+    ),
     ids=["receive", "sleep", "step", "delay"],
 )
 async def test_cancellation_is_raised_once_where_run_waits(office: Office, wait: Script) -> None:
@@ -190,7 +199,7 @@ async def test_paused_workflow_keeps_its_cancellation(office: Office) -> None:
         await office.correct(wait_for_approval)
 
 
-@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize("force", long_after(1, [False, True]))
 @long_on_asyncio
 async def test_cancel_after_the_end_changes_nothing(office: Office, force: bool) -> None:
     await office.run(lambda job: job.act("a"))

@@ -14,6 +14,7 @@ from casty_trio import (
 )
 from casty_trio.testing import TestSystem
 from tests.event_loops import long_on_asyncio
+from tests.long_cases import long_after
 from tests.workflows.jobs import (
     HOUR,
     Approval,
@@ -100,11 +101,14 @@ async def test_timer_that_fires_during_a_pause_is_not_lost(office: Office) -> No
 
 @pytest.mark.parametrize(
     ("calls", "results", "attempts"),
-    [
-        (["act a", "act new", "pay b"], ["A", "NEW", "B"], ["a", "b", "new"]),
-        (["pay b"], ["B"], ["a", "b"]),
-        (["pay b", "act a"], ["B", "A"], ["a", "b"]),
-    ],
+    long_after(
+        1,
+        [
+            (["act a", "act new", "pay b"], ["A", "NEW", "B"], ["a", "b", "new"]),
+            (["pay b"], ["B"], ["a", "b"]),
+            (["pay b", "act a"], ["B", "A"], ["a", "b"]),
+        ],
+    ),
     ids=["add", "remove", "reorder"],
 )
 async def test_deploy_may_change_the_steps(
@@ -207,7 +211,9 @@ class KeptName(Renamed, name="letter", num_shards=1):
 
 
 @pytest.mark.usefixtures("autojump_clock")
-@pytest.mark.parametrize(("new", "result"), [(NewParameter, "old ann"), (Renamed, "new ann"), (KeptName, "old ann")])
+@pytest.mark.parametrize(
+    ("new", "result"), long_after(1, [(NewParameter, "old ann"), (Renamed, "new ann"), (KeptName, "old ann")])
+)
 async def test_step_of_a_new_class_is_found_by_its_name(new: type[Workflow[str, str]], result: str) -> None:
     async with TestSystem() as node:
         node.serve(Old)

@@ -8,6 +8,7 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.long_cases import long_after
 from tests.workflows.jobs import (
     DAY,
     Approval,
@@ -42,7 +43,7 @@ async def test_waiting_workflow_leaves_the_memory_without_running_its_finally_bl
     assert (office.plan.attempts, await office.ledger.read()) == (["clean up"], ["clean up"])
 
 
-@pytest.mark.parametrize("ending", ["step", "return", "raise"])
+@pytest.mark.parametrize("ending", long_after(1, ["step", "return", "raise"]))
 async def test_run_that_catches_its_passivation_stores_nothing(office: Office, ending: str) -> None:
     """F5."""
 

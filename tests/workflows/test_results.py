@@ -113,7 +113,7 @@ async def test_settle_waits_for_running_steps(office: Office) -> None:
     assert await office.job.status() == "completed"
 
 
-@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgres", marks=pytest.mark.long)])
 async def test_workflow_continues_on_a_new_node_with_the_same_database(database: str, tmp_path: Path) -> None:
     """F1, F3: in real time, and with a client."""
     location = new_database() if database == "postgres" else str(tmp_path / "jobs.db")

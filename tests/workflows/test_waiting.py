@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.event_loops import long_on_asyncio
+from tests.long_cases import long_after
 from tests.workflows.jobs import (
     DAY,
     HOUR,
@@ -23,7 +24,9 @@ pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 @pytest.mark.parametrize(
-    "when", [lambda now: DAY, lambda now: timedelta(days=1), lambda now: now + timedelta(days=1)], ids=["s", "delta", "time"]
+    "when",
+    long_after(1, [lambda now: DAY, lambda now: timedelta(days=1), lambda now: now + timedelta(days=1)]),
+    ids=["s", "delta", "time"],
 )
 async def test_sleep_ends_at_its_stored_time(office: Office, when: Callable[[datetime], Any]) -> None:
     """F4."""
