@@ -92,8 +92,8 @@ def matrix(session: nox.Session) -> None:
 def servers(session: nox.Session) -> None:
     """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer, Prometheus or Chromium; see docs/contributing.md."""
     session.install("-e", ".", *group("test"))
-    paths = ["tests/cli", "tests/dashboard", "tests/deploy", "tests/discovery", "tests/persistence", "tests/web"]
-    paths += ["tests/test_leases.py", "tests/test_kubernetes_leases.py"]
+    paths = ["tests/cli", "tests/dashboard", "tests/deploy", "tests/discovery", "tests/examples", "tests/persistence"]
+    paths += ["tests/web", "tests/test_leases.py", "tests/test_kubernetes_leases.py"]
     one_api_server = ["--dist", "loadgroup"]  # one process runs all tests that need Kubernetes, and one those of Prometheus
     pytest(session, "-m", "servers", *one_api_server, *paths, *session.posargs)
 
@@ -159,7 +159,7 @@ def docs(session: nox.Session) -> None:
 def examples(session: nox.Session) -> None:
     """Run every example and compare its output."""
     session.install("-e", ".", *group("test"))
-    pytest(session, "tests/examples", *session.posargs)
+    pytest(session, "-m", "not servers", "tests/examples", *session.posargs)
 
 
 @nox.session(python=newest())

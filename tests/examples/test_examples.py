@@ -20,13 +20,13 @@ from tests.run_program import run_program
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SIMULATIONS = {"shipping_under_faults.py"}
-ENDLESS = {EXAMPLES / "dashboard" / "run.py"}  # it has a test of its own
+ENDLESS = {EXAMPLES / "chat", EXAMPLES / "dashboard"}  # they have tests of their own
 
 
 def programs() -> Iterator[Path]:
     for path in sorted(EXAMPLES.rglob("*.py")):
         runner = path.with_name("run.py")
-        if not path.name.startswith("_") and path not in ENDLESS and (path == runner or not runner.exists()):
+        if not path.name.startswith("_") and path.parent not in ENDLESS and (path == runner or not runner.exists()):
             yield path
 
 

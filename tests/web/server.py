@@ -6,7 +6,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -53,9 +53,12 @@ class Server:
 
 
 @contextmanager
-def uvicorn(app: str, folder: Path, *options: str, store: str = "", workers: int = 1) -> Generator[Server]:
+def uvicorn(
+    app: str, folder: Path, *options: str, store: str = "", workers: int = 1, variables: Mapping[str, str] | None = None
+) -> Generator[Server]:
     """Run an app with `folder` as the working directory. The block begins when all workers serve requests."""
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "DATABASE_URL": store or str(folder / "store.db")}
+    environment.update(variables or {})
     log_file = folder / "uvicorn.log"
     with reserve_ports(1, Random()) as [port], log_file.open("wb") as log:
         command = [sys.executable, "-m", "uvicorn", app, f"--port={port}", f"--workers={workers}", "--no-access-log"]
