@@ -33,14 +33,18 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
         types: the classes of the events that it returns.
         after: the number of the last event that the program has; 0 for none.
         follows: whether it waits for new events. Otherwise, it ends with those that were stored at its first step.
+        reports_deletion: whether it raises `EventsDeletedError` for a deleted entity also if it has returned all its events.
     """
 
-    def __init__(self, target: EntityTarget, types: tuple[type[T], ...], after: int, *, follows: bool) -> None:
+    def __init__(
+        self, target: EntityTarget, types: tuple[type[T], ...], after: int, *, follows: bool, reports_deletion: bool = False
+    ) -> None:
         check_event_classes(types)
         check_count("after", after, 0, LAST_POSITION)
         self._target = target
         self._classes = EventClasses(target.gateway.codec, types)
         self._follows = follows
+        self._reports_deletion = reports_deletion
         self._after = after  # the number up to which all events were returned or skipped
         self._until = LAST_POSITION
         self._events: deque[tuple[int, bytes]] = deque()
@@ -114,6 +118,8 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
         if self._after < page.deleted:
             reason = f"those up to {page.deleted} were deleted"
         elif self._after < page.origin and not self._was_empty:  # the store has removed the row, with its `deleted`
+            reason = "the entity was deleted"
+        elif self._reports_deletion and page.is_empty and not self._was_empty:
             reason = "the entity was deleted"
         elif self._after > page.revision:
             reason = "it has never had this number, or the store has lost changes"

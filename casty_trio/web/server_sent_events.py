@@ -54,8 +54,9 @@ def event_stream(
     """Return a response that follows the events of an entity, for an ``EventSource`` in a browser.
 
     Each message has the number of the event as its id, the name of its class as its type, and the event as JSON. A browser
-    that connects again continues after its last event, on any server. If events that it has not got were deleted, it gets a
-    message of the type ``reset``, and then all events that still exist. The stream ends when the server stops.
+    that connects again continues after its last event, on any server. If the entity is deleted, or events that the browser
+    has not got, it gets a message of the type ``reset``, and then all events that still exist. The stream ends when the
+    server stops.
 
     Parameters:
         request: the request, whose header ``Last-Event-ID`` takes precedence over ``after``.
@@ -84,7 +85,7 @@ def event_stream(
     target = target_of(entity)
 
     def follow(number: int) -> Events:
-        return EntityEvents[object](target, event_types, number, follows=True)
+        return EntityEvents[object](target, event_types, number, follows=True, reports_deletion=True)
 
     events = follow(_last_event_id(request, after))  # here, so that a wrong argument fails before the response begins
     messages = _messages(events, follow, request.scope["path"])

@@ -182,6 +182,16 @@ async def test_browser_that_has_missed_deleted_events_gets_a_reset_and_the_remai
         assert (await browser.event())[1:] == ("Said", {"text": "c"})
 
 
+async def test_browser_that_has_all_events_gets_one_reset_when_the_entity_is_deleted(room: Room) -> None:
+    await room.say("a")
+    async with connect(room, Said) as browser:
+        await browser.event()
+        await room.close()
+        assert await browser.event() == ("0", "reset", {})
+        await room.say("b")
+        assert (await browser.event())[1:] == ("Said", {"text": "b"})
+
+
 async def test_failure_ends_the_stream_and_lets_the_browser_wait_longer(
     room: Room, caplog: pytest.LogCaptureFixture
 ) -> None:
