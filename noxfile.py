@@ -103,7 +103,7 @@ def long(session: nox.Session) -> None:
     """Run the long tests with one Python version, and the property tests with more examples."""
     session.install("-e", ".", *group("test"))
     session.env["HYPOTHESIS_PROFILE"] = "thorough"
-    other_sessions = ["--ignore=tests/docs", "--ignore=tests/examples"]  # the sessions docs and examples run them
+    other_sessions = ["--ignore=tests/docs", "--ignore-glob=tests/examples/*example*.py"]  # docs and examples run them
     timeouts = ["-o", "timeout=900", "-o", "faulthandler_timeout=800"]  # seconds for one test on a slow machine
     pytest(session, "-m", "long or hypothesis", *other_sessions, *timeouts, *session.posargs)
 
@@ -159,7 +159,7 @@ def docs(session: nox.Session) -> None:
 def examples(session: nox.Session) -> None:
     """Run every example and compare its output."""
     session.install("-e", ".", *group("test"))
-    pytest(session, "-m", "not servers", "tests/examples", *session.posargs)
+    pytest(session, "-m", "not servers", "tests/examples", "--ignore=tests/examples/test_chat_cluster.py", *session.posargs)
 
 
 @nox.session(python=newest())

@@ -120,7 +120,7 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
         elif self._after < page.origin and not self._was_empty:  # the store has removed the row, with its `deleted`
             reason = "the entity was deleted"
         elif self._reports_deletion and page.is_empty and not self._was_empty:
-            reason = "the entity was deleted"
+            reason = "the entity has no state any more"
         elif self._after > page.revision:
             reason = "it has never had this number, or the store has lost changes"
         else:

@@ -96,7 +96,7 @@ class _MergedResponse(EventSourceResponse):
     """A stream of events and of the values of a topic. It ends when one of the two ends."""
 
     def __init__(self, messages: AsyncGenerator[ServerSentEvent], live: LiveValues, heartbeat: float) -> None:
-        super().__init__(messages, ping=heartbeat)
+        super().__init__(messages, ping=heartbeat)  # pyright: ignore[reportUnknownMemberType] # it has a bare dict
         self._messages = messages
         self._live = live
 

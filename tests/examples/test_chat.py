@@ -190,7 +190,11 @@ async def test_model_learns_that_a_tool_has_failed(chat: Chat) -> None:
 
 
 async def test_deletion_cancels_the_model_and_leaves_no_text_in_the_store(chat: Chat) -> None:
+    def has_secret() -> bool:
+        return b"secret".hex().upper() in "".join(chat.system._database.iterdump())
+
     await chat.say("a secret")
+    assert has_secret()
     chat.services.is_blocked = True
     await chat.post("more")
     await chat.services.has_blocked.wait()
@@ -199,7 +203,7 @@ async def test_deletion_cancels_the_model_and_leaves_no_text_in_the_store(chat: 
     await chat.system.advance(timedelta(minutes=2))
     assert ((await chat.http.get(chat.path)).status_code, await chat.post("hello")) == (404, 404)
     assert await chat.account() == {"spent": 10, "chats": {}}
-    assert b"secret".hex().upper() not in "".join(chat.system._database.iterdump())
+    assert not has_secret()
 
 
 async def test_deletion_right_after_a_message_ends_the_turn(chat: Chat) -> None:
