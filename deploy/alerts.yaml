@@ -80,3 +80,12 @@ groups:
           summary: >-
             {{ $value | humanizePercentage }} of the handlers of {{ $labels.type }} fail. `casty-trio top` names the entities.
           description: The log of the node has the traceback.
+
+      - alert: CastyPausedWorkflows # each node counts those of the whole cluster
+        expr: max by (job, namespace, type) (casty_paused_workflows) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            Workflows of {{ $labels.type }} are paused. `casty-trio workflows {{ $labels.type }} --status paused` says why.
+          description: They have lost nothing. Deploy a correction, or remove the cause and use `casty-trio resume TYPE/ID`.

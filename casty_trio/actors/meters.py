@@ -5,6 +5,7 @@
 | `Meters` | the system: its types, and the outcomes of asks |
 | `TypeMeter` | a sharded type, a singleton, or a family of top-level actors, each with all descendants |
 | `MethodMeter` | one method of an entity class, or one class of messages |
+| `WorkflowMeter` | the workflows of one type, with a `StepMeter` for each step |
 
 `actors.actor_meter` measures the calls of one actor. `monitoring.node_report` reads the meters. All tables have a limit, and
 no name comes from the content of a message.
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
@@ -103,6 +104,29 @@ class MethodMeter:
         self.committing: Durations = Durations()
 
 
+class StepMeter:
+    """The ended attempts of one step: their numbers by outcome, and their durations."""
+
+    def __init__(self) -> None:
+        self.attempts: Counter[str] = Counter()
+        self.durations: Durations = Durations()
+
+
+class WorkflowMeter:
+    """The workflows of one type.
+
+    Attributes:
+        changes: how many have ``started`` on this node, and how many have reached each status.
+        steps: the meters by the name of the step.
+        paused: the number of paused workflows in the store, when it was last read.
+    """
+
+    def __init__(self) -> None:
+        self.changes: Counter[str] = Counter()
+        self.steps: defaultdict[str, StepMeter] = defaultdict(StepMeter)
+        self.paused: int = 0
+
+
 class MethodsByClass(dict[type, MethodMeter]):
     """Finds the meter for a class of messages, and remembers it for a limited number of classes."""
 
@@ -125,6 +149,7 @@ class TypeMeter:
         by_class: the same meters by the class of the message.
         method_of: finds the meter for a message to an entity with methods; None for other types.
         backlog: the actors whose mailboxes contain something. Some may have taken their last item meanwhile.
+        workflows: the further counters of a type of workflows; None for other types.
     """
 
     def __init__(self, meters: Meters, name: str, kind: ActorKind) -> None:
@@ -138,6 +163,7 @@ class TypeMeter:
         self.by_class: MethodsByClass = MethodsByClass(self._class_named)
         self.method_of: Callable[[Any], MethodMeter] | None = None
         self.backlog: dict[ActorMeter, None] = {}
+        self.workflows: WorkflowMeter | None = None
         self._meters = meters
 
     def method(self, name: str) -> MethodMeter:

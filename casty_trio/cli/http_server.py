@@ -38,7 +38,7 @@ def add_http_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--http", type=_address, metavar="HOST:PORT", help=served)
     token = f"file with the token of the dashboard (default: the variable {TOKEN_VARIABLE}; without one, only on loopback)"
     parser.add_argument("--http-token-file", type=Path, metavar="FILE", help=token)
-    actions = "let the dashboard and the JSON API retry and discard messages, and drain and down nodes"
+    actions = "let the dashboard and the JSON API retry and discard messages, resume and cancel workflows, and remove nodes"
     parser.add_argument("--http-actions", action="store_true", help=actions)
 
 

@@ -17,3 +17,9 @@ ASK_OUTCOMES: Final = (
     "lost",
 )
 """The ends of an ask; ``docs/monitoring.md`` names the errors of each."""
+
+STEP_OUTCOMES: Final = ("ok", "application_error", "failed", "cancelled")
+"""The ends of an attempt of a step. An attempt that exceeds its time limit has failed."""
+
+WORKFLOW_ENDS: Final = ("completed", "failed", "cancelled")
+"""The statuses of a workflow that has ended."""

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from casty_trio.actors.meters import Durations, MethodMeter, TypeMeter
-from casty_trio.model.outcomes import CALL_OUTCOMES
-from casty_trio.monitoring.reports import Histogram, MemberReport, MethodReport, NodeReport, StoreReport, TypeReport
+from casty_trio.actors.meters import Durations, MethodMeter, TypeMeter, WorkflowMeter
+from casty_trio.model.outcomes import CALL_OUTCOMES, STEP_OUTCOMES, WORKFLOW_ENDS
+from casty_trio.monitoring.reports import Histogram, MemberReport, MethodReport, NodeReport, StepReport, StoreReport, TypeReport, WorkflowReport
 from casty_trio.persistence.service import PersistenceService
 
 if TYPE_CHECKING:
@@ -95,6 +95,21 @@ def _report_type(meter: TypeMeter, now: float, handler_began: float, *, has_call
         dead_letters=meter.dead_letters,
         methods=methods,
         moves=meter.moves,
+        workflows=None if meter.workflows is None else _report_workflows(meter.workflows),
+    )
+
+
+def _report_workflows(meter: WorkflowMeter) -> WorkflowReport:
+    steps = (
+        StepReport(name=name, attempts={end: step.attempts[end] for end in STEP_OUTCOMES}, durations=_histogram(step.durations))
+        for name, step in sorted(meter.steps.items())
+    )
+    return WorkflowReport(
+        started=meter.changes["started"],
+        ended={status: meter.changes[status] for status in WORKFLOW_ENDS},
+        pauses=meter.changes["paused"],
+        paused=meter.paused,
+        steps=tuple(steps),
     )
 
 

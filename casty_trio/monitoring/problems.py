@@ -10,6 +10,7 @@ import msgspec
 from casty_trio.monitoring.activities import STUCK_AFTER
 from casty_trio.monitoring.details import Activity, ClusterDetail, Top
 from casty_trio.monitoring.reports import NodeReport
+from casty_trio.monitoring.requests import MOST_ROWS
 from casty_trio.monitoring.wording import count, number, spoken
 
 STALLED_AFTER: Final = 1.0
@@ -35,7 +36,7 @@ class Problem(msgspec.Struct, frozen=True):
 
     Attributes:
         kind: the kind of the problem.
-        subject: the entity, actor, store or member that has it.
+        subject: the entity, actor, type, store or member that has it.
         node: the nodes that report it; empty if it concerns a member or the whole cluster.
         text: the rest of the sentence that begins with the subject.
         activity: the work of the entity or actor; None for other subjects.
@@ -44,7 +45,7 @@ class Problem(msgspec.Struct, frozen=True):
         is_severe: whether work remains undone. Otherwise it is a warning.
     """
 
-    kind: Literal["outside", "split", "store", "unreachable", "silent", "late", "certificate", "stuck", "flooded", "failing"]
+    kind: Literal["outside", "split", "store", "unreachable", "silent", "late", "certificate", "paused", "stuck", "flooded", "failing"]
     subject: str
     node: str
     text: str
@@ -66,6 +67,7 @@ def find_problems(cluster: ClusterDetail, top: Top) -> list[Problem]:
     actors = {(each.node, each.path): each for each in (*top.stuck, *top.queued, *top.failing)}
     problems = [*_of_store(cluster), *_of_members(cluster)]
     problems += [problem for report in reports for problem in _of_node(report, cluster.seen_by)]
+    problems += _of_workflows(reports)
     problems += [problem for each in actors.values() for problem in problems_of_actor(each, now)]
     return sorted(problems, key=lambda problem: not problem.is_severe)
 
@@ -93,6 +95,14 @@ def _of_node(report: NodeReport, seen_by: str) -> Iterator[Problem]:
     if expiry is not None and (left := expiry - report.time) < CERTIFICATE_NOTICE:
         text = f"has a certificate that expires in {spoken(left)}" if left > 0 else "has a certificate that has expired"
         yield Problem("certificate", report.node_id, "", text, is_severe=left <= 0)
+
+
+def _of_workflows(reports: list[NodeReport]) -> Iterator[Problem]:
+    """Each node that serves a type counts the paused workflows of the whole cluster."""
+    counts = sorted((each.name, each.workflows.paused) for report in reports for each in report.types if each.workflows)
+    for name, paused in dict(counts).items():
+        if paused:
+            yield Problem("paused", name, "", f"has {'at least ' * (paused >= MOST_ROWS)}{count(paused, 'paused workflow')}")
 
 
 def _of_store(cluster: ClusterDetail) -> Iterator[Problem]:

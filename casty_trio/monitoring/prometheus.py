@@ -22,7 +22,7 @@ from casty_trio.env import running_thread
 from casty_trio.errors import WaitTimeoutError
 from casty_trio.model.durations import BUCKETS
 from casty_trio.model.member import MemberStatus
-from casty_trio.monitoring.reports import Histogram, NodeReport, StoreReport, TypeReport
+from casty_trio.monitoring.reports import Histogram, NodeReport, StoreReport, TypeReport, WorkflowReport
 
 if TYPE_CHECKING:
     from casty_trio.actors.runtime import ActorRuntime
@@ -50,6 +50,12 @@ _SHARD_METRICS: Final = (
     ("homeless_shards", "homeless", "Shards that move, or whose host is not known here."),
     ("held_messages", "held", "Messages that wait for homeless shards."),
     ("shard_moves_total", "moves", "Shards that this node has handed over."),
+)
+
+_WORKFLOW_METRICS: Final = (
+    ("workflows_started_total", "started", "Workflows that have started."),
+    ("workflow_pauses_total", "pauses", "How often a workflow has paused."),
+    ("paused_workflows", "paused", "Workflows that are paused at present in the whole cluster, at most 100."),
 )
 
 _STORE_METRICS: Final = (
@@ -90,6 +96,7 @@ class ReportCollector(Collector):
         if report is not None:
             yield from _node_metrics(report)
             yield from _type_metrics(report.types)
+            yield from _workflow_metrics({each.name: each.workflows for each in report.types if each.workflows})
             if report.store is not None:
                 yield from _store_metrics(report.store)
 
@@ -154,6 +161,18 @@ def _type_metrics(types: tuple[TypeReport, ...]) -> Iterator[Metric]:
             key: getattr(each, field) for key, each in methods.items() if getattr(each, field).count
         }
         yield _histogram(f"call_{field}_seconds", text, ("type", "method"), used)
+
+
+def _workflow_metrics(types: dict[str, WorkflowReport]) -> Iterator[Metric]:
+    for name, field, text in _WORKFLOW_METRICS:
+        yield _metric(name, text, ("type",), {(key,): getattr(each, field) for key, each in types.items()})
+    ended: dict[Labels, float] = {(key, end): count for key, each in types.items() for end, count in each.ended.items()}
+    yield _metric("workflows_ended_total", "Workflows that have ended.", ("type", "status"), ended)
+    steps = {(key, step.name): step for key, each in types.items() for step in each.steps}
+    attempts: dict[Labels, float] = {(*key, end): n for key, each in steps.items() for end, n in each.attempts.items()}
+    yield _metric("step_attempts_total", "Ended attempts of steps.", ("type", "step", "outcome"), attempts)
+    durations: dict[Labels, Histogram] = {key: each.durations for key, each in steps.items()}
+    yield _histogram("step_attempt_seconds", "Duration of the attempts of steps.", ("type", "step"), durations)
 
 
 def _store_metrics(store: StoreReport) -> Iterator[Metric]:

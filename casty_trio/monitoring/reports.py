@@ -81,6 +81,38 @@ class MethodReport(msgspec.Struct, frozen=True, kw_only=True):
     committing: Histogram = Histogram()
 
 
+class StepReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The ended attempts of one step of a workflow class.
+
+    Attributes:
+        name: name of the step.
+        attempts: their number for each outcome: ``ok``, ``application_error``, ``failed`` or ``cancelled``.
+        durations: their durations.
+    """
+
+    name: str
+    attempts: dict[str, int] = {}
+    durations: Histogram = Histogram()
+
+
+class WorkflowReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The workflows of one type.
+
+    Attributes:
+        started: number of workflows that have started on this node.
+        ended: number of workflows that have ended on this node, for each status.
+        pauses: how often a workflow has paused on this node.
+        paused: number of workflows that are paused at present in the whole cluster, at most 100. It is some seconds old.
+        steps: the attempts on this node by step, sorted by name.
+    """
+
+    started: int = 0
+    ended: dict[str, int] = {}
+    pauses: int = 0
+    paused: int = 0
+    steps: tuple[StepReport, ...] = ()
+
+
 class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
     """The actors of one sharded type, singleton or family on one node, together with their children.
 
@@ -107,6 +139,7 @@ class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
         dropped: number of messages that were dropped because too many were held.
         strays: number of messages from other nodes for shards that have left this node. They became dead letters.
         unremembered: how often an entity could not be remembered here, because the store cannot keep its id.
+        workflows: the further numbers of a type of workflows; None for other types.
     """
 
     name: str
@@ -129,6 +162,7 @@ class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
     dropped: int = 0
     strays: int = 0
     unremembered: int = 0
+    workflows: WorkflowReport | None = None
 
 
 class StoreReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -71,6 +71,24 @@ class GetStore(_Request, frozen=True):
     pass
 
 
+class GetWorkflows(_Request, frozen=True):
+    type: str
+    status: str | None
+    after: str
+    limit: Limit
+
+
+class Resume(_Request, frozen=True):
+    type: str
+    id: str
+
+
+class Cancel(_Request, frozen=True):
+    type: str
+    id: str
+    force: bool
+
+
 class Resolve(_Request, frozen=True):
     number: Position
     retry: bool
@@ -84,8 +102,8 @@ class Down(_Request, frozen=True):
     node: str
 
 
-Question: TypeAlias = GetCluster | GetHistory | GetTop | GetEntity | GetTree | GetDeadLetters | GetSetAside | GetStore
-Action: TypeAlias = Resolve | Drain | Down
+Question: TypeAlias = GetCluster | GetHistory | GetTop | GetEntity | GetTree | GetDeadLetters | GetSetAside | GetStore | GetWorkflows
+Action: TypeAlias = Resume | Cancel | Resolve | Drain | Down
 Request: TypeAlias = Question | Action
 
 

@@ -59,3 +59,15 @@ tests:
       - eval_time: 6m
         expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="CastyFailingAsks", job="a"}', value: 1 }]
+
+  - name: paused workflows fire once for their type, for as long as they are paused
+    interval: 15s
+    input_series:
+      - { series: 'casty_paused_workflows{job="a", instance="1", type="Checkout"}', values: 2x240 0x4 }
+      - { series: 'casty_paused_workflows{job="a", instance="2", type="Checkout"}', values: 2x240 0x4 }
+      - { series: 'casty_paused_workflows{job="a", instance="1", type="Refund"}', values: 0x244 }
+    promql_expr_test:
+      - eval_time: 1h
+        expr: count by (alertname, type) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="CastyPausedWorkflows", type="Checkout"}', value: 1 }]
+      - { eval_time: 61m, expr: ALERTS, exp_samples: [] }

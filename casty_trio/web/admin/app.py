@@ -38,7 +38,7 @@ def admin_app(
         token: a random text of at least 16 characters. Programs send it as a bearer token, and browsers log in with it.
         protected: whether your program or a proxy checks the users. Dependencies of FastAPI do not apply to a mounted app;
             middleware does.
-        actions: whether users may retry and discard messages, and drain and down nodes.
+        actions: whether users may retry and discard messages, resume and cancel workflows, and drain and down nodes.
         is_ready: a further condition for ``/ready``.
 
     Raises:

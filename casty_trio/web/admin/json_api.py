@@ -20,8 +20,8 @@ from casty_trio.monitoring.inspector import Inspector
 from casty_trio.web.admin.context import Admin
 from casty_trio.web.json_values import to_json
 
-QUESTIONS: Final = ("cluster", "history", "top", "entity", "tree", "dead_letters", "set_aside", "store")
-ACTIONS: Final = ("retry", "discard", "drain", "down")
+QUESTIONS: Final = ("cluster", "history", "top", "entity", "tree", "dead_letters", "set_aside", "store", "workflows")
+ACTIONS: Final = ("retry", "discard", "resume", "cancel", "drain", "down")
 
 
 def api_routes(admin: Admin) -> list[BaseRoute]:
