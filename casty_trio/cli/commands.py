@@ -38,6 +38,7 @@ from casty_trio.cli.state import add_state_commands
 from casty_trio.cli.state_deletion import add_deletion_commands
 from casty_trio.cli.state_messages import add_message_commands
 from casty_trio.cli.top import add_top_arguments, top
+from casty_trio.cli.workflows import add_workflow_arguments, cancel, list_workflows, resume
 from casty_trio.client.client import ClusterClient
 from casty_trio.connection_strings import safe_repr
 from casty_trio.discovery import from_text
@@ -118,8 +119,13 @@ def _parser() -> argparse.ArgumentParser:
         return command
 
     add_top_arguments(client_command("top", top, "show the problems, members, types and busiest entities of a cluster"))
-    inspect = client_command("inspect", inspect_entity, "print the state and the present work of an entity")
+    inspect = client_command("inspect", inspect_entity, "print the state and the present work of an entity or a workflow")
     inspect.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the entity")
+    add_workflow_arguments(
+        client_command("workflows", list_workflows, "list the workflows of a type"),
+        client_command("resume", resume, "continue a paused workflow"),
+        client_command("cancel", cancel, "cancel a workflow"),
+    )
     add_removal_arguments(
         client_command("drain", drain, "let a member hand over its work and leave the cluster"),
         client_command("down", down, "declare a member down, for example one that stays unreachable"),

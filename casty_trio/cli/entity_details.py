@@ -1,4 +1,4 @@
-"""The command ``inspect``, which prints the state and the present work of one entity."""
+"""The command ``inspect``, which prints the state and the present work of one entity or workflow."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from casty_trio.cli.output import (
     write_lines,
 )
 from casty_trio.env import Env
-from casty_trio.monitoring.details import EntityDetail, MessageDetail, Value
+from casty_trio.monitoring.details import EntityDetail, MessageDetail, OperationDetail, Value, WorkflowDetail
 from casty_trio.monitoring.wording import number
 
 
@@ -35,11 +35,15 @@ async def inspect_entity(options: argparse.Namespace, env: Env) -> None:
 
 def entity_lines(entity: EntityDetail, width: int | None = None) -> list[str]:
     """Facts with labels, followed by the tables that have rows."""
-    lines = [line for label, text in _facts(entity) for line in wrapped_lines(f"{label:10}", text, width)]
-    events = [[str(each.number), _time(each.at), _value(each.value)] for each in entity.events]
+    workflow = entity.workflow
+    facts = _facts(entity) if workflow is None else _workflow_facts(entity, workflow)
+    operations = () if workflow is None else (*workflow.journal, *workflow.running, *workflow.waits)
+    lines = [line for label, text in facts for line in wrapped_lines(f"{label:10}", text, width)]
+    events = [[str(each.number), time_text(each.at), _value(each.value)] for each in entity.events]
     timers = [[each.timer, _due(each), each.text] for each in entity.timers]
     messages = [[str(each.number), _status(each), each.text] for each in entity.messages]
     for header, rows in (
+        (["BEGAN", "OPERATION", "OUTCOME", ">TOOK", "VALUE"], list(map(_operation_row, operations))),
         (["MAILBOX"], [[text] for text in entity.mailbox]),
         (["TIMER", "DUE", "MESSAGE"], timers),
         (["STORED", "STATUS", "MESSAGE"], messages),
@@ -56,7 +60,7 @@ def _facts(entity: EntityDetail) -> Iterator[tuple[str, str]]:
         yield "status", activity.status + (f" for {duration(activity.busy_for)}" if activity.busy_for else "")
         yield "load", f"{number(activity.rate)} calls/s, {activity.queued:,} queued"
         if last := activity.last_failure:
-            yield "failures", f"{activity.failures:,}; the last at {_time(last.at)}: {last.error}"
+            yield "failures", f"{activity.failures:,}; the last at {time_text(last.at)}: {last.error}"
             yield from [("", last.place)] if last.place else []
     else:
         yield "status", "unknown" if entity.node in entity.silent else "not running"
@@ -76,11 +80,35 @@ def _facts(entity: EntityDetail) -> Iterator[tuple[str, str]]:
         yield "state", "none is stored"
 
 
+def _workflow_facts(entity: EntityDetail, workflow: WorkflowDetail) -> Iterator[tuple[str, str]]:
+    summary = workflow.summary
+    yield "workflow", f"{entity.type}/{entity.id}"
+    yield "node", entity.node or "none"
+    yield "status", summary.status + (", cancelling" if summary.is_cancelling else "")
+    if summary.reason:
+        yield "reason", summary.reason
+    yield "started", time_text(summary.started)
+    yield "changed", time_text(summary.changed)
+    values = [("input", workflow.argument), ("result", workflow.result), *(("message", each) for each in workflow.inbox)]
+    yield from ((label, _value(value).strip()) for label, value in values if value is not None)
+    if entity.silent:
+        yield "silent", f"{', '.join(entity.silent)} did not answer, so running steps may be missing"
+    if workflow.omitted:
+        yield "journal", f"its first {workflow.omitted:,} entries are not shown"
+
+
+def _operation_row(each: OperationDetail) -> list[str]:
+    name = each.name + (f", attempt {each.attempt}" if each.attempt > 1 else "")
+    outcome = each.outcome or ("running" if each.kind == "step" else "waiting")
+    text = f"until {time_text(each.until)}" if each.until else _value(each.value).strip() if each.value else each.error
+    return [time_text(each.began), name, outcome, duration(each.ended and max(0.0, each.ended - each.began)), text]
+
+
 def _value(value: Value) -> str:
     return f"{value.name} {value.json}… (cut)" if value.is_cut else f"{value.name} {json_text(value.json, None)}".strip()
 
 
-def _time(seconds: float) -> str:
+def time_text(seconds: float) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 

@@ -143,6 +143,7 @@ class Activities:
         )
         async for cells in self._walk(shard_type):
             busy = [cell for cell in cells if cell.dispatcher.handled != counts.get(cell.ref.incarnation, 0)]
+            busy = [cell for cell in busy if cell.meter.type.workflows is None]  # most of their messages are internal
             waiting = [cell for cell in cells if cell.busy_since is not None or cell.mailbox.sent > cell.dispatcher.handled]
             for worst, measure, candidates in zip(found, measures, (busy, waiting, waiting), strict=True):
                 worst[:] = filter(measure, heapq.nlargest(limit, [*worst, *candidates], key=measure))

@@ -11,6 +11,7 @@ import anyio
 from msgspec.structs import replace
 
 from casty_trio.cluster_runtime.runtime import ClusterRuntime
+from casty_trio.entities.messages import Call, Returned
 from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError
 from casty_trio.model.address import ActorAddress, format_address
 from casty_trio.model.failures import escaped
@@ -28,11 +29,13 @@ from casty_trio.monitoring.details import (
     StoreDetail,
     Top,
     Tree,
+    Workflows,
 )
 from casty_trio.monitoring.history import Sample, join_samples
 from casty_trio.monitoring.node_view import EntityPart, MemberPart, NodeView
 from casty_trio.monitoring.requests import Request
 from casty_trio.monitoring.store_view import StoreView
+from casty_trio.serialization.state_codec import encode
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -42,6 +45,9 @@ PART_TIMEOUT: Final = 0.7
 
 UNREACHABLE_TIMEOUT: Final = 0.1
 """The same for a member that is suspected. It may still answer this node."""
+
+WORKFLOW_TIMEOUT: Final = 4.0
+"""Seconds for which an action waits for its workflow."""
 
 
 class Parts(NamedTuple, Generic[T]):
@@ -65,6 +71,7 @@ class ClusterView:
         self._runtime = cluster.node.runtime
         self._cluster = cluster.cluster
         self._life_cycle = cluster.life_cycle
+        self._gateway = cluster.entities.gateway
         self._own = own
         self._store = store
 
@@ -91,12 +98,14 @@ class ClusterView:
                 return SetAside() if self._store is None else await self._store.set_aside(request.after, request.limit)
             case requests.GetStore():
                 return await self._store_in_detail(request)
+            case requests.GetWorkflows():
+                return await self._workflows(request)
 
     async def act(self, request: requests.Action, asker: str) -> None:
         """Carry out an action, and log it together with ``asker``.
 
         Raises:
-            RequestRefusedError: it names a node or a message that does not exist, or drains the last member.
+            RequestRefusedError: it names a node, a message or an open workflow that does not exist, or drains the last member.
             AskError: the store or the drained member has not answered.
         """
         self._node.cluster_log.info("%s %s", asker, await self._carry_out(request, asker))
@@ -108,6 +117,12 @@ class ClusterView:
                     raise RequestRefusedError(f"{self._runtime.node_id} has no store, so no message is set aside")
                 await self._store.resolve(request.number, retry=request.retry)
                 return f"{'retries' if request.retry else 'discards'} the message {request.number}, which was set aside"
+            case requests.Resume():
+                await self._call_workflow(request, "resume", {})
+                return f"resumes {escaped(request.type)}/{escaped(request.id)}"
+            case requests.Cancel():
+                await self._call_workflow(request, "cancel", {"force": encode(request.force)})
+                return f"cancels {escaped(request.type)}/{escaped(request.id)}{' by force' * request.force}"
             case requests.Drain():
                 await self._drain(request)
                 return f"drains {request.node}"
@@ -226,7 +241,9 @@ class ClusterView:
         if best.shard is None and not parts.silent and stored == EntityDetail(request.type, request.id):
             known = ", ".join(sorted({name for part in parts.of.values() for name in part.types})) or "none"
             raise RequestRefusedError(f"no member has the sharded type {escaped(request.type)}: the types are {known}")
-        if best.state is not None:
+        if stored.workflow is not None:
+            stored = replace(stored, workflow=replace(stored.workflow, running=best.steps))
+        elif best.state is not None:
             stored = replace(stored, state=best.state, revision=best.revision, state_revision=best.revision)
         live = {name: getattr(best, name) for name in ("shard", "node", "activity", "message", "stack", "mailbox")}
         return replace(stored, **live, silent=parts.silent)
@@ -255,6 +272,30 @@ class ClusterView:
             oldest_unstored=max((report.oldest_unstored for report in worst_first), default=0.0),
             silent=parts.silent,
         )
+
+    # --- Workflows ----------------------------------------------------------------------------------------------------
+
+    async def _workflows(self, request: requests.GetWorkflows) -> Workflows:
+        store = self._store
+        if store is None:
+            raise RequestRefusedError(f"{self._runtime.node_id} has no store, so it has no workflows")
+        parts, page = await _both(lambda: self._gather(request, list[str]), lambda: store.workflows(request))
+        types = sorted({name for part in parts.of.values() for name in part})
+        if request.type not in types and not parts.silent and not page.workflows:
+            known = ", ".join(types) or "none"
+            raise RequestRefusedError(f"no member has the type of workflows {escaped(request.type)}: these are {known}")
+        return page
+
+    async def _call_workflow(
+        self, request: requests.Resume | requests.Cancel, method: str, arguments: dict[str, bytes]
+    ) -> None:
+        if self._store is None:
+            raise RequestRefusedError(f"{self._runtime.node_id} has no store, so it has no workflows")
+        await self._store.check_open_workflow(request.type, request.id)  # another entity may have such a method, too
+        ref = self._gateway.entity_ref(request.type, request.id)
+        reply = await self._gateway.ask(ref, lambda reply_to: Call(method, arguments, reply_to), WORKFLOW_TIMEOUT, False)
+        if not isinstance(reply, Returned):
+            raise RequestRefusedError(f"there is no workflow {escaped(request.type)}/{escaped(request.id)} any more")
 
 
 async def _both(first: Callable[[], Awaitable[T]], second: Callable[[], Awaitable[U]]) -> tuple[T, U]:

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from casty_trio.model.workflow import WorkflowStatus
 from casty_trio.monitoring.reports import NodeReport
 
 
@@ -197,6 +198,94 @@ class MessageDetail(msgspec.Struct, frozen=True):
     set_aside: Literal["failures", "poison"] | None = None
 
 
+class WorkflowRow(msgspec.Struct, frozen=True):
+    """The status of one workflow.
+
+    Attributes:
+        id: its id.
+        status: see `WorkflowInfo`.
+        started: the time of its start.
+        changed: the time of its last progress, of its pause, or of its end.
+        reason: why it is paused, has failed or was cancelled.
+        waits_for: the names of its first three waits.
+        is_cancelling: whether it was cancelled, and has not ended yet.
+    """
+
+    id: str
+    status: WorkflowStatus
+    started: float
+    changed: float
+    reason: str = ""
+    waits_for: tuple[str, ...] = ()
+    is_cancelling: bool = False
+
+
+class Workflows(msgspec.Struct, frozen=True):
+    """One page of the workflows of a type, in the order of their ids.
+
+    Attributes:
+        workflows: the page.
+        after: the argument for the next page; None if this is the last one.
+        store_error: the reason why the store could not be read.
+    """
+
+    workflows: tuple[WorkflowRow, ...] = ()
+    after: str | None = None
+    store_error: str | None = None
+
+
+class OperationDetail(msgspec.Struct, frozen=True):
+    """One attempt of a step, one call or one wait of a workflow.
+
+    Attributes:
+        key: its place in the journal, such as ``charge#1``.
+        kind: ``start``, ``step``, ``backoff``, ``call``, ``result``, ``sleep``, ``receive`` or ``value``.
+        name: describes it, such as ``charge`` or ``receive Approval``.
+        began: the time of its beginning.
+        attempt: the number of a step's attempt; 0 for other kinds.
+        until: the time at which an open wait is over; None if it has no limit.
+        ended: the time of its end; None while it is open.
+        outcome: ``ok``, ``error``, ``retry``, ``timeout`` or ``cancelled``; empty while it is open.
+        value: its result, or the received message.
+        error: its error, for the outcomes ``error`` and ``retry``.
+    """
+
+    key: str
+    kind: str
+    name: str
+    began: float
+    attempt: int = 0
+    until: float | None = None
+    ended: float | None = None
+    outcome: str = ""
+    value: Value | None = None
+    error: str = ""
+
+
+class WorkflowDetail(msgspec.Struct, frozen=True):
+    """The progress of one workflow.
+
+    Attributes:
+        summary: its status.
+        argument: the argument of its start.
+        result: its result; None unless it has completed.
+        journal: its latest finished operations, the oldest one first.
+        omitted: the number of earlier ones.
+        running: the steps that run at present.
+        waits: its open sleeps, receives and calls.
+        inbox: the first messages that it has not received yet.
+    """
+
+    summary: WorkflowRow
+    argument: Value | None = None
+    result: Value | None = None
+    journal: tuple[OperationDetail, ...] = ()
+    omitted: int = 0
+    running: tuple[OperationDetail, ...] = ()
+    waits: tuple[OperationDetail, ...] = ()
+    inbox: tuple[Value, ...] = ()
+
+
 class EntityDetail(msgspec.Struct, frozen=True):
     """One entity, which may be running or not.
 
@@ -218,6 +307,7 @@ class EntityDetail(msgspec.Struct, frozen=True):
         messages: the stored messages that wait for it or were set aside, the oldest one first.
         store_error: the reason why the store could not be read; then events, timers and messages are missing.
         silent: the members that did not answer.
+        workflow: its progress, if it is a workflow. This takes the place of its state, events and timers.
     """
 
     type: str
@@ -236,6 +326,7 @@ class EntityDetail(msgspec.Struct, frozen=True):
     messages: tuple[MessageDetail, ...] = ()
     store_error: str | None = None
     silent: tuple[str, ...] = ()
+    workflow: WorkflowDetail | None = None
 
 
 class TreeRow(msgspec.Struct, frozen=True):

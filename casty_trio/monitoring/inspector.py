@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import TypeVar, get_args
 
 from casty_trio.model.entity import is_entity_id
+from casty_trio.model.workflow import WorkflowStatus
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.details import (
     ClusterDetail,
@@ -16,9 +17,10 @@ from casty_trio.monitoring.details import (
     StoreDetail,
     Top,
     Tree,
+    Workflows,
 )
 from casty_trio.monitoring.requests import MOST_ROWS, Request
-from casty_trio.validation import check_count, check_text, refuse
+from casty_trio.validation import check_choice, check_count, check_flag, check_text, refuse
 
 T = TypeVar("T")
 
@@ -31,8 +33,8 @@ class Inspector:
     Each question is answered within a second. Members that do not answer in time are named in ``silent``. A question
     starts no entity and changes nothing. The results are the records of `casty_trio.monitoring.details`.
 
-    A client needs ``AccessSettings(client_inspect=...)`` on the nodes. For `retry`, `discard`, `drain` and `down`, it needs
-    ``client_operate``.
+    A client needs ``AccessSettings(client_inspect=...)`` on the nodes. For `retry`, `discard`, `resume`, `cancel`, `drain`
+    and `down`, it needs ``client_operate``.
 
     All methods raise:
 
@@ -72,13 +74,13 @@ class Inspector:
     async def entity(self, type: str, id: str) -> EntityDetail:  # noqa: A002 - as in the records
         """Return the state and the present work of an entity, also while its handler hangs or the store is unavailable.
 
+        A workflow is an entity, too: see `EntityDetail.workflow`.
+
         Parameters:
             type: the name of its sharded type.
             id: its id.
         """
-        check_text("type", type)
-        if not is_entity_id(id):
-            refuse("id", id, "a text that is not empty")
+        _check_entity(type, id)
         return await self._ask(requests.GetEntity(type, id), EntityDetail)
 
     async def tree(self, node: str | None = None) -> Tree:
@@ -107,6 +109,41 @@ class Inspector:
         """Return the location, the health and the contents of the store."""
         return await self._ask(requests.GetStore(), StoreDetail)
 
+    async def workflows(
+        self,
+        type: str,  # noqa: A002 - as in the records
+        *,
+        status: WorkflowStatus | None = None,
+        after: str = "",
+        limit: int = 100,
+    ) -> Workflows:
+        """Return a page of the workflows of a type, in the order of their ids.
+
+        Parameters:
+            type: the name of the type.
+            status: only those with this status.
+            after: `Workflows.after` of the page before.
+            limit: the length of the page, at most 100.
+        """
+        check_text("type", type)
+        if status is not None:
+            check_choice("status", status, get_args(WorkflowStatus))
+        if after != "":
+            check_text("after", after)
+        check_count("limit", limit, 1, MOST_ROWS)
+        return await self._ask(requests.GetWorkflows(type, status, after, limit), Workflows)
+
+    async def resume(self, type: str, id: str) -> None:  # noqa: A002 - as in the records
+        """Continue a paused workflow, as `WorkflowHandle.resume` does. One that has ended is refused."""
+        _check_entity(type, id)
+        await self._send(requests.Resume(type, id))
+
+    async def cancel(self, type: str, id: str, *, force: bool = False) -> None:  # noqa: A002 - as in the records
+        """Cancel a workflow, as `WorkflowHandle.cancel` does. One that has ended is refused."""
+        _check_entity(type, id)
+        check_flag("force", force)
+        await self._send(requests.Cancel(type, id, force))
+
     async def retry(self, number: int) -> None:
         """Let its entity get a message again that was set aside. ``number`` is that of its `MessageDetail`."""
         check_count("number", number, 0, LAST_NUMBER)
@@ -133,3 +170,9 @@ class Inspector:
 
     async def _ask(self, request: Request, result: type[T]) -> T:
         return requests.unpack(await self._send(request), result)
+
+
+def _check_entity(type_name: str, entity_id: str) -> None:
+    check_text("type", type_name)
+    if not is_entity_id(entity_id):
+        refuse("id", entity_id, "a text that is not empty")

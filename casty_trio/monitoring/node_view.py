@@ -11,12 +11,13 @@ from casty_trio.cluster_runtime.runtime import ClusterRuntime
 from casty_trio.model.address import quote_name
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.activities import Activities, first_messages, message_text, stack_of
-from casty_trio.monitoring.details import Activity, DeadLetterDetail, Value
+from casty_trio.monitoring.details import Activity, DeadLetterDetail, OperationDetail, Value
 from casty_trio.monitoring.history import STEP, Sample, Samples
 from casty_trio.monitoring.reports import NodeReport
-from casty_trio.monitoring.store_view import LONGEST_STATE
-from casty_trio.monitoring.stored_values import bounded_value
+from casty_trio.monitoring.stored_values import LONGEST_STATE, bounded_value
+from casty_trio.monitoring.stored_workflows import MOST_OPEN, open_operation
 from casty_trio.persistence.durable_actor import DurableActor
+from casty_trio.workflows.host import running_steps
 
 
 class MemberPart(msgspec.Struct, frozen=True):
@@ -39,6 +40,7 @@ class EntityPart(msgspec.Struct, frozen=True):
     mailbox: tuple[str, ...] = ()
     state: Value | None = None
     revision: int = 0
+    steps: tuple[OperationDetail, ...] = ()
 
     @property
     def rank(self) -> tuple[bool, bool, float, bool]:
@@ -63,8 +65,8 @@ class NodeView:
         self._activities = Activities(self._runtime, lambda name: cluster.sharding.spawned_region(name) is not None)
         self._samples: Samples | None = None
 
-    async def take_samples(self) -> None:
-        """Keep the history and the marks for rates. Runs for ever, as the heartbeats of the node do."""
+    async def take_samples(self, on_step: Callable[[], None]) -> None:
+        """Keep the history and the marks for rates, and call a function after each step. Runs for ever."""
         clock, report = self._runtime.clock, self._report()
         self._samples = Samples(report)
         await self._activities.mark(report.actors, was_idle=False)
@@ -76,6 +78,7 @@ class NodeView:
             last, report = report, self._report()
             self._samples.add(report, steps)
             await self._activities.mark(report.actors, was_idle=_handled(report) == _handled(last))
+            on_step()
 
     async def part(self, request: requests.Request) -> object:
         """The part of the answer that this node has. For `Drain`, the node begins to leave."""
@@ -93,6 +96,8 @@ class NodeView:
             case requests.GetDeadLetters():
                 letters = list(self._runtime.recent_problems.letters)[-request.limit :]
                 return [DeadLetterDetail(each.at, self._runtime.node_id, *each.about, each.count) for each in letters[::-1]]
+            case requests.GetWorkflows():
+                return list(self._cluster.workflows.served)
             case requests.Drain():
                 self._cluster.life_cycle.begin_leaving()
             case _:
@@ -131,6 +136,7 @@ class NodeView:
             mailbox=first_messages(cell.mailbox.items),
             state=None if state is None else bounded_value(state, LONGEST_STATE),
             revision=durable.changes.revision if isinstance(durable, DurableActor) else 0,
+            steps=tuple(map(open_operation, running_steps(cell)[:MOST_OPEN])),
         )
 
 

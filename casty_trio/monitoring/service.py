@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 from anyio.lowlevel import checkpoint
 
+from casty_trio.actors.meters import WorkflowMeter
 from casty_trio.cluster_runtime.runtime import ClusterRuntime
 from casty_trio.errors import ActorFailedError, AskError, OverloadedError, RequestRefusedError, UsageError
 from casty_trio.failure_guards import catch_failures
@@ -40,14 +41,28 @@ class InspectionService:
         self._node = node = cluster.node
         self._runtime = node.runtime
         self._own = NodeView(cluster, report)
-        self._view = ClusterView(cluster, self._own, None if store is None else StoreView(store, node.nursery))
+        self._store = None if store is None else StoreView(store, node.nursery, cluster.entities.gateway)
+        self._view = ClusterView(cluster, self._own, self._store)
+        self._workflow_types = cluster.workflows.served
         self._open = {True: 0, False: 0}  # by `Inspect.is_part`
         node.codec.register(Inspect)
         node.endpoints[requests.PATH] = self._receive
 
     def start(self) -> None:
         """Begin the history. The task ends with the connections of the node, so a leaving node still has one."""
-        self._node.nursery.start_soon(self._own.take_samples, "history")
+        self._node.nursery.start_soon(partial(self._own.take_samples, self._count_paused), "history")
+
+    def _count_paused(self) -> None:
+        """Only the store has this number, because paused workflows leave the memory."""
+
+        async def count(store: StoreView, name: str, meter: WorkflowMeter) -> None:
+            page = await store.workflows(requests.GetWorkflows(name, "paused", "", requests.MOST_ROWS))
+            if page.store_error is None:
+                meter.paused = len(page.workflows)
+
+        if self._store is not None:
+            for name, served in self._workflow_types.items():
+                self._node.nursery.start_soon(partial(count, self._store, name, served.meter), "counts paused workflows")
 
     async def answer(self, request: Request, asker: str = "the program") -> bytes:
         """Answer for the whole cluster; see `Inspector`. ``asker`` is for the log."""

@@ -18,12 +18,15 @@ from msgspec.structs import replace
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.connection_strings import safe_repr
 from casty_trio.data import storage
+from casty_trio.entities.gateway import EntityGateway
 from casty_trio.errors import RequestRefusedError, StoreUnavailableError
 from casty_trio.event_loop import current_time
 from casty_trio.failure_guards import catch_failures
-from casty_trio.model.failures import describe_error, shortened
-from casty_trio.monitoring.details import EntityDetail, EventDetail, SetAside, StoreDetail, StoredType
-from casty_trio.monitoring.stored_values import bounded_value, message_detail
+from casty_trio.model.failures import describe_error, escaped, shortened
+from casty_trio.monitoring.details import EntityDetail, EventDetail, SetAside, StoreDetail, StoredType, Workflows
+from casty_trio.monitoring.requests import GetWorkflows
+from casty_trio.monitoring.stored_values import LONGEST_STATE, bounded_value, message_detail
+from casty_trio.monitoring.stored_workflows import StoredWorkflows
 from casty_trio.persistence import records
 from casty_trio.persistence.store import MOST_FAILURES, StateStore, is_storable
 
@@ -41,9 +44,6 @@ QUICK_COUNT: Final = 0.1
 COUNTING_SHARE: Final = 0.05
 """The largest share of its time that the store spends on counting. In between, the last counts are shown."""
 
-LONGEST_STATE: Final = 32_000
-"""Characters of JSON."""
-
 LONGEST_EVENT: Final = 2_000
 MOST_EVENTS: Final = 20
 MOST_MESSAGES: Final = 20
@@ -55,8 +55,9 @@ STATE_PAGE: Final = 2_000
 class StoreView:
     """The store of a node, as operators see it. The reads report a failure in the ``store_error`` of their result."""
 
-    def __init__(self, store: StateStore, nursery: ServiceNursery) -> None:
+    def __init__(self, store: StateStore, nursery: ServiceNursery, gateway: EntityGateway) -> None:
         self._store = store
+        self._workflows = StoredWorkflows(store, gateway)
         self._nursery = nursery
         self._count: _Count | None = None
         self._last_count: _Count | None = None
@@ -72,8 +73,12 @@ class StoreView:
 
     async def _read_entity(self, kind: str, entity_id: str) -> EntityDetail:
         row = await self._store.read(kind, entity_id)
-        events = [] if row is None else await self._store.last_events(kind, entity_id, MOST_EVENTS)
         stored = await self._store.list_messages((kind, entity_id), 0, MESSAGE_PAGE)
+        if row is not None and (state := self._workflows.decode(row.state)):
+            set_aside = [message_detail(each) for each in stored if each.failures >= MOST_FAILURES][:MOST_MESSAGES]
+            workflow = await self._workflows.detail(kind, entity_id, state)
+            return EntityDetail(kind, entity_id, messages=tuple(set_aside), workflow=workflow)
+        events = [] if row is None else await self._store.last_events(kind, entity_id, MOST_EVENTS)
         timers = sorted(
             (each for each in stored if each.name and each.failures < MOST_FAILURES), key=lambda each: each.delay
         )
@@ -96,6 +101,22 @@ class StoreView:
         except StoreUnavailableError as error:
             return SetAside(store_error=str(error))
         return SetAside(tuple(map(message_detail, found[:limit])), has_more=len(found) > limit)
+
+    async def workflows(self, request: GetWorkflows) -> Workflows:
+        """See `Inspector.workflows`."""
+        try:
+            return await self._within(READ_TIMEOUT, partial(self._workflows.page, request))
+        except StoreUnavailableError as error:
+            return Workflows(store_error=str(error))
+
+    async def check_open_workflow(self, kind: str, workflow_id: str) -> None:
+        """Raise `RequestRefusedError` unless an entity is a workflow that has not ended, or `StoreUnavailableError`."""
+        state = await self._within(CHANGE_TIMEOUT, partial(self._workflows.state, kind, workflow_id))
+        name = escaped(f"{kind}/{workflow_id}")
+        if state is None:
+            raise RequestRefusedError(f"there is no workflow {name}")
+        if state.has_ended:
+            raise RequestRefusedError(f"the workflow {name} has ended already: its status is {state.status}")
 
     async def contents(self) -> StoreDetail:
         """The kind, the location and the counts of the store. While a large one is counted, the last counts are shown."""

@@ -22,6 +22,9 @@ CALL: Final = wire_name(Call)
 MOST_DECODED: Final = 8
 """A value is not decoded if its bytes are this many times the characters that may be shown. That would block the loop."""
 
+LONGEST_STATE: Final = 32_000
+"""Characters of JSON."""
+
 LONGEST_MESSAGE: Final = 500
 """Characters of the text of a message."""
 

@@ -3,18 +3,19 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, cast
 
 import anyio
 from starlette.datastructures import QueryParams
 from starlette.exceptions import HTTPException
 
 from casty_trio.errors import CastyError
+from casty_trio.model.workflow import WorkflowStatus
 from casty_trio.monitoring.details import SetAside, Top
 from casty_trio.monitoring.inspector import Inspector
 from casty_trio.monitoring.problems import find_problems
 from casty_trio.web.dashboard.formats import link
-from casty_trio.web.dashboard.summaries import branches_of, methods_of, types_of
+from casty_trio.web.dashboard.summaries import branches_of, methods_of, steps_of, types_of
 
 Variables: TypeAlias = dict[str, Any]
 
@@ -87,7 +88,21 @@ async def entities(visit: Visit) -> Variables:
 
 
 async def entity(visit: Visit) -> Variables:
-    return {"entity": await visit.inspector.entity(visit.text("type"), visit.text("id"))}
+    found = await visit.inspector.entity(visit.text("type"), visit.text("id"))
+    return {"entity": found} if found.workflow is None else {"entity": found, "template": "workflow.html"}
+
+
+async def workflows(visit: Visit) -> Variables:
+    cluster = await visit.inspector.cluster()
+    types = {name: [each.workflows for each in by_node.values() if each.workflows] for name, by_node in types_of(cluster).items()}
+    types = {name: reports for name, reports in types.items() if reports}
+    name = visit.query.get("type", next(iter(types), ""))
+    status, after, reports = visit.query.get("status", ""), visit.query.get("after", ""), types.get(name, [])
+    wanted = cast("WorkflowStatus | None", status or None)  # the inspector checks it
+    page = await visit.inspector.workflows(name, status=wanted, after=after, limit=50) if name else None
+    problems = [each for each in find_problems(cluster, Top()) if each.kind == "paused" and each.subject == name]
+    found = {"cluster": cluster, "types": types, "reports": reports, "steps": steps_of(reports), "problems": problems}
+    return {**found, "type": name, "status": status, "after": after, "page": page}
 
 
 async def actors(visit: Visit) -> Variables:
@@ -125,6 +140,16 @@ async def retry(visit: Visit) -> str:
 async def discard(visit: Visit) -> str:
     await visit.inspector.discard(visit.number("number"))
     return "messages"
+
+
+async def resume(visit: Visit) -> str:
+    await visit.inspector.resume(visit.text("type"), visit.text("id"))
+    return link("entity", type=visit.text("type"), id=visit.text("id"))
+
+
+async def cancel(visit: Visit) -> str:
+    await visit.inspector.cancel(visit.text("type"), visit.text("id"), force=visit.query.get("force") == "true")
+    return link("entity", type=visit.text("type"), id=visit.text("id"))
 
 
 async def drain(visit: Visit) -> str:

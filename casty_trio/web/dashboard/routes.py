@@ -23,11 +23,14 @@ _PAGES: Final = {
     "/type": ("type.html", pages.one_type),
     "/entities": ("entities.html", pages.entities),
     "/entity": ("entity.html", pages.entity),
+    "/workflows": ("workflows.html", pages.workflows),
     "/actors": ("actors.html", pages.actors),
     "/messages": ("messages.html", pages.messages),
     "/store": ("store.html", pages.store),
 }
-_ACTIONS: Final = {"/retry": pages.retry, "/discard": pages.discard, "/drain": pages.drain, "/down": pages.down}
+_ACTIONS: Final = {
+    f"/{each.__name__}": each for each in (pages.retry, pages.discard, pages.resume, pages.cancel, pages.drain, pages.down)
+}
 _FILES: Final = {"dashboard.css": "text/css", "dashboard.js": "text/javascript", "logo.svg": "image/svg+xml"}
 
 
@@ -86,7 +89,8 @@ class _Dashboard:
         self, template: str, page: Callable[[pages.Visit], Awaitable[pages.Variables]], request: Request
     ) -> Response:
         try:
-            return self._render(request, template, await page(self._visit(request)))
+            variables = await page(self._visit(request))
+            return self._render(request, variables.get("template", template), variables)
         except (CastyError, HTTPException) as error:
             return self._explain(request, error)
 

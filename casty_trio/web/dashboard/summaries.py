@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import Final
 
 from casty_trio.monitoring.details import ClusterDetail, Point, Tree, TreeRow
-from casty_trio.monitoring.reports import MethodReport, TypeReport
+from casty_trio.monitoring.reports import MethodReport, StepReport, TypeReport, WorkflowReport
 
 RECENT_SECONDS: Final = 15.0
 
@@ -34,6 +34,16 @@ def methods_of(reports: Iterable[TypeReport]) -> list[MethodReport]:
             committing=total.committing + method.committing,
         )
     return sorted(methods.values(), key=lambda method: -sum(method.calls.values()))
+
+
+def steps_of(reports: Iterable[WorkflowReport]) -> list[StepReport]:
+    """The steps of one type on all nodes together."""
+    steps: dict[str, StepReport] = {}
+    for step in (step for report in reports for step in report.steps):
+        total = steps.get(step.name, StepReport(name=step.name))
+        attempts = Counter(total.attempts) + Counter(step.attempts)
+        steps[step.name] = StepReport(name=step.name, attempts=attempts, durations=total.durations + step.durations)
+    return list(steps.values())
 
 
 def recent(points: Sequence[Point]) -> Point:

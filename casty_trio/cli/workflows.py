@@ -1,0 +1,68 @@
+"""The commands ``workflows``, ``resume`` and ``cancel``. ``inspect`` shows a single workflow."""
+
+from __future__ import annotations
+
+import argparse
+from typing import get_args
+
+import msgspec
+
+from casty_trio.cli.cluster_options import create_client, split_entity
+from casty_trio.cli.entity_details import time_text
+from casty_trio.cli.output import printable, write_json, write_lines, write_rows
+from casty_trio.env import Env
+from casty_trio.errors import StoreUnavailableError
+from casty_trio.model.workflow import WorkflowStatus
+from casty_trio.monitoring.details import WorkflowRow
+from casty_trio.validation import check_count
+
+
+def add_workflow_arguments(
+    workflows: argparse.ArgumentParser, resume: argparse.ArgumentParser, cancel: argparse.ArgumentParser
+) -> None:
+    """Add the arguments that other commands do not have."""
+    workflows.add_argument("type", metavar="TYPE", help="the type of the workflows")
+    workflows.add_argument("--status", choices=get_args(WorkflowStatus), help="only those with this status")
+    workflows.add_argument("--limit", type=int, default=1000, metavar="COUNT", help="at most so many (default: %(default)s)")
+    for parser in (resume, cancel):
+        parser.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the workflow")
+    cancel.add_argument("--force", action="store_true", help="end it at once, without its compensation")
+
+
+async def list_workflows(options: argparse.Namespace, env: Env) -> None:
+    check_count("--limit", options.limit, 1)
+    found = list[WorkflowRow]()
+    after: str | None = ""
+    async with create_client(options, env) as client:
+        while after is not None and len(found) <= options.limit:
+            page = await client.inspector.workflows(options.type, status=options.status, after=after)
+            if page.store_error:
+                raise StoreUnavailableError(page.store_error)
+            found += page.workflows
+            after = page.after
+    shown = found[: options.limit]
+    rows = [[each.id, each.status, time_text(each.started), each.reason or ", ".join(each.waits_for)] for each in shown]
+    write_rows(options, "workflows", msgspec.to_builtins(shown), ["ID", "STATUS", "STARTED", "REASON OR WAIT"], rows)
+    if len(found) > len(shown) and not options.json:
+        write_lines(["and more: raise --limit to see them"])
+
+
+async def resume(options: argparse.Namespace, env: Env) -> None:
+    name = split_entity(options.entity)
+    async with create_client(options, env) as client:
+        await client.inspector.resume(*name)
+    _write(options, "resumed")
+
+
+async def cancel(options: argparse.Namespace, env: Env) -> None:
+    name = split_entity(options.entity)
+    async with create_client(options, env) as client:
+        await client.inspector.cancel(*name, force=options.force)
+    _write(options, "cancelled")
+
+
+def _write(options: argparse.Namespace, action: str) -> None:
+    if options.json:
+        write_json({"workflow": options.entity, "action": action})
+    else:
+        write_lines([printable(f"{options.entity} is {action}; 'inspect' shows how it continues")])
