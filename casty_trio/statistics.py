@@ -13,7 +13,16 @@ from casty_trio.model.statistics import (
     RegionState,
     SystemStatistics,
 )
-from casty_trio.monitoring.reports import Histogram, MemberReport, MethodReport, NodeReport, StepReport, StoreReport, TypeReport, WorkflowReport
+from casty_trio.monitoring.reports import (
+    Histogram,
+    MemberReport,
+    MethodReport,
+    NodeReport,
+    StepReport,
+    StoreReport,
+    TypeReport,
+    WorkflowReport,
+)
 from casty_trio.receive_channel import MailboxStatistics
 from casty_trio.transport.connection import LinkStatistics
 

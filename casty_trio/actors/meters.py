@@ -126,6 +126,9 @@ class WorkflowMeter:
         self.steps: defaultdict[str, StepMeter] = defaultdict(StepMeter)
         self.paused: int = 0
 
+    def count(self, change: str) -> None:
+        self.changes[change] += 1
+
 
 class MethodsByClass(dict[type, MethodMeter]):
     """Finds the meter for a class of messages, and remembers it for a limited number of classes."""

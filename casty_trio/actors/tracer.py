@@ -7,6 +7,7 @@
 | ``load`` | ``send`` | the start of a durable actor, if the message has waited for it |
 | ``process`` | ``send`` | the handler. It is the current span there |
 | ``commit`` | ``process`` | from the end of the handler until its change is stored |
+| ``step`` | ``process`` of a workflow's start | one attempt of a step; see `workflows.observation` |
 
 The sender puts its message into a `TracedMessage`, which all parts on the way treat as the message. `Dispatcher` opens it.
 ``wait`` and ``load`` are recorded afterwards, so no span is open while a message waits, moves or is stored.
@@ -18,7 +19,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Coroutine, Generator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from types import CoroutineType
 from typing import Any, Final, NamedTuple, cast
 
@@ -175,6 +176,10 @@ class Tracer:
         """The current span in a form that can be stored, for work that is due after some seconds; None outside a trace."""
         span = trace.get_current_span()
         return self._context_of(span, delay) if _is_traced(span) else None
+
+    def continuing(self, stored: TraceContext | None) -> AbstractContextManager[None]:
+        """Run a block under the span of `current`, however old that is; with None, outside of any trace."""
+        return current_context(Context() if stored is None else trace.set_span_in_context(_span_of(stored), Context()))
 
     @contextmanager
     def span(self, name: str, cause: TraceContext | None = None, **attributes: str | int) -> Generator[None]:

@@ -67,7 +67,10 @@ def add_node_command(commands: Any) -> None:
     parser.add_argument("--config", type=Path, metavar="FILE", help="TOML file with the settings of the node")
     insecure = "accept connections from other machines without authentication"
     parser.add_argument("--insecure", action="store_true", help=insecure)
-    for option, may in (("--client-inspect", "use 'top', 'inspect' and 'workflows'"), ("--client-operate", "also 'resume', 'cancel', 'drain' and 'down'")):
+    for option, may in (
+        ("--client-inspect", "use 'top', 'inspect' and 'workflows'"),
+        ("--client-operate", "also 'resume', 'cancel', 'drain' and 'down'"),
+    ):
         text = f"let clients {may}: all, or only that with this name in its certificate; may be repeated"
         parser.add_argument(option, nargs="?", const="true", action="append", default=[], metavar="NAME", help=text)
     add_http_options(parser)

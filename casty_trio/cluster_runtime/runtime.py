@@ -95,7 +95,9 @@ class ClusterRuntime:
         self.entities: EntityService = EntityService(
             node.runtime, codec, self.actors.spawn, self.actors.entity_ref, self.sharding.queries
         )
-        self.workflows: WorkflowService = WorkflowService(self.entities, calls, self.sharding.resolve_stored)
+        self.workflows: WorkflowService = WorkflowService(
+            self.entities, calls, self.sharding.resolve_stored, node.runtime.meters
+        )
         self.clients: ClientSubscriptions = ClientSubscriptions(
             cluster, self.receptionist, self.topics, self.sharding.topology
         )

@@ -17,6 +17,7 @@ from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.keyed_asks import AskKey
 from casty_trio.actors.refs import ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.actors.tracing import untraced
 from casty_trio.actors.watchdog import waiting_place
 from casty_trio.entities.application_errors import application_error_in
 from casty_trio.entities.context import EntityContext
@@ -73,6 +74,11 @@ class EntityHost:
         construct(self._instance)
         self._result: tuple[Reply, Transaction | None] | Exception | None = None  # from `run` to `finish`
         self.outcome: str = "ok"
+
+    @property
+    def instance(self) -> Entity[Any]:
+        """The object of the entity class."""
+        return self._instance
 
     @property
     def time_limit(self) -> float:
@@ -204,7 +210,8 @@ class EntityHost:
         assert calls is not None  # the handler of a durable actor runs
         calls += () if transaction is None else transaction.held
         if message.reply_to is not None and message.id:
-            message.reply_to.tell(stored_reply(message.id, self._gateway.codec.encode(reply, check=False)))
+            with untraced():  # as all replies
+                message.reply_to.tell(stored_reply(message.id, self._gateway.codec.encode(reply, check=False)))
         elif message.reply_to is not None:
             message.reply_to.tell(reply)
         if transaction is None:

@@ -105,7 +105,7 @@ class ClusterView:
         """Carry out an action, and log it together with ``asker``.
 
         Raises:
-            RequestRefusedError: it names a node, a message or an open workflow that does not exist, or drains the last member.
+            RequestRefusedError: it names something that does not exist or has ended, or drains the last member.
             AskError: the store or the drained member has not answered.
         """
         self._node.cluster_log.info("%s %s", asker, await self._carry_out(request, asker))

@@ -11,7 +11,16 @@ from msgspec.structs import replace
 
 from casty_trio.actors.meters import Durations, MethodMeter, TypeMeter, WorkflowMeter
 from casty_trio.model.outcomes import CALL_OUTCOMES, STEP_OUTCOMES, WORKFLOW_ENDS
-from casty_trio.monitoring.reports import Histogram, MemberReport, MethodReport, NodeReport, StepReport, StoreReport, TypeReport, WorkflowReport
+from casty_trio.monitoring.reports import (
+    Histogram,
+    MemberReport,
+    MethodReport,
+    NodeReport,
+    StepReport,
+    StoreReport,
+    TypeReport,
+    WorkflowReport,
+)
 from casty_trio.persistence.service import PersistenceService
 
 if TYPE_CHECKING:
@@ -101,7 +110,9 @@ def _report_type(meter: TypeMeter, now: float, handler_began: float, *, has_call
 
 def _report_workflows(meter: WorkflowMeter) -> WorkflowReport:
     steps = (
-        StepReport(name=name, attempts={end: step.attempts[end] for end in STEP_OUTCOMES}, durations=_histogram(step.durations))
+        StepReport(
+            name=name, attempts={end: step.attempts[end] for end in STEP_OUTCOMES}, durations=_histogram(step.durations)
+        )
         for name, step in sorted(meter.steps.items())
     )
     return WorkflowReport(

@@ -45,7 +45,9 @@ class Problem(msgspec.Struct, frozen=True):
         is_severe: whether work remains undone. Otherwise it is a warning.
     """
 
-    kind: Literal["outside", "split", "store", "unreachable", "silent", "late", "certificate", "paused", "stuck", "flooded", "failing"]
+    kind: Literal[
+        "outside", "split", "store", "unreachable", "silent", "late", "certificate", "paused", "stuck", "flooded", "failing"
+    ]
     subject: str
     node: str
     text: str

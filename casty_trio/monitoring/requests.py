@@ -102,7 +102,9 @@ class Down(_Request, frozen=True):
     node: str
 
 
-Question: TypeAlias = GetCluster | GetHistory | GetTop | GetEntity | GetTree | GetDeadLetters | GetSetAside | GetStore | GetWorkflows
+Question: TypeAlias = (
+    GetCluster | GetHistory | GetTop | GetEntity | GetTree | GetDeadLetters | GetSetAside | GetStore | GetWorkflows
+)
 Action: TypeAlias = Resume | Cancel | Resolve | Drain | Down
 Request: TypeAlias = Question | Action
 

@@ -109,4 +109,6 @@ def _value(encoded: bytes, longest: int) -> Value:
 
 def _error_text(error: Raised) -> str:
     name = error.classes[0].replace(":", ".").rpartition(".")[2]
-    return shortened(error.text if name == "StepFailedError" else f"{name}: {error.text}".removesuffix(": "), LONGEST_MESSAGE)
+    return shortened(
+        error.text if name == "StepFailedError" else f"{name}: {error.text}".removesuffix(": "), LONGEST_MESSAGE
+    )

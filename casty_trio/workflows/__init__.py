@@ -17,6 +17,7 @@ They change nothing themselves: they leave requests, which a method of the entit
 | `host` | the entity: its methods, and when it wakes and sleeps |
 | `set_aside` | finds the calls of workflows among the messages that are set aside |
 | `results` | answers ``result`` and ``info`` without starting the entity |
+| `observation` | metrics and spans |
 | `handle` | the side of the caller |
 | `service` | the types that a node serves |
 | `access` | the methods that nodes and clients share |

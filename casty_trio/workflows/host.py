@@ -21,8 +21,11 @@ from typing import Any, Final, NamedTuple, cast
 
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.meters import WorkflowMeter
+from casty_trio.actors.tracing import leave_trace, untraced
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.gateway import EntityGateway
+from casty_trio.entities.host import EntityHost
 from casty_trio.entities.messages import Raised, Refused, Returned, stored_reply
 from casty_trio.entities.proxy import stored_calls
 from casty_trio.errors import CastyError, UnknownWorkflowError, WorkflowInboxFullError, WorkflowPausedError
@@ -61,6 +64,9 @@ MOST_REPLAYS: Final = 10
 
 MOST_WATCHERS: Final = 1_000
 
+INTERNAL_METHODS: Final = ("watch", "advance", "on_reply", "on_timer", "review")
+"""No program calls them, so reports leave them out."""
+
 
 class ServedType(NamedTuple):
     """The parts of a node that the workflows of one class use.
@@ -78,6 +84,7 @@ class ServedType(NamedTuple):
     results: WorkflowResults
     set_aside: SetAsideCalls
     replays: dict[Replay, None]
+    meter: WorkflowMeter
 
 
 class WorkflowHost(Entity[WorkflowState], index=["status"]):
@@ -91,13 +98,20 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         self._journal = Journal(self._cell, partial(self.ctx.history, Entry))
         self._replay: Replay | None = None
 
+    @property
+    def journal(self) -> Journal:
+        return self._journal
+
     # --- For handles --------------------------------------------------------------------------------------------------
 
     async def start(self, argument: bytes) -> bool:
         """See `WorkflowHandle.start`."""
         is_new, now = not self.state.run_id, self._journal.now()
         if is_new:
-            self.state = WorkflowState(self._cell.runtime.env.token(16).hex(), started=now)
+            runtime = self._cell.runtime
+            trace = None if runtime.tracer is None else runtime.tracer.current()
+            self.state = WorkflowState(runtime.env.token(16).hex(), started=now, trace=trace)
+            hold(self._served.meter.count, "started")
         ledger = self._begin()
         if is_new:
             ledger.record(Entry(Operation(START, "start", START, now), now, value=argument))
@@ -217,9 +231,11 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
     def _begin(self) -> Ledger:
         if not self.state.run_id:
             raise unknown_workflow(self._served.type.options.name, self.ctx.id)
-        return Ledger(
-            self.state, self.ctx, self._journal, lambda key, delay: self.ctx.schedule(key, delay, self.on_timer, key)
-        )
+        return Ledger(self.state, self.ctx, self._journal, self._set_timer)
+
+    def _set_timer(self, key: str, delay: float) -> None:
+        with untraced():
+            self.ctx.schedule(key, delay, self.on_timer, key)
 
     def _commit(self, ledger: Ledger, *, wakes: bool = False, is_review: bool = False) -> None:
         """Add the requests of the tasks to the transaction, set the timer, and tell the tasks after the commit."""
@@ -261,7 +277,8 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         elif state.paused_on if state.status == "paused" else state.calls:
             delay = min(max(FIRST_REVIEW, idle), LONGEST_ASLEEP)
         if delay < math.inf:
-            self.ctx.schedule(REVIEW, delay, self.review)
+            with untraced():
+                self.ctx.schedule(REVIEW, delay, self.review)
         else:
             self.ctx.unschedule(REVIEW)
 
@@ -288,6 +305,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         state.paused_on = self._cell.runtime.uid if is_retried else 0
         self._schedule_review()
         hold(self._log_pause, pause)
+        hold(self._served.meter.count, "paused")
 
     def _log_pause(self, pause: Pause) -> None:
         failure = WorkflowPausedError(f"the workflow is paused, because {pause.reason}")
@@ -325,17 +343,27 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         for _, message in state.inbox:
             hold(self._report_unreceived, message)
         state.watchers, state.inbox = [], []
+        hold(self._served.meter.count, end.status)
         self._schedule_review()
 
     def _reply(self, watcher: Watcher, outcome: Returned | Raised) -> None:
         message = stored_reply(watcher.call_id, self._served.gateway.codec.encode(outcome, check=False))
-        self._served.entity_ref(watcher.type_name, watcher.workflow_id).tell(message)
+        with untraced():
+            self._served.entity_ref(watcher.type_name, watcher.workflow_id).tell(message)
 
     def _report_unreceived(self, encoded: bytes) -> None:
         message: object = encoded
         with suppress(CastyError):
             message = self._served.gateway.codec.decode(encoded)
         self._cell.runtime.dead_letter(message, self._cell.ref, "the workflow has ended without receiving it")
+
+
+def running_steps(cell: ActorCell[Any]) -> list[Operation]:
+    """The steps that run at present in an actor; none unless it is a workflow."""
+    runner: object = None if cell.extras.durable is None else cell.extras.durable.runner
+    if not (isinstance(runner, EntityHost) and isinstance(runner.instance, WorkflowHost)):
+        return []
+    return [request.operation for request in runner.instance.journal.requests.values() if request.scope is not None]
 
 
 async def _run_replay(served: ServedType, replay: Replay) -> None:
@@ -345,6 +373,7 @@ async def _run_replay(served: ServedType, replay: Replay) -> None:
         served.construct(instance)
         return await instance.run(argument)
 
+    leave_trace()  # of the message that has woken the workflow
     stored_calls.set(WorkflowCalls(replay, served.entity_ref))
     served.replays[replay] = None
     try:

@@ -21,6 +21,7 @@ from casty_trio.entities.messages import Call, Raised
 from casty_trio.event_loop import StopScope
 from casty_trio.model.ref import ActorRef
 from casty_trio.persistence.event_classes import EventClasses
+from casty_trio.workflows.observation import count_attempt
 from casty_trio.workflows.records import Entry, Operation, Outcome, WorkflowState
 
 ADVANCE: Final = PipedResult(Call("advance", {}, id="advance"))
@@ -154,7 +155,9 @@ class Journal:
     async def _run_step(self, request: Request) -> None:
         assert request.scope is not None  # see `_begin_step`
         assert request.attempt is not None
+        began = self.cell.runtime.clock()
         with request.scope:
             request.result = await request.attempt()
+        count_attempt(self.cell, request.operation.name, request.result, self.cell.runtime.clock() - began)
         request.scope = None  # without a result, the entity records that it was cancelled
         self.notify()

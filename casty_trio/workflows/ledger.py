@@ -6,11 +6,13 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+from casty_trio.actors.tracing import untraced
 from casty_trio.entities.context import EntityContext
 from casty_trio.entities.messages import Raised
 from casty_trio.errors import WorkflowInboxFullError
 from casty_trio.serialization.state_codec import decode_row
 from casty_trio.workflows.journal import Journal, Request
+from casty_trio.workflows.observation import trace_of_start
 from casty_trio.workflows.records import MOST_BYTES, Entry, Outcome, Wait, WorkflowState
 
 MOST_MESSAGES: Final = 1_000
@@ -96,7 +98,8 @@ class Ledger:
         wait = self.state.waits[request.operation.key] = Wait(request.operation)
         if request.call is not None:
             recipient, message = request.call
-            recipient.tell(message)
+            with trace_of_start(self._journal.cell, self.state) if request.operation.kind == "call" else untraced():
+                recipient.tell(message)
         if request.delay < math.inf:
             wait.until = self._journal.now() + request.delay
             self._set_timer(request.operation.key, request.delay)

@@ -15,6 +15,7 @@ import msgspec
 from casty_trio.entities.application_errors import ErrorCodec
 from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import WorkflowCancelled
+from casty_trio.model.traced_message import TraceContext
 from casty_trio.model.workflow import WorkflowInfo, WorkflowStatus
 from casty_trio.serialization.type_names import message
 
@@ -104,6 +105,7 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
         replays: the number of replays that have begun since the last progress.
         paused_on: the uid of the node that has paused it. Another node tries it again, unless this is 0.
         outcome: the result or the error, after the end.
+        trace: the span of the start; None outside a trace.
     """
 
     run_id: str = ""
@@ -121,6 +123,7 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
     replays: int = 0
     paused_on: int = 0
     outcome: Returned | Raised | None = None
+    trace: TraceContext | None = None
 
     @property
     def has_ended(self) -> bool:

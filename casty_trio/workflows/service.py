@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from casty_trio.actors.meters import Meters, StepMeter, WorkflowMeter
 from casty_trio.entities.service import EntityService, constructor_of
 from casty_trio.errors import UsageError
 from casty_trio.model.ref import ActorRef
 from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.workflows.handle import hosted_type
-from casty_trio.workflows.host import ServedType
+from casty_trio.workflows.host import INTERNAL_METHODS, ServedType
 from casty_trio.workflows.replay import Replay
 from casty_trio.workflows.results import ReadWorkflow, WorkflowResults
 from casty_trio.workflows.set_aside import SetAsideCalls
@@ -23,6 +24,7 @@ class WorkflowService:
         entities: serves them.
         calls: calls the store; None without one.
         entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
+        meters: the counters of the node.
 
     Attributes:
         served: the types that this node serves, by name.
@@ -30,12 +32,17 @@ class WorkflowService:
     """
 
     def __init__(
-        self, entities: EntityService, calls: StoreCalls | None, entity_ref: Callable[[str, str], ActorRef[Any]]
+        self,
+        entities: EntityService,
+        calls: StoreCalls | None,
+        entity_ref: Callable[[str, str], ActorRef[Any]],
+        meters: Meters,
     ) -> None:
         self.served: dict[str, ServedType] = {}
         self.replays: dict[Replay, None] = {}
         self._entities = entities
         self._calls = calls
+        self._meters = meters
         self._entity_ref = entity_ref
         self._set_aside: SetAsideCalls | None = None
 
@@ -49,7 +56,14 @@ class WorkflowService:
         self._set_aside = self._set_aside or SetAsideCalls(self._calls)
         results = WorkflowResults(name, self._calls, gateway.codec)
         construct = constructor_of(cls, args, kwargs)
-        served = ServedType(workflow_type, construct, gateway, self._entity_ref, results, self._set_aside, self.replays)
+        served = ServedType(
+            workflow_type, construct, gateway, self._entity_ref, results, self._set_aside, self.replays, WorkflowMeter()
+        )
         self._entities.serve(host, (served,), {})
         self._entities.answer(name, ReadWorkflow, results.answer)
         self.served[name] = served
+        meter = self._meters.type_for(name, "sharded")
+        meter.workflows = served.meter
+        served.meter.steps.update({step.name: StepMeter() for step in workflow_type.steps})
+        for method in INTERNAL_METHODS:
+            meter.methods.pop(method, None)

@@ -18,6 +18,7 @@ from casty_trio.errors import StepFailedError, UsageError
 from casty_trio.failure_guards import catch_task_failures
 from casty_trio.model.failures import describe_error
 from casty_trio.workflows.journal import Pause, Request
+from casty_trio.workflows.observation import step_span
 from casty_trio.workflows.records import Entry, Operation
 from casty_trio.workflows.replay import Interrupted, Replay, current_branch, current_step
 from casty_trio.workflows.workflow import Step
@@ -62,7 +63,7 @@ class StepCall:
         """In the task of the attempt: run the method, and return what the entity has to store."""
         journal, failures = self._replay.journal, list[Exception]()
         operation = replace(operation, began=journal.now())
-        with catch_task_failures(failures.append):
+        with catch_task_failures(failures.append), step_span(journal.cell, journal.state, operation.name, number):
             result = await self._run_method(call_id)
             return result if isinstance(result, Pause) else journal.entry_for(operation, "ok", result)
         await checkpoint_if_cancelled()  # the failure may come from the cleanup after a cancellation

@@ -1,11 +1,12 @@
-"""The entities of a busy shop. Each node serves all of them."""
+"""The entities and the workflow of a busy shop. Each node serves all of them."""
 
 import random
 from dataclasses import dataclass, field
+from datetime import timedelta
 
 import anyio
 
-from casty_trio import ApplicationError, Entity
+from casty_trio import ApplicationError, Entity, Workflow, step
 
 PRICES = {"tea": 4, "coffee": 7, "honey": 6, "bread": 3, "cheese": 9, "apples": 2, "olives": 5, "pasta": 2}
 
@@ -111,3 +112,36 @@ class Supplier(Entity[Requests], num_shards=6, timeout=3600):
     async def quote(self, seconds: float) -> None:
         await anyio.sleep(seconds)  # the request to the supplier
         self.state.count += 1
+
+
+@dataclass
+class Complaint:
+    product: str
+    reason: str
+
+
+@dataclass
+class Returned:
+    condition: str
+
+
+class Refund(Workflow[Complaint, str], num_shards=12, retention=timedelta(minutes=10)):
+    @step()
+    async def print_label(self, product: str) -> str:
+        await anyio.sleep(random.uniform(0.1, 1))  # the request to a parcel service
+        return f"{product.upper()}-{random.randrange(10_000)}"
+
+    @step(shield=True)
+    async def pay_back(self, amount: int) -> str:
+        await anyio.sleep(random.uniform(1, 4))  # the request to a payment service
+        if random.random() < 0.4:
+            raise ConnectionError("the payment service has closed the connection")
+        return f"paid back {amount}"
+
+    async def run(self, complaint: Complaint) -> str:
+        await self.print_label(complaint.product)
+        if await self.ctx.receive(Returned, timeout=timedelta(minutes=2)) is None:
+            return "never returned"
+        price = PRICES[complaint.product]  # a bug: an unknown product pauses the workflow
+        await self.ctx.entity(Stock, complaint.product).restock(1)
+        return await self.pay_back(price)

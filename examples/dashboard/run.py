@@ -25,9 +25,9 @@ from casty_trio.errors import AskError
 ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT))  # the nodes and the client import the entities by the same name
 
-from examples.dashboard.entities import PRICES, Cart, Supplier  # noqa: E402
+from examples.dashboard.entities import PRICES, Cart, Complaint, Refund, Returned, Supplier  # noqa: E402
 
-PROGRAM = [f"examples.dashboard.entities:{name}" for name in ("Cart", "Order", "Stock", "Supplier")]
+PROGRAM = [f"examples.dashboard.entities:{name}" for name in ("Cart", "Order", "Refund", "Stock", "Supplier")]
 NAMES = ["ann", "bob", "carla", "dev", "emil", "fatima", "goran", "hana", "ivo", "jun"]
 
 
@@ -47,6 +47,20 @@ async def buy_supplies(client: ClusterClient) -> None:
     await client.entity(Supplier, random.choice(["dairy", "farm", "mill"])).quote(random.uniform(0.05, 0.5))
 
 
+async def complain(client: ClusterClient, product: str = "") -> None:
+    """A customer asks for a refund. Most send the product back."""
+    refund = client.workflow(Refund, product or f"{random.choice(NAMES)}-{random.randrange(10_000)}")
+    if await refund.start(Complaint(product or random.choice(list(PRICES)), "damaged")):
+        await anyio.sleep(random.uniform(1, 5))
+        if product or random.random() < 0.8:
+            await refund.send(Returned("opened"))
+
+
+async def paused(client: ClusterClient) -> None:
+    """The workflow Refund/caviar finds a bug, and pauses."""
+    await complain(client, "caviar")
+
+
 async def stuck(client: ClusterClient) -> None:
     """A method of Supplier/silent waits for an hour, and so do the calls after it."""
     await client.entity(Supplier, "silent").quote(3600)
@@ -64,7 +78,7 @@ async def flood(client: ClusterClient) -> None:
             calls.start_soon(attempt, lambda: client.entity(Supplier, "popular").quote(1))
 
 
-INCIDENTS = {"stuck": stuck, "failing": failing, "flood": flood}
+INCIDENTS = {"stuck": stuck, "failing": failing, "flood": flood, "paused": paused}
 
 
 async def attempt(call: Callable[[], Awaitable[None]]) -> None:
@@ -116,7 +130,9 @@ async def main(store: Path, options: argparse.Namespace) -> str | None:
         if (failure := await wait_until_ready(nodes)) is not None:
             return failure
         async with ClusterClient(system_name="shop", store=str(store)) as client, anyio.create_task_group() as tasks:
-            for activity in [shop] * options.customers + [buy_supplies] + [INCIDENTS[name] for name in options.incident]:
+            for activity in (
+                [shop] * options.customers + [buy_supplies, complain] + [INCIDENTS[name] for name in options.incident]
+            ):
                 tasks.start_soon(repeat, activity, client)
             print(f"Dashboard:    http://127.0.0.1:{options.ports[0]}/")
             print(f"Command line: python -m casty_trio top --system shop --store {store}")

@@ -17,7 +17,7 @@ import anyio
 import pytest
 import trio
 
-from casty_trio import ClusteredActorSystem, Entity
+from casty_trio import ClusteredActorSystem, Entity, Workflow, WorkflowCancelled
 from casty_trio.cli.commands import main
 from casty_trio.cli.entity_details import entity_lines
 from casty_trio.cli.output import json_text, table_lines, width_of
@@ -36,6 +36,11 @@ class Oven(Entity[int], num_shards=2):
     async def heat(self, degrees: int) -> None:
         self.state = degrees
         self.ctx.schedule("off", 3600, self.heat, 0)
+
+
+class Baking(Workflow[int, None]):
+    async def run(self, seconds: int) -> None:
+        await self.ctx.sleep(seconds)
 
 
 def troubled_cluster() -> Overview:
@@ -102,8 +107,21 @@ async def test_commands_show_a_cluster_and_an_entity_but_may_not_act(run: Run, t
         code, text = await run("inspect", "Oven/a/b")
         assert (code, " 220\n" in text, "heat(degrees=0)" in text) == (0, True, True)
         assert json.loads((await run("inspect", "Oven/a/b", "--json"))[1])["state"]["json"] == 220
-        code, text = await run("down", "n1")
-        assert (code, "--client-operate" in text) == (1, True)
+        for action in (("down", "n1"), ("cancel", "Oven/a/b")):
+            code, text = await run(*action)
+            assert (code, "--client-operate" in text) == (1, True)
+
+
+@pytest.mark.slow
+async def test_commands_list_resume_and_cancel_a_workflow(run: Run, tmp_path: Path) -> None:
+    async with open_node(tmp_path / "db", "n1", AccessSettings(client_operate=True)) as system:
+        system.serve(Baking)
+        await system.workflow(Baking, "a/b").start(3600)
+        assert (await run("workflows", "Baking"))[1].splitlines()[1].split()[:2] == ["a/b", "running"]
+        assert (await run("resume", "Baking/a/b"))[0] == 0
+        assert (await run("cancel", "Baking/a/b", "--force"))[0] == 0
+        with pytest.raises(WorkflowCancelled, match="by force"):
+            await system.workflow(Baking, "a/b").result()
 
 
 @pytest.mark.long

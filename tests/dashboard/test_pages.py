@@ -20,7 +20,7 @@ from tests.dashboard.program import HOSTILE_IDS, Note
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
 BASE = "http://dashboard/a/prefix/"
-PAGES = ["", "type?name=Note", "entities", "entity?type=Note&id=ann", "actors", "messages", "store"]
+PAGES = ["", "type?name=Note", "entities", "entity?type=Note&id=ann", "actors", "messages", "store", "workflows"]
 
 
 def browser(system: TestSystem | Callable[[], None], *, actions: bool = False) -> httpx.AsyncClient:

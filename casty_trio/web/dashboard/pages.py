@@ -94,7 +94,9 @@ async def entity(visit: Visit) -> Variables:
 
 async def workflows(visit: Visit) -> Variables:
     cluster = await visit.inspector.cluster()
-    types = {name: [each.workflows for each in by_node.values() if each.workflows] for name, by_node in types_of(cluster).items()}
+    types = {
+        name: [each.workflows for each in by_node.values() if each.workflows] for name, by_node in types_of(cluster).items()
+    }
     types = {name: reports for name, reports in types.items() if reports}
     name = visit.query.get("type", next(iter(types), ""))
     status, after, reports = visit.query.get("status", ""), visit.query.get("after", ""), types.get(name, [])

@@ -1,0 +1,52 @@
+"""The metrics and the spans of workflows.
+
+The state keeps the context of the start, so steps and calls belong to its trace on any node and at any time. A replay begins
+neither of them again, so it makes no spans. The timers and replies of a workflow are sent `untraced`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+from casty_trio.actors.cell import ActorCell
+from casty_trio.errors import StepFailedError
+from casty_trio.serialization.type_names import wire_name
+from casty_trio.workflows.records import Entry, WorkflowState
+
+
+def trace_of_start(cell: ActorCell[Any], state: WorkflowState) -> AbstractContextManager[None]:
+    """A block whose spans and messages belong to the trace in which a workflow has started."""
+    tracer = cell.runtime.tracer
+    return nullcontext() if tracer is None else tracer.continuing(state.trace)
+
+
+@contextmanager
+def step_span(cell: ActorCell[Any], state: WorkflowState, step: str, attempt: int) -> Generator[None]:
+    """The span of one attempt."""
+    tracer, entity = cell.runtime.tracer, cell.context.entity
+    if tracer is None:
+        yield
+        return
+    attributes: dict[str, Any] = {
+        "casty_trio.entity.id": entity.entity_id,
+        "casty_trio.node": cell.runtime.node_id,
+        "casty_trio.attempt": attempt,
+    }
+    with trace_of_start(cell, state), tracer.span(f"step {entity.shard_type}.{step}", **attributes):
+        yield
+
+
+def count_attempt(cell: ActorCell[Any], step: str, result: object, seconds: float) -> None:
+    """Count an attempt by its `Request.result`."""
+    if not isinstance(result, Entry):
+        outcome = "cancelled" if result is None else "failed"
+    elif result.error is None:
+        outcome = "ok"
+    else:
+        outcome = "failed" if result.error.classes[0] == wire_name(StepFailedError) else "application_error"
+    workflows = cell.meter.type.workflows
+    assert workflows is not None  # see `WorkflowService.serve`
+    workflows.steps[step].attempts[outcome] += 1
+    workflows.steps[step].durations.add(seconds)
