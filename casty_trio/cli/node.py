@@ -35,6 +35,7 @@ from casty_trio.model.message_types import signature_of
 from casty_trio.settings import Settings
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.validation import refuse
+from casty_trio.workflows.workflow import is_workflow
 
 FROZEN_AFTER = 30.0
 """The default of ``--frozen-after``, in seconds. The other nodes have removed a blocked node by then."""
@@ -43,7 +44,7 @@ FROZEN_AFTER = 30.0
 def add_node_command(commands: Any) -> None:
     parser = commands.add_parser("node", help="run a node until SIGTERM or Ctrl-C")
     parser.set_defaults(run=_node)
-    program = "an entity class to serve, or a function to call with the system, which may be async and has to return"
+    program = "an entity or workflow class to serve, or a function to call with the system; it may be async, and has to return"
     parser.add_argument("program", nargs="*", metavar="MODULE:NAME", help=program)
     loop = "event loop of the node; libraries for asyncio need asyncio or uvloop (default: %(default)s)"
     parser.add_argument("--loop", choices=LOOPS, default="trio", help=loop)
@@ -197,11 +198,11 @@ def _permission(names: list[str]) -> bool | tuple[str, ...]:
 
 
 def _import_program(name: str, options: argparse.Namespace) -> Any:
-    """Import a function that takes the system. For an entity class, return a function that serves it."""
+    """Import a function that takes the system. For an entity or workflow class, return a function that serves it."""
     program: Any = import_object(name)
     if not callable(program):
         raise SettingsError(f"{name} is {type(program).__name__}, not a function to call with the system")
-    if Entity not in getattr(program, "__mro__", ()):
+    if Entity not in getattr(program, "__mro__", ()) and not is_workflow(program):
         return program
     if options.store is None:
         raise SettingsError(f"{name} stores its state: add --store, such as --store state.db")

@@ -130,9 +130,8 @@ async def main(store: Path, options: argparse.Namespace) -> str | None:
         if (failure := await wait_until_ready(nodes)) is not None:
             return failure
         async with ClusterClient(system_name="shop", store=str(store)) as client, anyio.create_task_group() as tasks:
-            for activity in (
-                [shop] * options.customers + [buy_supplies, complain] + [INCIDENTS[name] for name in options.incident]
-            ):
+            incidents = [INCIDENTS[name] for name in options.incident]
+            for activity in [shop] * options.customers + [buy_supplies, complain] + incidents:
                 tasks.start_soon(repeat, activity, client)
             print(f"Dashboard:    http://127.0.0.1:{options.ports[0]}/")
             print(f"Command line: python -m casty_trio top --system shop --store {store}")
