@@ -44,7 +44,7 @@ FROZEN_AFTER = 30.0
 def add_node_command(commands: Any) -> None:
     parser = commands.add_parser("node", help="run a node until SIGTERM or Ctrl-C")
     parser.set_defaults(run=_node)
-    program = "an entity or workflow class to serve, or a function to call with the system; it may be async, and has to return"
+    program = "an entity or workflow class to serve, or a function that takes the system, may be async and has to return"
     parser.add_argument("program", nargs="*", metavar="MODULE:NAME", help=program)
     loop = "event loop of the node; libraries for asyncio need asyncio or uvloop (default: %(default)s)"
     parser.add_argument("--loop", choices=LOOPS, default="trio", help=loop)

@@ -51,18 +51,18 @@ async def resume(options: argparse.Namespace, env: Env) -> None:
     name = split_entity(options.entity)
     async with create_client(options, env) as client:
         await client.inspector.resume(*name)
-    _write(options, "resumed")
+    _write(options, "resume")
 
 
 async def cancel(options: argparse.Namespace, env: Env) -> None:
     name = split_entity(options.entity)
     async with create_client(options, env) as client:
         await client.inspector.cancel(*name, force=options.force)
-    _write(options, "cancelled")
+    _write(options, "cancel")
 
 
 def _write(options: argparse.Namespace, action: str) -> None:
     if options.json:
         write_json({"workflow": options.entity, "action": action})
     else:
-        write_lines([printable(f"{options.entity} is {action}; 'inspect' shows how it continues")])
+        write_lines([printable(f"{options.entity} has got the request to {action}; 'inspect' shows how it continues")])

@@ -269,8 +269,8 @@ class WorkflowDetail(msgspec.Struct, frozen=True):
         summary: its status.
         argument: the argument of its start.
         result: its result; None unless it has completed.
-        journal: its latest finished operations, the oldest one first.
-        omitted: the number of earlier ones.
+        journal: its latest finished operations, the oldest one first, without the delays between attempts.
+        omitted: the number of earlier entries.
         running: the steps that run at present.
         waits: its open sleeps, receives and calls.
         inbox: the first messages that it has not received yet.

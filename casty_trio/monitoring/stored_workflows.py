@@ -69,7 +69,9 @@ class StoredWorkflows:
             _row(workflow_id, state),
             argument=_value(first[0].value, LONGEST_STATE) if first else None,
             result=_value(state.outcome.value, LONGEST_STATE) if isinstance(state.outcome, Returned) else None,
-            journal=tuple(map(_entry_detail, reversed(last))),
+            journal=tuple(
+                _entry_detail(each) for each in last[::-1] if (each.operation.kind, each.outcome) != ("backoff", "ok")
+            ),
             omitted=max(0, state.entries - len(last)),
             waits=tuple(open_operation(wait.operation, wait.until) for wait in waits),
             inbox=tuple(bounded_value(message, LONGEST_MESSAGE) for _, message in state.inbox[:MOST_OPEN]),
