@@ -102,7 +102,7 @@ class WorkflowContext:
         """
         return self.system.workflow(cls, id)
 
-    def sleep(self, time: float | timedelta | datetime, /) -> Coroutine[Any, Any, None]:
+    def sleep(self, time: float | timedelta | datetime, /) -> Coroutine[None, None, None]:
         """Wait with a stored timer. The workflow needs no memory meanwhile.
 
         Parameters:

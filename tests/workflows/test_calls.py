@@ -117,6 +117,7 @@ async def test_workflow_starts_another_one_and_gets_its_result(office: Office) -
     assert await office.result() == [True, False, ["parent", None], "bob"]
 
 
+@pytest.mark.long
 async def test_result_of_a_child_that_has_ended_is_returned_at_once(office: Office) -> None:
     async def parent(job: Job) -> Any:
         child = job.ctx.workflow(Job, "child")
@@ -140,6 +141,7 @@ async def test_failure_of_a_child_is_raised_in_its_parent(office: Office, action
     await office.run(parent, a=action)
 
 
+@pytest.mark.long
 async def test_parent_waits_while_its_child_is_paused(office: Office) -> None:
     async def parent(job: Job) -> Any:
         child = job.ctx.workflow(Job, "child")
@@ -154,6 +156,7 @@ async def test_parent_waits_while_its_child_is_paused(office: Office) -> None:
     assert await office.result() == "A"
 
 
+@pytest.mark.long
 async def test_parent_cancels_its_child(office: Office) -> None:
     async def parent(job: Job) -> None:
         child = job.ctx.workflow(Job, "child")
@@ -174,6 +177,7 @@ async def test_entity_starts_a_workflow_and_sends_to_it(office: Office) -> None:
     assert await office.result() == "ledger"
 
 
+@pytest.mark.long
 async def test_entity_cancels_a_workflow(office: Office) -> None:
     await office.start(wait_for_approval)
     await office.ledger.order("cancel")
@@ -181,6 +185,7 @@ async def test_entity_cancels_a_workflow(office: Office) -> None:
     assert await office.job.status() == "cancelled"
 
 
+@pytest.mark.long
 async def test_entity_resumes_a_workflow(office: Office) -> None:
     await office.start(fail)
     office.plan.scripts["main"] = lambda job: job.act("a")

@@ -109,6 +109,7 @@ async def test_cancellation_reaches_a_workflow_that_has_left_the_memory(office: 
     assert office.plan.attempts == ["a", "undo a"]
 
 
+@long_on_asyncio
 async def test_cancellation_is_raised_once_in_each_branch(office: Office) -> None:
     """F6."""
 
@@ -166,6 +167,7 @@ async def test_running_step_is_cancelled_before_the_compensation_begins(office: 
     assert office.plan.attempts == ["hang", "ended", "compensate"]
 
 
+@long_on_asyncio
 async def test_forced_cancellation_ends_a_workflow_without_compensation(office: Office) -> None:
     async def script(job: Job) -> None:
         try:

@@ -62,6 +62,7 @@ async def test_bug_pauses_the_workflow_without_compensation(office: Office, capl
     assert (await office.correct(steps("act a", "act b")), office.plan.attempts) == (["A", "B"], ["a", "b"])
 
 
+@pytest.mark.long
 async def test_workflow_pauses_again_if_the_bug_remains(office: Office) -> None:
     await office.start(fail)
     await office.job.resume()
@@ -69,6 +70,7 @@ async def test_workflow_pauses_again_if_the_bug_remains(office: Office) -> None:
     assert office.plan.runs == 2
 
 
+@pytest.mark.long
 async def test_resume_does_not_disturb_a_running_step(office: Office) -> None:
     await office.start(lambda job: job.act("slow"), slow=take_a_while)
     await office.job.resume()
@@ -131,6 +133,7 @@ async def test_replay_with_other_arguments_pauses(office: Office, method: str) -
     assert office.plan.attempts + await office.ledger.read() == ["a"]
 
 
+@pytest.mark.long
 async def test_replay_that_calls_another_entity_pauses(office: Office) -> None:
     """F7."""
     await office.start(steps("add a"))
@@ -153,6 +156,7 @@ async def test_run_cannot_catch_a_pause(office: Office) -> None:
     assert office.plan.attempts == ["a"]
 
 
+@pytest.mark.long
 async def test_step_that_moves_into_gather_runs_again(office: Office) -> None:
     await office.start(steps("act a"))
     await office.replay(lambda job: job.ctx.gather(job.act("a")))
@@ -160,6 +164,7 @@ async def test_step_that_moves_into_gather_runs_again(office: Office) -> None:
     assert office.plan.attempts == ["a", "a"]
 
 
+@pytest.mark.long
 async def test_values_are_counted_for_each_kind(office: Office) -> None:
     seen: list[object] = []
 

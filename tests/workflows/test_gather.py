@@ -59,10 +59,12 @@ async def test_first_failure_in_the_order_of_the_arguments_is_raised_after_all_h
     assert await office.run(script, late=decline_late, early=decline) == 1
 
 
+@pytest.mark.long
 async def test_gather_without_arguments_returns_nothing(office: Office) -> None:
     assert list(await office.run(lambda job: job.ctx.gather())) == []
 
 
+@pytest.mark.long
 async def test_two_branches_receive_different_messages(office: Office) -> None:
     """F4."""
     await office.start(lambda job: job.ctx.gather(wait_for_approval(job), wait_for_approval(job)))

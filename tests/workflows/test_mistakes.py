@@ -138,6 +138,7 @@ async def test_tools_of_asyncio_pause_too(office: Office, script: Script) -> Non
     assert "self.ctx.gather" in await office.reason()
 
 
+@long_on_asyncio
 async def test_step_that_runs_during_a_pause_is_not_repeated(office: Office) -> None:
     """F7."""
     await office.start(limit_a_step, slow=take_a_while)
@@ -239,7 +240,7 @@ async def test_serve_needs_a_store() -> None:
 @only_on_trio
 async def test_wrong_calls_are_refused_before_anything_is_stored(office: Office) -> None:
     with pytest.raises(InvalidCallError, match="wrong argument"):
-        await office.job.start(5)  # type: ignore[call-overload] # the mistake
+        await office.job.start(5)  # type: ignore[arg-type] # the mistake
     with pytest.raises(UsageError, match=r"object"):
         await office.job.send(object())
     with pytest.raises(EncodeError, match="store it elsewhere"):
@@ -254,12 +255,14 @@ async def test_wrong_calls_are_refused_before_anything_is_stored(office: Office)
 
 
 @only_on_trio
+@pytest.mark.long
 async def test_workflow_that_no_node_serves_names_serve(office: Office) -> None:
     with pytest.raises(UnknownActorError, match=r"system\.serve\(Short\)"):
         await office.node.workflow(Short, "a", timeout=1).start(1)
 
 
 @only_on_trio
+@pytest.mark.long
 async def test_full_inbox_refuses_a_message(office: Office) -> None:
     await office.start(lambda job: job.ctx.sleep(DAY))
     await office.job.send(Approval("x" * 1_100_000))

@@ -8,6 +8,7 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.event_loops import long_on_asyncio
 from tests.long_cases import long_after
 from tests.workflows.jobs import (
     DAY,
@@ -60,6 +61,7 @@ async def test_run_that_catches_its_passivation_stores_nothing(office: Office, e
     assert (await office.result(), office.plan.attempts) == ("bob", [])
 
 
+@long_on_asyncio
 async def test_waiting_workflow_is_not_replayed_by_time_or_by_questions(office: Office) -> None:
     await office.start(wait_for_approval)
     await office.node.advance(30 * DAY)

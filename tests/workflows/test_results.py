@@ -60,6 +60,7 @@ async def test_failure_of_a_step_that_run_does_not_catch_fails_the_workflow(offi
     assert await office.job.status() == "failed"
 
 
+@pytest.mark.long
 async def test_caller_that_stops_waiting_does_not_stop_the_workflow(office: Office) -> None:
     await office.start(lambda job: job.act("slow"), slow=take_a_while)
     with anyio.move_on_after(1) as scope:
@@ -71,7 +72,8 @@ async def test_caller_that_stops_waiting_does_not_stop_the_workflow(office: Offi
 async def test_workflow_that_was_not_started_is_unknown(office: Office) -> None:
     job = office.job
     calls: list[Callable[[], Awaitable[object]]] = [office.result, job.status, job.info, job.cancel, job.resume]
-    for call in [*calls, lambda: job.send(Approval())]:
+    calls.append(lambda: job.send(Approval()))
+    for call in calls:
         with pytest.raises(UnknownWorkflowError, match="start"):
             await call()
 

@@ -41,6 +41,7 @@ async def test_finished_step_does_not_run_in_a_replay(office: Office) -> None:
     assert len(set(office.plan.call_ids)) == 3
 
 
+@pytest.mark.long
 async def test_steps_of_different_workflows_have_different_ids(office: Office) -> None:
     await office.run(lambda job: job.act("a"))
     other = office.node.workflow(Job, "other")
@@ -136,6 +137,7 @@ async def test_step_that_exceeds_its_timeout_is_tried_again(office: Office) -> N
     assert anyio.current_time() - start == pytest.approx(TIME_LIMIT + 1, abs=1)
 
 
+@pytest.mark.long
 async def test_step_has_five_attempts_by_default(office: Office) -> None:
     await office.start(lambda job: job.pay("a"), a=fail)
     await office.node.advance(HOUR)
@@ -166,6 +168,7 @@ async def test_entity_call_of_a_step_takes_effect_once(office: Office) -> None:
     assert await office.ledger.read() == ["once"]
 
 
+@pytest.mark.long
 async def test_equal_entity_calls_of_two_steps_both_take_effect(office: Office) -> None:
     async def script(job: Job) -> list[int]:
         return [await job.act("a"), await job.act("a")]

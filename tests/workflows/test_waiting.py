@@ -39,6 +39,7 @@ async def test_sleep_ends_at_its_stored_time(office: Office, when: Callable[[dat
     assert await office.job.status() == "completed"
 
 
+@pytest.mark.long
 async def test_sleep_until_a_past_time_ends_at_once(office: Office) -> None:
     await office.start(lambda job: job.ctx.sleep(datetime(2000, 1, 1, tzinfo=UTC)))
     assert await office.job.status() == "completed"
@@ -110,6 +111,7 @@ async def test_time_and_random_values_are_the_same_in_each_replay(office: Office
     assert len(set(seen[0])) == 5
 
 
+@pytest.mark.long
 async def test_now_moves_with_the_time_of_the_system(office: Office) -> None:
     async def script(job: Job) -> float:
         start = job.ctx.now()
