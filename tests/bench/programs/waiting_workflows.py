@@ -90,7 +90,7 @@ async def start_all(store: str, count: int) -> None:
                 while running(system):  # noqa: ASYNC110 - no event announces it
                     await anyio.sleep(1)
             result |= memory(system, moment)
-        print_result(result)
+            print_result(result)
         if result["all_blocks"] - result["half_blocks"] > count / 10:
             raise AssertionError("waiting workflows keep objects in memory")
 
