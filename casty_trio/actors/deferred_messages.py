@@ -213,7 +213,7 @@ class DeferredMessages:
     def _may_overtake(self, item: object) -> bool:
         """Whether an item does not come from outside, and the actor handles it now."""
         match item:
-            case PipedResult() | StopAfterQueue() | WakeUp():
+            case PipedResult() | StopAfterQueue() | WakeUp() | Timer(closed=True):
                 return True
             case AdaptedMessage() | WatchedActorEnded():
                 return self._rules.mode in (Mode.SERVING, Mode.STOPPING)

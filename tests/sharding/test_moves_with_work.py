@@ -506,6 +506,31 @@ def test_node_leaves_without_cancelling_work_although_a_timer_keeps_starting_mor
     run_cluster(2, scenario)
 
 
+def test_timer_that_is_cancelled_in_the_mailbox_fails_no_entity_that_is_about_to_move(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    diary = Diary()
+
+    def entity(entity_id: str) -> Behavior[str]:
+        async def receive(ctx: ActorContext[str], message: str) -> None:
+            if message == "work":
+                ctx.start_soon(diary.call, ctx, Call("task", 5.0))
+                ctx.timers.once("limit", 1.0, "too late")
+                await trio.sleep(3)
+                ctx.timers.cancel("limit")
+
+        return Behaviors.receive(receive)
+
+    async def scenario(cluster: Cluster) -> None:
+        (await entity_on_second_node(cluster, entity)).tell("work")
+        await trio.sleep(0.5)
+        await leave(cluster)
+        diary.assert_all_finished()
+
+    run_cluster(2, scenario)
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
+
+
 def test_handler_that_sends_to_a_full_neighbour_finishes_before_their_shard_moves() -> None:
     """The neighbour has worked for long, so it would take no more messages on this node."""
     received = list[int]()
