@@ -295,7 +295,8 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
                 self._cell.context.passivate()
         elif may_replay and not journal.is_leaving:
             self._replay = Replay(self._served.type, journal, self._served.gateway)
-            self._cell.ensure_children().start_task(partial(_run_replay, self._served, self.ctx.id, self._replay), "run", 0.0)
+            run = partial(_run_replay, self._served, self.ctx.id, self._replay)
+            self._cell.ensure_children().start_task(run, "run", 0.0)
 
     # --- Changes of the status ----------------------------------------------------------------------------------------
 

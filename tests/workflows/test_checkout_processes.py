@@ -1,6 +1,6 @@
 """Three processes on PostgreSQL run checkouts, while they are killed and the database is restarted.
 
-``CHECKOUT_SECONDS=300 pytest -s tests/workflows/test_checkout_processes.py`` runs for five minutes instead of one.
+For five minutes instead of one, run it with ``CHECKOUT_SECONDS=300 pytest -s -o faulthandler_timeout=0``.
 """
 
 from __future__ import annotations
@@ -187,6 +187,5 @@ async def test_checkouts_end_and_add_up_while_nodes_are_killed_and_the_database_
             steps = check_steps(attempts, shop.store)
             sold = [order for order in orders.values() if STATUSES.get(order.plan) == "completed"]
             await check_stock_and_money(client, sold, attempts)
-    print(
-        f"{len(orders)} orders, {len(attempts)} attempts of {steps} steps, {dict(shop.faults)}, ended after {seconds:.0f} s"
-    )
+    assert not re.search(r"failed, and (goes on|stops)", shop.log.read_text(encoding="utf-8")), f"see {shop.log}"
+    print(f"{len(orders)} orders, {len(attempts)} attempts of {steps} steps, {dict(shop.faults)}, end after {seconds:.0f} s")
