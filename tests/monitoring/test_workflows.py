@@ -128,6 +128,7 @@ async def test_inspect_prints_input_attempts_and_result_but_nothing_internal() -
     assert "review" not in text
 
 
+@pytest.mark.long
 async def test_inspector_shows_a_running_step_and_then_the_wait() -> None:
     async with shop(Bank(delay=10)) as system:
         await system.workflow(Purchase, "ann").start(7)
@@ -148,6 +149,7 @@ async def test_long_journal_is_cut_and_keeps_its_input() -> None:
     assert (len(found.journal), found.omitted, found.argument and found.argument.json) == (50, 11, 60)
 
 
+@pytest.mark.long
 async def test_workflows_are_listed_by_status_in_pages() -> None:
     async with shop(Bank()) as system:
         for name, amount in (("ann", 1), ("bob", -1), ("carla", 1)):
@@ -244,6 +246,7 @@ async def test_internal_methods_make_no_spans() -> None:
     assert traces.roots == ["send Bundle.start", "send Purchase.send"]
 
 
+@pytest.mark.long
 async def test_workflow_whose_start_is_not_sampled_makes_no_spans() -> None:
     traces = Traces(ParentBased(ALWAYS_OFF))
     async with shop(Bank(), traces) as system:
@@ -254,6 +257,7 @@ async def test_workflow_whose_start_is_not_sampled_makes_no_spans() -> None:
 # --- The dashboard ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_overview_leads_to_a_paused_workflow_and_its_buttons() -> None:
     """M3: only with ``actions=True``."""
     page, cancel = "entity?type=Purchase&id=ann", "cancel?type=Purchase&id=ann"

@@ -891,6 +891,12 @@ MUTANTS = [
         ("StateCodec.encode_message", "context is None", "True"),
     ),
     _mutant(
+        "M2-workflow",
+        "a workflow forgets the trace of its start",
+        "monitoring/test_workflows.py::test_steps_and_calls_belong_to_the_trace_of_the_start_also_on_the_next_node",
+        ("WorkflowHost.start", "runtime.tracer.current()", "None"),
+    ),
+    _mutant(
         "M2-inherited",
         "an actor stays in the span of the code that has started it",
         "monitoring/test_traces_of_behaviors.py::test_actor_keeps_no_span_of_its_spawner_or_of_an_earlier_message",
