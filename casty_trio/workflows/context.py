@@ -121,7 +121,7 @@ class WorkflowContext:
         replay = self._replay
         branch = replay.branch("self.ctx.sleep")
         with replay.checking():
-            delay = seconds_until("the time of sleep", time, self._env.wall_time())
+            delay = self._seconds_until("the time of sleep", time)
         await replay.perform(branch, Request(replay.operation(branch.next_key("sleep"), "sleep", "sleep"), True, delay))
 
     @overload
@@ -159,11 +159,7 @@ class WorkflowContext:
                 raise SettingsError("self.ctx.receive needs the class of the message")
             check_event_classes(types)
             selected = EventClasses(codec, types)
-            delay = (
-                math.inf
-                if timeout is None or timeout == math.inf
-                else seconds_until("timeout", timeout, self._env.wall_time())
-            )
+            delay = math.inf if timeout is None or timeout == math.inf else self._seconds_until("timeout", timeout)
         name = "receive " + " or ".join(each.__name__ for each in types)
 
         def decode(stored: bytes) -> Any:
@@ -187,7 +183,8 @@ class WorkflowContext:
         Each argument is a branch that counts its steps on its own, so the order of their tasks does not matter.
 
         Raises:
-            Exception: when all have ended, the first failure in the order of the arguments. A bug comes before the others.
+            Exception: when all have ended, the first failure in the order of the arguments. A bug comes before the others,
+                and then `WorkflowCancelled`.
 
         Examples:
             >>> flight, hotel = await self.ctx.gather(self.book_flight(trip), self.book_hotel(trip))
@@ -196,6 +193,10 @@ class WorkflowContext:
             for each in awaitables:
                 check_awaitable("each argument of self.ctx.gather", each)
         return await self._replay.gather(awaitables)
+
+    def _seconds_until(self, what: str, time: float | timedelta | datetime) -> float:
+        """A negative `timedelta` is no mistake: ``deadline - self.ctx.now()`` becomes one after an outage."""
+        return seconds_until(what, max(time, timedelta()) if isinstance(time, timedelta) else time, self._env.wall_time())
 
     def _call_step(self, step: Step, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         replay = self._replay

@@ -37,7 +37,7 @@ from casty_trio.workflows.calls import WorkflowCalls
 from casty_trio.workflows.context import WorkflowContext
 from casty_trio.workflows.journal import Journal, Pause
 from casty_trio.workflows.ledger import Ledger
-from casty_trio.workflows.records import START, Entry, Operation, Watcher, WorkflowState, cancelled
+from casty_trio.workflows.records import START, Entry, Operation, Watcher, WorkflowState, cancelled, short_text
 from casty_trio.workflows.replay import End, Replay
 from casty_trio.workflows.results import WorkflowResults, unknown_workflow
 from casty_trio.workflows.set_aside import SetAsideCalls
@@ -302,7 +302,8 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
 
     def _pause(self, pause: Pause, *, is_retried: bool = True) -> None:
         state = self.state
-        state.status, state.reason, state.changed, state.is_awake = "paused", pause.reason, self._journal.now(), False
+        state.status, state.changed, state.is_awake = "paused", self._journal.now(), False
+        state.reason = short_text(pause.reason)
         state.paused_on = self._cell.runtime.uid if is_retried else 0
         self._schedule_review()
         hold(self._log_pause, pause)
@@ -336,7 +337,8 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
 
     def _end(self, ledger: Ledger, end: End) -> None:
         state = self.state
-        state.status, state.outcome, state.reason, state.changed = end.status, end.outcome, end.reason, self._journal.now()
+        state.status, state.outcome, state.changed = end.status, end.outcome, self._journal.now()
+        state.reason = short_text(end.reason)
         for wait in list(state.waits.values()):
             ledger.drop_wait(wait)
         for watcher in state.watchers:

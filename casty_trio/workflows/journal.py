@@ -68,7 +68,7 @@ class Journal:
 
     Attributes:
         state: the state after the last commit.
-        entries: the stored entries by key; complete after `load`.
+        entries: the stored entries by key; complete and in their order after `load`.
         requests: by key, in the order in which they were added.
     """
 
@@ -104,8 +104,8 @@ class Journal:
     async def load(self) -> None:
         """Read the entries that earlier actors have stored."""
         if len(self.entries) < self.state.entries:
-            async for _, entry in self._read():
-                self.entries[entry.operation.key] = entry
+            stored = {entry.operation.key: entry async for _, entry in self._read()}
+            self.entries = stored | self.entries
 
     def add(self, request: Request) -> Request:
         """Add a request. Returns the one to wait for, which may be a step that an earlier replay has begun."""

@@ -22,6 +22,9 @@ from casty_trio.serialization.type_names import message
 MOST_BYTES: Final = 2 * 1024 * 1024
 """The size of one value in the journal, and of all messages that wait: half of the default limit for a message."""
 
+MOST_CHARACTERS: Final = 2_000
+"""The length of a reason, and of the text for a failure."""
+
 START: Final = "start"
 """The key of the first entry, which contains the argument of ``run``."""
 
@@ -147,9 +150,15 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
 _CANCELLED: Final = ("casty_trio.WorkflowCancelled",)
 
 
+def short_text(text: str) -> str:
+    """A text that can be stored and sent, whatever an exception of the program contains."""
+    short = text if len(text) <= MOST_CHARACTERS else text[:MOST_CHARACTERS] + "..."
+    return short.encode(errors="backslashreplace").decode()
+
+
 def cancelled(text: str) -> Raised:
     """The outcome of a cancelled workflow."""
-    return Raised(_CANCELLED, text, b"", {})
+    return Raised(_CANCELLED, short_text(text), b"", {})
 
 
 def decode_error(errors: ErrorCodec, raised: Raised) -> Exception:

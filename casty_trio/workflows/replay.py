@@ -8,6 +8,7 @@ then on, each operation raises `Interrupted`, so that ``finally`` blocks of the 
 from __future__ import annotations
 
 import inspect
+import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import contextmanager
@@ -26,9 +27,10 @@ from casty_trio.event_loop import StopScope, open_nursery
 from casty_trio.failure_guards import catch_task_failures
 from casty_trio.model.failures import describe_error
 from casty_trio.model.workflow import WorkflowStatus
+from casty_trio.persistence.store import is_storable
 from casty_trio.workflows.journal import Journal, Pause, Request
 from casty_trio.workflows.records import START, Entry, Kind, Operation, cancelled, decode_error
-from casty_trio.workflows.workflow_type import WorkflowType, encode_result
+from casty_trio.workflows.workflow_type import WorkflowType, encode_error, encode_result
 
 T = TypeVar("T")
 
@@ -38,8 +40,8 @@ USE_GATHER: Final = (
 
 CANCELLED_BY_SCOPE: Final = Pause(f"run has cancelled a step or a wait, which a replay could not repeat: {USE_GATHER}")
 
-OUTCOMES: Final = (ApplicationError, WorkflowCancelled)
-"""The exceptions that end a workflow. All others are bugs."""
+END_OF_PREFIX: Final = re.compile(r"^|/\d+/")
+"""Finds the prefixes of the branches to which a key belongs."""
 
 
 class Interrupted(BaseException):
@@ -69,19 +71,28 @@ class Branch:
         prefix: the beginning of its keys.
         task: its task, once it runs.
         was_cancelled: whether it has got `WorkflowCancelled`.
+        parent: the branch that waits for it in ``gather``.
     """
 
-    __slots__ = ("_counts", "prefix", "task", "was_cancelled")
+    __slots__ = ("_counts", "parent", "prefix", "task", "was_cancelled")
 
-    def __init__(self, prefix: str = "", *, was_cancelled: bool = False) -> None:
+    def __init__(self, prefix: str = "", parent: Branch | None = None) -> None:
+        self.parent: Branch | None = parent
         self.prefix: str = prefix
         self.task: object = None
-        self.was_cancelled: bool = was_cancelled
+        self.was_cancelled: bool = parent is not None and parent.was_cancelled
         self._counts: Counter[str] = Counter()
 
     def next_key(self, name: str) -> str:
         self._counts[name] += 1
         return f"{self.prefix}{name}#{self._counts[name]}"
+
+    def is_behind(self, last_keys: dict[str, str]) -> bool:
+        """Whether it has not come as far as an earlier replay. ``last_keys`` has the last key for each prefix."""
+        last = re.match(r"(.*?)#(\d+)", last_keys.get(self.prefix, "").removeprefix(self.prefix))
+        if last is not None and self._counts[last[1]] < int(last[2]):
+            return True
+        return self.parent is not None and self.parent.is_behind(last_keys)
 
 
 current_branch: Final[ContextVar[Branch | None]] = ContextVar("casty_trio.branch", default=None)
@@ -106,6 +117,7 @@ class Replay:
         self._ending: End | Pause | None = None  # the same, until it is certain that the actor was not cancelled
         self.is_closed: bool = False
         self._scope = StopScope()
+        self._last_keys: dict[str, str] = {}  # of earlier replays, by the prefix of each branch
         self._branches = 1  # without those that wait in `gather`
         self._created: list[Any] = []  # the coroutines of steps and calls that may not be awaited yet
 
@@ -121,7 +133,7 @@ class Replay:
         try:
             with self._scope, catch_task_failures(self._on_failure):
                 try:
-                    await self.journal.load()
+                    await self._load()
                     argument = self.decode("its argument", self.type.argument.decode, self.journal.entries[START])
                     result = await call_run(argument)
                     with self.checking():
@@ -137,6 +149,11 @@ class Replay:
         if self.ending is not None:
             self.journal.notify()
 
+    async def _load(self) -> None:
+        await self.journal.load()
+        keys = [*self.journal.entries, *self.journal.state.waits]
+        self._last_keys = {key[: end.end()]: key for key in keys for end in END_OF_PREFIX.finditer(key)}
+
     def close(self, ending: End | Pause | None = None) -> None:
         """Cancel ``run``, and let no further operation begin. Only the first call counts."""
         if not self.is_closed:
@@ -150,7 +167,7 @@ class Replay:
             self.close(Pause(f"{self.type.run.title} has raised {describe_error(error)}", error))
         else:
             try:
-                self.close(End("failed", self.gateway.errors.encode(error), describe_error(error)))
+                self.close(End("failed", encode_error(self.gateway.errors, error), describe_error(error)))
             except EncodeError as problem:
                 self.close(Pause(str(problem), problem))
 
@@ -218,6 +235,12 @@ class Replay:
         """
         operation, entries = request.operation, self.journal.entries
         request.may_cancel = request.may_cancel and not branch.was_cancelled
+        if (
+            operation.kind in ("step", "backoff", "call")
+            and operation.key not in entries
+            and branch.is_behind(self._last_keys)
+        ):
+            request.may_cancel = False  # a deploy has added it, and `run` could not compensate the finished steps after it
         try:
             await (checkpoint() if operation.key in entries else checkpoint_if_cancelled())
             if operation.key not in entries:
@@ -259,6 +282,8 @@ class Replay:
                 f"its journal is full with {limit} entries: raise journal_limit= in the keywords of the class, and move "
                 "endless work into an entity with a timer"
             )
+        if not is_storable(request.operation.key):  # it is the name of a timer
+            self.refuse("self.ctx.gather is nested too deeply: use a loop, or start another workflow")
         return journal.add(request)
 
     # --- Branches -----------------------------------------------------------------------------------------------------
@@ -268,7 +293,7 @@ class Replay:
         self._created += filter(inspect.iscoroutine, awaitables)  # so that they are closed if their tasks never begin
         parent = self.branch("self.ctx.gather")
         key = parent.next_key("gather")
-        branches = [Branch(f"{key}/{place}/", was_cancelled=parent.was_cancelled) for place in range(len(awaitables))]
+        branches = [Branch(f"{key}/{place}/", parent) for place in range(len(awaitables))]
         results: dict[int, Any] = {}
         failures: dict[int, Exception] = {}
 
@@ -291,13 +316,18 @@ class Replay:
             raise
         self.branch("self.ctx.gather")  # a branch may have closed the replay
         parent.was_cancelled |= any(branch.was_cancelled for branch in branches)
-        if failures:  # a bug comes first, because another failure would hide it, and might end the workflow
-            raise failures[min(failures, key=lambda place: (isinstance(failures[place], OUTCOMES), place))]
+        if failures:
+            raise failures[min(failures, key=lambda place: (_rank(failures[place]), place))]
         return tuple(results[place] for place in range(len(branches)))
 
     def _enter(self, branch: Branch) -> None:
         branch.task = self.journal.cell.runtime.loop.current_task()
         current_branch.set(branch)
+
+
+def _rank(failure: Exception) -> int:
+    """``gather`` raises only one failure. It must hide neither a bug nor the cancellation, which is not raised again."""
+    return 2 if isinstance(failure, ApplicationError) else 1 if isinstance(failure, WorkflowCancelled) else 0
 
 
 def _decode_value(kind: type[T], encoded: bytes) -> T:

@@ -19,10 +19,10 @@ from casty_trio.failure_guards import catch_task_failures
 from casty_trio.model.failures import describe_error
 from casty_trio.workflows.journal import Pause, Request
 from casty_trio.workflows.observation import step_span
-from casty_trio.workflows.records import Entry, Operation
+from casty_trio.workflows.records import Entry, Operation, short_text
 from casty_trio.workflows.replay import Interrupted, Replay, current_branch, current_step
 from casty_trio.workflows.workflow import Step
-from casty_trio.workflows.workflow_type import encode_result
+from casty_trio.workflows.workflow_type import encode_error, encode_result
 
 
 class StepCall:
@@ -104,13 +104,13 @@ class StepCall:
     def _entry_for_failure(self, operation: Operation, failure: Exception, number: int) -> Entry:
         journal, errors, title = self._replay.journal, self._replay.gateway.errors, self._method.title
         if (answer := application_error_in(failure)) is not None:
-            return journal.entry_for(operation, "error", error=errors.encode(answer))
+            return journal.entry_for(operation, "error", error=encode_error(errors, answer))
         is_last = number >= self._step.attempts
         if journal.cell.runtime.repeat_log.allows_failure(journal.cell.path, failure):
             text = "attempt %d of the step %s has failed, and %s"
             then = "was the last one" if is_last else "is repeated"
             journal.cell.context.log.warning(text, number, title, then, exc_info=failure)
-        error = errors.encode(StepFailedError(title, number, describe_error(failure)))
+        error = errors.encode(StepFailedError(title, number, short_text(describe_error(failure))))
         return journal.entry_for(operation, "error" if is_last else "retry", error=error)
 
 

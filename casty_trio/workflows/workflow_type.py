@@ -5,8 +5,10 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
+from casty_trio.entities.application_errors import ErrorCodec
 from casty_trio.entities.entity_type import Method
-from casty_trio.errors import EncodeError, InvalidCallError, UsageError
+from casty_trio.entities.messages import Raised
+from casty_trio.errors import ApplicationError, EncodeError, InvalidCallError, UsageError
 from casty_trio.serialization.annotation_codec import AnnotationCodec
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.workflows.records import MOST_BYTES
@@ -66,6 +68,20 @@ def encode_result(method: Method, result: object) -> bytes:
         raise EncodeError(
             f"the result of {method.title} cannot be stored, so correct it or its annotation: {error}"
         ) from error
+
+
+def encode_error(errors: ErrorCodec, error: ApplicationError) -> Raised:
+    """Encode the error of ``run`` or of a step.
+
+    Raises:
+        EncodeError: one of its attributes cannot be sent, or it is too large.
+    """
+    try:
+        raised = errors.encode(error)
+        check_size(b"".join([raised.text.encode(), raised.args, *raised.fields.values()]))
+    except (EncodeError, UnicodeError) as problem:
+        raise EncodeError(f"its {type(error).__name__} cannot be stored: {problem}") from problem
+    return raised
 
 
 def check_size(encoded: bytes) -> bytes:

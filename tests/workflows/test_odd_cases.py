@@ -1,0 +1,101 @@
+"""Rare combinations and values with which a workflow must neither stall nor take a wrong way."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+
+from casty_trio import ApplicationError, StepFailedError, WorkflowCancelled
+from tests.event_loops import long_on_asyncio
+from tests.workflows.jobs import DAY, Approval, DeclinedError, Job, Office, Script, decline, wait_for_approval
+
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
+
+HUGE = 5_000_000
+
+
+def raising(error: Exception) -> Script:
+    async def script(job: Job) -> None:
+        raise error
+
+    return script
+
+
+async def test_failure_of_a_branch_does_not_hide_the_cancellation(office: Office) -> None:
+    """F6."""
+
+    async def script(job: Job) -> None:
+        with suppress(DeclinedError):
+            await job.ctx.gather(job.act("coupon"), job.ctx.sleep(DAY))
+        await job.act("charge")
+
+    await office.start(script, coupon=decline)
+    await office.job.cancel()
+    with pytest.raises(WorkflowCancelled):
+        await office.result()
+    assert office.plan.attempts == ["coupon"]
+
+
+@pytest.mark.parametrize("place", ["run", "branch", "new branch"])
+async def test_step_that_a_deploy_has_added_does_not_move_the_cancellation(office: Office, place: str) -> None:
+    """F6: otherwise, the finished steps after it would not be compensated."""
+    is_deployed = False
+
+    async def order(job: Job) -> None:
+        if is_deployed:
+            await (job.ctx.gather(job.pay("new"), job.ledger.add("new")) if place == "new branch" else job.ledger.add("new"))
+        await job.act("charge")
+        try:
+            await wait_for_approval(job)
+        finally:
+            await job.act("refund")
+
+    await office.start((lambda job: job.ctx.gather(order(job), job.ctx.sleep(DAY))) if place == "branch" else order)
+    await office.node.restart_entities()
+    is_deployed = True
+    await office.job.cancel()
+    with pytest.raises(WorkflowCancelled):
+        await office.result()
+    assert office.plan.attempts[-1] == "refund"
+
+
+async def test_deadline_that_has_passed_ends_a_wait_at_once(office: Office) -> None:
+    async def script(job: Job) -> object:
+        due = job.ctx.now() - timedelta(hours=1)
+        await job.ctx.sleep(due - job.ctx.now())
+        return await job.ctx.receive(Approval, timeout=due - job.ctx.now())
+
+    assert await office.run(script) is None
+
+
+async def test_gather_that_is_nested_too_deeply_pauses(office: Office) -> None:
+    async def nest(job: Job, levels: int = 100) -> object:
+        return await (job.ctx.gather(nest(job, levels - 1)) if levels else job.ctx.sleep(1))
+
+    await office.start(nest)
+    assert "nested" in await office.reason()
+
+
+async def test_cancellation_with_a_text_that_is_no_unicode_ends_the_workflow(office: Office) -> None:
+    with pytest.raises(WorkflowCancelled):
+        await office.run(raising(WorkflowCancelled("\ud800")))
+
+
+async def test_reason_is_short_enough_to_be_sent(office: Office) -> None:
+    await office.start(raising(ValueError("x" * HUGE)))
+    assert len(await office.reason()) < 10_000
+
+
+async def test_failure_of_a_step_is_short_enough_to_be_sent(office: Office) -> None:
+    with pytest.raises(StepFailedError) as caught:
+        await office.run(lambda job: job.act("a"), a=raising(ValueError("x" * HUGE)))
+    assert len(str(caught.value)) < 10_000
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+async def test_application_error_that_is_too_large_pauses(office: Office, in_step: bool) -> None:
+    fail = raising(ApplicationError("x" * HUGE))
+    await office.start((lambda job: job.act("a")) if in_step else fail, a=fail)
+    assert "the limit is" in await office.reason()
