@@ -67,6 +67,9 @@ NEXT_ATTEMPT: Final = "SELECT min(due) - now() FROM casty_message WHERE name LIK
 RESULT_INTERVAL: Final = 0.005
 """Seconds of real time between two looks at a workflow whose result a test awaits."""
 
+RESULT_PATIENCE: Final = 10.0
+"""Seconds of real time after which a test that awaits a result learns that all workflows only wait."""
+
 _wall_times_at_zero: WeakKeyDictionary[MemoryClock, float] = WeakKeyDictionary()
 """The time of a system continues in the next system with the same store."""
 
@@ -140,9 +143,12 @@ class TestSystem(ClusteredActorSystem):
             serve(cls, *args, **kwargs)
 
     def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
-        """See `ClusteredActorSystem.workflow`. ``result()`` spends no real time on the delays between attempts of steps."""
+        """See `ClusteredActorSystem.workflow`. ``result()`` spends no real time on the delays between attempts of steps.
+
+        It raises `WaitTimeoutError` if the workflow has only waited for ten seconds of real time.
+        """
         handle = _TestHandle[A, R](self._entities, cls, id, timeout)
-        handle.skip_backoff = self._skip_backoff
+        handle.skip_backoff, handle.is_busy = self._skip_backoff, self._has_busy_workflows
         return handle
 
     def now(self) -> datetime:
@@ -256,7 +262,10 @@ class TestSystem(ClusteredActorSystem):
                 looks += 1
                 await _let_others_run(looks)
             return
-        raise WaitTimeoutError(f"a step of a workflow has not ended for {STALL_TIMEOUT:g} s")
+        raise WaitTimeoutError(
+            f"a step of a workflow has not ended for {STALL_TIMEOUT:g} s, or run awaits something that is not stored: "
+            "advance() moves self.ctx.sleep, but not the sleep of the event loop"
+        )
 
     async def _wait_for_one(self, due: list[DueMessage]) -> None:
         """Wake the recipients of some messages, and wait until one of them has handled a message or has failed."""
@@ -274,12 +283,21 @@ class TestSystem(ClusteredActorSystem):
 class _TestHandle(ProxyHandle[A, R]):
     """A handle whose ``result`` moves the time to the next attempt of a step. Virtual time moves there by itself."""
 
-    __slots__ = ("skip_backoff",)
+    __slots__ = ("is_busy", "skip_backoff")
+    is_busy: Callable[[], bool]
     skip_backoff: Callable[[], Awaitable[None]]
 
     async def result(self) -> R:
         if running_task() is None and is_on_real_time():  # in a step, `advance` would wait for its own caller
-            while await self.status() == "running":
+            seen, since = None, anyio.current_time()
+            while (info := await self.info()).status == "running":
+                if info != seen or self.is_busy():
+                    seen, since = info, anyio.current_time()
+                elif anyio.current_time() - since > RESULT_PATIENCE:
+                    raise WaitTimeoutError(
+                        f"the workflow {self._name} still waits for {', '.join(info.waits_for)}: before result(), "
+                        "send its message, or move the time with advance()"
+                    )
                 await self.skip_backoff()
                 await anyio.sleep(RESULT_INTERVAL)
         return await super().result()

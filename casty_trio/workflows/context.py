@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Coroutine
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar, overload
 from uuid import UUID  # noqa: TID251 - the type, not a source of ids
@@ -17,7 +18,7 @@ from casty_trio.model.message_types import union_members
 from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
 from casty_trio.persistence.event_classes import EventClasses
 from casty_trio.serialization.state_codec import decode_row
-from casty_trio.validation import check_awaitable, check_event_classes
+from casty_trio.validation import check_awaitable
 from casty_trio.workflows.journal import Request
 from casty_trio.workflows.replay import Replay, current_step
 from casty_trio.workflows.steps import StepCall
@@ -154,10 +155,7 @@ class WorkflowContext:
         replay, codec = self._replay, self._replay.gateway.codec
         branch = replay.branch("self.ctx.receive")
         with replay.checking():
-            types = tuple(member for each in classes for member in union_members(each))
-            if not types:
-                raise SettingsError("self.ctx.receive needs the class of the message")
-            check_event_classes(types)
+            types = _message_classes(classes)
             selected = EventClasses(codec, types)
             delay = math.inf if timeout is None or timeout == math.inf else self._seconds_until("timeout", timeout)
         name = "receive " + " or ".join(each.__name__ for each in types)
@@ -205,3 +203,12 @@ class WorkflowContext:
         with replay.checking():
             call = StepCall(replay, self._instance, step, args, kwargs)
         return replay.expect_await(title, call.result())
+
+
+def _message_classes(arguments: tuple[object, ...]) -> tuple[type, ...]:
+    """The classes that the arguments of `WorkflowContext.receive` name."""
+    with suppress(TypeError):  # a message in place of its class may not be hashable
+        members = tuple(member for each in arguments for member in union_members(each))
+        if members and all(isinstance(each, type) for each in members):
+            return members
+    raise SettingsError(f"self.ctx.receive needs the class of the message, as in receive(Approval, timeout=60): {arguments}")

@@ -97,6 +97,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         self._cell = cast("ActorCell[Any]", task.cell)
         self._journal = Journal(self._cell, partial(self.ctx.history, Entry))
         self._replay: Replay | None = None
+        self._idle_reviews = 0
 
     @property
     def journal(self) -> Journal:
@@ -220,6 +221,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             await self._resume()
         elif state.status == "running":
             await self._check_calls()
+            self._check_run()
         if self._replay is not None and self._replay.only_waits and journal.now() - state.changed >= SOON:
             state.is_awake, state.replays = False, 0
         self._commit(self._begin(), wakes=is_other_process, is_review=True)
@@ -334,6 +336,18 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
                 name = wait.operation.name
                 self._pause(Pause(f"its call of {name} was set aside: correct the failure that the entity has logged"))
                 return
+
+    def _check_run(self) -> None:
+        """Warn once if ``run`` awaits something that is no operation. One review alone may find it between two of them."""
+        journal = self._journal
+        is_idle = self._replay is not None and not journal.requests and journal.now() - self.state.changed >= SOON
+        self._idle_reviews = self._idle_reviews + 1 if is_idle and len(journal.entries) >= self.state.entries else 0
+        if self._idle_reviews == 2:
+            self.ctx.log.warning(
+                "%s awaits something that is not stored, so each replay repeats it, and cancel() does not end it: "
+                "wait with self.ctx.sleep or self.ctx.receive, and do I/O in a method with @step",
+                self._served.type.run.title,
+            )
 
     def _end(self, ledger: Ledger, end: End) -> None:
         state = self.state

@@ -80,6 +80,8 @@ MISTAKES_OF_RUN: dict[str, tuple[Any, str]] = {
     "argument of a call": (lambda job: job.ledger.add(5), r"Ledger\.add.*wrong argument"),
     "time": (lambda job: job.ctx.sleep(datetime.fromisoformat("2040-01-01")), "time zone"),
     "receive": (lambda job: job.ctx.receive(), "needs the class of the message"),
+    "message": (lambda job: job.ctx.receive(Plan()), "needs the class of the message"),
+    "timeout": (lambda job: job.ctx.receive(Approval, 60), r"as in receive\(Approval, timeout=60\)"),
     "gather": (lambda job: job.ctx.gather(job.act), r"each argument of self\.ctx\.gather"),
     "own result": (lambda job: job.ctx.workflow(Job, job.ctx.id).result(), "its own result.*use another id"),
     "key": (lambda job: job.ctx.system.entity(Ledger, "a", idempotency_key="k").add("a"), "leave idempotency_key= out"),
@@ -274,3 +276,13 @@ async def test_object_of_a_test_runs_its_steps_but_has_no_context() -> None:
     assert await Short().run(3) == 3
     with pytest.raises(UsageError, match=r"system\.workflow\(Job, id\)"):
         await wait_for_approval(Job(Plan()))
+
+
+async def test_run_that_sleeps_on_the_event_loop_is_logged_once(office: Office, caplog: pytest.LogCaptureFixture) -> None:
+    assert await office.run(lambda job: anyio.sleep(40)) is None
+    assert caplog.text.count("Job.run awaits something that is not stored") == 1
+
+
+async def test_long_step_is_not_logged_as_a_mistake(office: Office, caplog: pytest.LogCaptureFixture) -> None:
+    assert await office.run(lambda job: job.pay("a"), a=lambda job: anyio.sleep(40)) is None
+    assert "is not stored" not in caplog.text

@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from casty_trio import Backoff, Workflow, WorkflowHandle, step
-from casty_trio.errors import WorkflowPausedError
+from casty_trio.errors import WaitTimeoutError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem, UnexpectedFailureError
 
 pytestmark = pytest.mark.anyio
@@ -89,6 +89,14 @@ async def test_result_skips_the_delays_of_failed_attempts_which_do_not_fail_the_
     await survey.send(Answer("because"))
     assert await survey.result() == "because"
     assert round((entity_system.now() - began) / timedelta(hours=1)) == 2
+
+
+async def test_result_says_what_the_workflow_waits_for(entity_system: TestSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("casty_trio.testing.system.RESULT_PATIENCE", 0.0)
+    survey = await start(entity_system, Mailer())
+    await entity_system.settle()
+    with pytest.raises(WaitTimeoutError, match=r"still waits for receive Answer.*advance\(\)"):
+        await survey.result()
 
 
 async def test_paused_workflow_fails_the_test_with_its_reason(
