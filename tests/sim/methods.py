@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterator, Mapping
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from math import inf
 from typing import Final, NamedTuple
@@ -201,9 +201,25 @@ def methods(bench: Bench, *, rate: float = 0.5) -> NodeProgram:
     Examples:
         >>> run_plan(methods, SWARM.plan(seed=7))
     """
-    server, link = StoreServer(bench), bench.plan.knobs.link()
+    server = StoreServer(bench)
     traffic = bench.observer.add(Traffic(bench, server, rate))
+
+    def serve(system: ClusteredActorSystem, host: str) -> None:
+        system.serve(Till, traffic)
+        system.serve(Stock, traffic)
+
+    return nodes_and_client(bench, server, serve, traffic.on)
+
+
+def nodes_and_client(
+    bench: Bench,
+    server: StoreServer,
+    serve: Callable[[ClusteredActorSystem, str], None],
+    load: Callable[[Access, str], AbstractAsyncContextManager[None]],
+) -> NodeProgram:
+    """The program of all hosts. The last one runs a client. The others run nodes, and call ``serve``."""
     *nodes, client_host = bench.names
+    link = bench.plan.knobs.link()
     bench.expected, bench.revive = (ConnectError,), 1.0
 
     async def node(env: SimulatedEnv, name: str) -> None:
@@ -213,14 +229,13 @@ def methods(bench: Bench, *, rate: float = 0.5) -> NodeProgram:
         )
         async with system:
             bench.observer.attach(name, system)
-            system.serve(Till, traffic)
-            system.serve(Stock, traffic)
-            async with traffic.on(system, name):
+            serve(system, name)
+            async with load(system, name):
                 await bench.told_to_leave(name)
 
     async def client(env: SimulatedEnv, name: str) -> None:
         contact_points = [(each, PORT) for each in nodes]
-        async with ClusterClient(contact_points, "shop", env=env, link=link) as access, traffic.on(access, name):
+        async with ClusterClient(contact_points, "shop", env=env, link=link) as access, load(access, name):
             await bench.told_to_leave(name)
 
     return lambda env, name: (client if name == client_host else node)(env, name)

@@ -1,0 +1,24 @@
+"""Workflows in simulated clusters. The invariants of `tests.sim.workflow_invariants` judge each run."""
+
+from __future__ import annotations
+
+import pytest
+
+from casty_trio.testing import run_plan
+from tests.sim.workflows import SWARM, workflows
+
+FIGURES = ("completed", "cancelled", "paused", "replayed actions", "repeated steps", "received notes", "call", "gather")
+
+
+@pytest.mark.parametrize("seed", [1, 2, 5])
+def test_workflows_keep_their_guarantees_under_faults(seed: int) -> None:
+    """F1, F2, F3, F4, F5, F6, F7."""
+    figures = run_plan(workflows, SWARM.plan(seed)).figures
+    assert [name for name in FIGURES if not figures.get(name)] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(300))
+def test_workflows_keep_their_guarantees_in_many_seeds(seed: int) -> None:
+    """F1, F2, F3, F4, F5, F6, F7."""
+    assert run_plan(workflows, SWARM.plan(seed)).figures["starts"] > 0
