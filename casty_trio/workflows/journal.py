@@ -43,6 +43,7 @@ class Request(msgspec.Struct, eq=False):
         classes: the messages that a receive takes.
         call: the recipient and the message of a call.
         attempt: runs the attempt of a step, and returns its ``result``.
+        is_shielded: whether that attempt cannot be cancelled once it has begun. So its beginning is stored first.
         scope: cancels that attempt; None unless it runs.
         result: the entry to store, or the reason why the attempt has none.
         stored: set when its entry is stored.
@@ -54,9 +55,16 @@ class Request(msgspec.Struct, eq=False):
     classes: EventClasses | None = None
     call: tuple[ActorRef[Any], Call] | None = None
     attempt: Callable[[], Awaitable[Entry | Pause]] | None = None
+    is_shielded: bool = False
     scope: StopScope | None = None
     result: Entry | Pause | None = None
     stored: anyio.Event = msgspec.field(default_factory=anyio.Event)
+
+    def is_cancelled(self, state: WorkflowState) -> bool:
+        """Whether it has to end with the outcome ``cancelled``. The program has to learn the outcome of a sent call."""
+        key = self.operation.key
+        has_begun = key in state.shielded or (self.operation.kind == "call" and key in state.waits)
+        return state.is_cancelled and self.may_cancel and not has_begun
 
 
 class Journal:
@@ -135,7 +143,7 @@ class Journal:
                 request.stored.set()
         for request in list(self.requests.values()):
             if request.scope is not None:
-                if state.has_ended or (state.is_cancelled and request.may_cancel):
+                if state.has_ended or request.is_cancelled(state):
                     request.scope.cancel()
             elif state.has_ended or (not state.is_awake and not isinstance(request.result, Entry)):
                 del self.requests[request.operation.key]
@@ -144,7 +152,9 @@ class Journal:
 
     def _begin_step(self, request: Request) -> bool:
         """Begin an attempt, unless it has to wait: its arguments may contain a random value that is not stored yet."""
-        if self.is_leaving or (self.state.is_cancelled and request.may_cancel):
+        if self.is_leaving or request.is_cancelled(self.state):
+            return False
+        if request.is_shielded and request.operation.key not in self.state.shielded:
             return False
         if any(each.operation.kind == "value" for each in self.requests.values()):
             return False

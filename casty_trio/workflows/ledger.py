@@ -46,6 +46,7 @@ class Ledger:
         self._ctx.emit(entry)
         self.entries[entry.operation.key] = entry
         self.state.entries += 1
+        self.state.shielded = [key for key in self.state.shielded if key != entry.operation.key]
         self.state.changed, self.state.replays = entry.ended, 0
 
     def end_wait(self, wait: Wait, outcome: Outcome, value: bytes = b"", error: Raised | None = None) -> None:
@@ -83,8 +84,7 @@ class Ledger:
                 self._serve(request, self.state.waits.get(key))
 
     def _serve(self, request: Request, wait: Wait | None) -> None:
-        is_sent = wait is not None and wait.operation.kind == "call"  # the program has to learn its outcome
-        if self.state.is_cancelled and request.may_cancel and not is_sent:
+        if request.is_cancelled(self.state):
             if wait is None:
                 self.record(self._journal.entry_for(request.operation, "cancelled"))
             else:
@@ -93,6 +93,8 @@ class Ledger:
             wait = wait or self._begin_wait(request)
             if request.classes is not None:
                 self._receive(request.classes.selects, wait)
+        elif request.is_shielded and request.operation.key not in self.state.shielded:
+            self.state.shielded.append(request.operation.key)
 
     def _begin_wait(self, request: Request) -> Wait:
         wait = self.state.waits[request.operation.key] = Wait(request.operation)

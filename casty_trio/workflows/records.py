@@ -105,6 +105,7 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
         messages: the number of the last message.
         is_awake: whether ``run`` may have something to do. Then the timer of `WorkflowHost.review` exists.
         is_cancelled: whether ``cancel`` was called.
+        shielded: the keys of the shielded steps that may have begun, and have no entry yet.
         replays: the number of replays that have begun since the last progress.
         paused_on: the uid of the node that has paused it. Another node tries it again, unless this is 0.
         outcome: the result or the error, after the end.
@@ -123,6 +124,7 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
     watchers: list[Watcher] = []
     is_awake: bool = False
     is_cancelled: bool = False
+    shielded: list[str] = []
     replays: int = 0
     paused_on: int = 0
     outcome: Returned | Raised | None = None

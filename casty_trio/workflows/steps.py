@@ -51,7 +51,9 @@ class StepCall:
             key = first_key if number == 1 else f"{first_key}@{number}"
             operation = replay.operation(key, "step", step.name, self._fingerprint)
             attempt = partial(self._attempt, operation, call_id, number)
-            entry = await replay.perform(branch, Request(operation, not step.shield, attempt=attempt))
+            is_shielded = step.shield and number == 1  # later attempts cannot be cancelled at all
+            request = Request(operation, is_shielded or not step.shield, attempt=attempt, is_shielded=is_shielded)
+            entry = await replay.perform(branch, request)
             if entry.outcome != "retry":
                 return replay.decode(f"the result of {title}", self._method.result.decode, entry)
             delay = step.backoff.delay(number, replay.journal.cell.runtime.env.rng)

@@ -147,8 +147,10 @@ class Endings(Invariant):
 
     def _expected(self, trip: str) -> tuple[str, list[str] | None]:
         outcomes = [self._replays.outcomes.get(action.place, "") for action in script_of(trip)]
-        if CANCELLED in outcomes or FAILED in outcomes:
-            return CANCELLED if CANCELLED in outcomes else FAILED, None
+        cleanup = [self._replays.outcomes.get(f"{trip}:{name}") for name in ("refund", "undo", "end")]
+        for status in (CANCELLED, FAILED):
+            if status in outcomes or status in cleanup:
+                return status, None
         return ("completed", outcomes) if all(outcomes) else ("running", None)
 
     def unfinished(self) -> Iterator[str]:
@@ -260,14 +262,14 @@ class Cancellations(Invariant):
         self._replays, self._steps = replays, steps
 
     def saw(self, action: Action, outcome: str) -> None:
-        is_in_script = action in flatten(script_of(action.trip))
+        script = list(flatten(script_of(action.trip)))
         is_late = self._replays.entered_at[action.place] > self.accepted_at.get(action.trip, inf)
         if outcome != CANCELLED:
-            if is_late and is_in_script and action.kind not in ("values", "bug", "gather"):
+            if is_late and action in script and action.kind not in ("values", "bug", "gather"):
                 self.fail(f"{action} has begun after the cancellation, and has got {outcome}")
         elif action.trip not in self.requested:
             self.fail(f"{action} is cancelled without a request")
-        elif not is_in_script and any(self._replays.outcomes.get(each.place) == CANCELLED for each in script_of(action.trip)):
+        elif action not in script and any(self._replays.outcomes.get(each.place) == CANCELLED for each in script):
             self.fail(f"the compensation {action} is cancelled, too")
         elif action.kind == "shielded step" and self._steps.runs[action.place]:
             self.fail(f"{action} has run, and is cancelled")

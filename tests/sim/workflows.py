@@ -31,7 +31,7 @@ RECOVERY: Final = 150.0
 PLANNED_EVERY: Final = 5
 """In one of this many plans, nodes only leave and join."""
 
-ABSENCE: Final = 6.0
+LEAVE_EVERY: Final = 5.0
 """Seconds between two nodes that leave in such a plan."""
 
 
@@ -41,7 +41,7 @@ class WorkflowSwarm(MethodSwarm):
         plan = super().plan(seed)
         if seed % PLANNED_EVERY:
             return plan
-        leaves = (faults.Leave(ABSENCE * turn, plan.names[(seed + turn) % 3], 1.0) for turn in (1, 2, 3))
+        leaves = (faults.Leave(LEAVE_EVERY * turn, plan.names[(seed + turn) % 3], 1.0) for turn in (1, 2, 3))
         return replace(plan, steps=tuple(leaves))
 
 
