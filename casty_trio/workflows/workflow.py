@@ -174,7 +174,8 @@ def step(
         attempts: the number of failures after which it gives up; ``math.inf`` for never. A crash is no failure.
         timeout: seconds or a `timedelta` after which an attempt is cancelled, and has failed.
         backoff: the delays between attempts. They are stored, so they may be long.
-        shield: whether ``cancel()`` lets the step finish. Then the next operation of ``run`` raises `WorkflowCancelled`.
+        shield: whether ``cancel()`` lets the step finish once it has begun. Then the next operation of ``run`` raises
+            `WorkflowCancelled`. It costs one more commit.
         name: the name in the journal. By default, the name of the method.
 
     Raises:

@@ -936,3 +936,34 @@ MUTANTS += [
     for mutant in MUTANTS
     if mutant.name in ("E1", "E2", "E3-arguments", "E5-late")
 ]
+
+SIMULATED_WORKFLOWS = "sim/test_workflows.py::test_workflows_keep_their_guarantees_under_faults"
+
+MUTANTS += [
+    _mutant(
+        "F1-early-simulated",
+        "run gets the result of a step before it is stored",
+        SIMULATED_WORKFLOWS,
+        (
+            "Journal._run_step",
+            "request.result = await request.attempt()",
+            "request.result = self.entries[request.operation.key] = await request.attempt(); request.stored.set()",
+        ),
+    ),
+    _mutant(
+        "F1-again-simulated",
+        "a finished step runs again in a replay",
+        SIMULATED_WORKFLOWS,
+        (
+            "Journal.load",
+            "self.entries[entry.operation.key] = entry",
+            "self.entries['' if entry.operation.kind == 'step' else entry.operation.key] = entry",
+        ),
+    ),
+    _mutant(
+        "F2-crash-simulated",
+        "after a crash, only a message continues a workflow",
+        SIMULATED_WORKFLOWS,
+        ("WorkflowHost._commit", "self._replay is None", "self._replay is None and not is_review"),
+    ),
+]

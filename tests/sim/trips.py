@@ -78,7 +78,7 @@ def _actions(prefix: str, kinds: Sequence[Kind], rng: random.Random) -> tuple[Ac
     for number, kind in enumerate(kinds):
         place, branches = f"{prefix}{number}", "abc"[: rng.randint(2, 3)] if kind == "gather" else ""
         inner = (_actions(place + name, rng.choices(IN_BRANCHES, k=rng.randint(1, 2)), rng) for name in branches)
-        seconds = rng.choice((0.3, 2.0, 8.0) if kind in ("sleep", "receive") else (0.0, 0.0, 0.5, 3.0))
+        seconds = rng.choice((0.3, 2.0, 6.0) if kind in ("sleep", "receive") else (0.0, 0.0, 0.5, 3.0))
         actions.append(Action(place, kind, seconds, tuple(inner)))
     return tuple(actions)
 
@@ -208,9 +208,10 @@ class Trip(Workflow[str, list[str]], num_shards=6):
                 return "repaired"
             case "shielded step":
                 return await self.pay(action.place, action.seconds)
+            case "drift" if not is_repaired and self._witness.has_seen(action):
+                return f"not paused: {await self.work(action.place, action.kind, action.seconds + 1)}"
             case _:
-                drifts = action.kind == "drift" and not is_repaired and self._witness.has_seen(action)
-                return await self.work(action.place, action.kind, action.seconds + drifts)
+                return await self.work(action.place, action.kind, action.seconds)
 
     async def _book(self, place: str, kind: str) -> str:
         return await self.ctx.entity(Desk, DESKS[sum(place.encode()) % 2]).book(place, kind)

@@ -31,7 +31,7 @@ RECOVERY: Final = 150.0
 PLANNED_EVERY: Final = 5
 """In one of this many plans, nodes only leave and join."""
 
-LEAVE_EVERY: Final = 5.0
+LEAVE_EVERY: Final = 4.0
 """Seconds between two nodes that leave in such a plan."""
 
 
@@ -45,7 +45,7 @@ class WorkflowSwarm(MethodSwarm):
         return replace(plan, steps=tuple(leaves))
 
 
-SWARM: Final = WorkflowSwarm(KINDS, nodes=(4, 4), length=(24.0, 30.0), calm=2.0, pace=(1.5, 5.0), longest=14.0)
+SWARM: Final = WorkflowSwarm(KINDS, nodes=(4, 4), length=(20.0, 23.0), calm=1.0, pace=(1.0, 3.5), longest=10.0)
 
 
 class Oracles:
@@ -134,7 +134,7 @@ class Traffic(Invariant):
         if not await self._start(access, host, trip):
             return
         for number in range(sum(action.kind == "receive" for action in script_of(trip)) + self._rng.randint(-1, 1)):
-            await trio.sleep(self._rng.choice((0.0, 0.3, 2.0, 8.0)) * self._rng.uniform(0.9, 1.1))
+            await trio.sleep(self._rng.choice((0.0, 0.3, 2.0, 6.0)) * self._rng.uniform(0.9, 1.1))
             with suppress(AskError, WorkflowEndedError):
                 await access.workflow(Trip, trip).send(Note(number))
                 self._oracles.waits.sent(trip, number)
@@ -205,7 +205,9 @@ class Traffic(Invariant):
 
     def _unfinished(self) -> Iterator[str]:
         yield from self._oracles.endings.unfinished()
-        yield from (f"{trip} was ordered, and has not started" for trip in self._ordered - set(self._oracles.tables.statuses))
+        yield from (
+            f"{trip} was ordered, and has not started" for trip in self._ordered - set(self._oracles.tables.statuses)
+        )
         yield from (f"the result of {trip} has not arrived" for trip in self._awaited)
 
     def report(self) -> Mapping[str, float]:
