@@ -183,7 +183,7 @@ class Trip(Workflow[str, list[str]], num_shards=6):
         return outcomes
 
     async def _perform(self, action: Action) -> str:
-        ctx, is_repaired = self.ctx, action.trip in self._witness.repaired
+        ctx = self.ctx
         match action.kind:
             case "call" | "refused call" | "jammed call":
                 return await self._book(action.place, action.kind)
@@ -202,6 +202,12 @@ class Trip(Workflow[str, list[str]], num_shards=6):
             case "child":
                 child = ctx.workflow(Trip, child_of(action))
                 return f"{await child.start(action.place)} {await child.result()}"
+            case _:
+                return await self._take_step(action)
+
+    async def _take_step(self, action: Action) -> str:
+        is_repaired = action.trip in self._witness.repaired
+        match action.kind:
             case "bug":
                 if not is_repaired:
                     raise PlannedBugError(action.place)

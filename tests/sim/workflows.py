@@ -1,6 +1,6 @@
 """Setup for workflows: three nodes and a client that start, notify, cancel and await the trips of `tests.sim.trips`.
 
-    python -m tests.sim.swarm --program tests.sim.workflows:workflows --swarm tests.sim.workflows:SWARM --seeds 0..300 --enough 100
+    python -m tests.sim.swarm --program tests.sim.workflows:workflows --swarm tests.sim.workflows:SWARM --seeds 0..300
 
 The faults are those of `tests.sim.methods`. In every fifth plan, nodes only leave and join.
 """
