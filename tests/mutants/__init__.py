@@ -947,7 +947,7 @@ MUTANTS += [
         (
             "Journal._run_step",
             "request.result = await request.attempt()",
-            "request.result = self.entries[request.operation.key] = await request.attempt(); request.stored.set()",
+            "if True: request.result = self.entries[request.operation.key] = await request.attempt(); request.stored.set()",
         ),
     ),
     _mutant(
