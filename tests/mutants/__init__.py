@@ -964,6 +964,10 @@ MUTANTS += [
         "F2-crash-simulated",
         "after a crash, only a message continues a workflow",
         SIMULATED_WORKFLOWS,
-        ("WorkflowHost._commit", "self._replay is None", "self._replay is None and not is_review"),
+        (
+            "WorkflowHost.review",
+            "self._replay is not None and ... and ...",
+            "self._replay is None or (self._replay.only_waits and journal.now() - state.changed >= SOON)",
+        ),
     ),
 ]
