@@ -956,8 +956,8 @@ MUTANTS += [
         SIMULATED_WORKFLOWS,
         (
             "Journal.load",
-            "self.entries[entry.operation.key] = entry",
-            "self.entries['' if entry.operation.kind == 'step' else entry.operation.key] = entry",
+            "stored | self.entries",
+            "{key: entry for key, entry in stored.items() if entry.operation.kind != 'step'} | self.entries",
         ),
     ),
     _mutant(
