@@ -212,6 +212,9 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
     async def review(self) -> None:
         """See the table of the module."""
         state, journal = self.state, self._journal
+        if state.has_ended and journal.requests:  # a new workflow with this id would get the result of the step
+            self._schedule_review()
+            return
         if state.has_ended or not state.run_id:
             self.ctx.delete()
             hold(self._cell.context.passivate)

@@ -5,11 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import timedelta
 
+import anyio
 import pytest
 
 from casty_trio import ApplicationError, StepFailedError, WorkflowCancelled
 from tests.event_loops import long_on_asyncio
-from tests.workflows.jobs import DAY, Approval, DeclinedError, Job, Office, Script, decline, wait_for_approval
+from tests.workflows.jobs import DAY, Approval, DeclinedError, Job, Office, Script, decline, result_of, wait_for_approval
 
 pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
@@ -99,3 +100,25 @@ async def test_application_error_that_is_too_large_pauses(office: Office, in_ste
     fail = raising(ApplicationError("x" * HUGE))
     await office.start((lambda job: job.act("a")) if in_step else fail, a=fail)
     assert "the limit is" in await office.reason()
+
+
+class BriefJob(Job, retention=1):
+    pass
+
+
+async def test_new_workflow_does_not_get_the_step_of_a_former_one_with_its_id(office: Office) -> None:
+    async def ignore_cancellation(job: Job) -> None:
+        with anyio.CancelScope(shield=True):
+            await anyio.sleep(3)
+
+    office.node.serve(BriefJob, office.plan)
+    office.plan.actions["old"] = ignore_cancellation
+    office.plan.scripts |= {"old": lambda job: job.act("old"), "new": lambda job: job.act("new")}
+    job = office.node.workflow(BriefJob, "job")
+    await job.start("old")
+    await anyio.sleep(0.5)
+    await job.cancel(force=True)
+    with anyio.fail_after(10):
+        while not await job.start("new"):  # noqa: ASYNC110 - nothing reports that an id is free
+            await anyio.sleep(0.5)
+    assert await result_of(job) == "NEW"
