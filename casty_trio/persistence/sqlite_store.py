@@ -387,10 +387,13 @@ class MemoryStore(SqliteTables):
     """
 
     def __init__(self) -> None:
-        self._clock = MemoryClock()
+        self._clock = self._new_clock()
         self._database = Database(MEMORY, self._clock.now)
         self._identity = self._database.create_tables()
         weakref.finalize(self, self._database.close)
+
+    def _new_clock(self) -> MemoryClock:
+        return MemoryClock()
 
     def __repr__(self) -> str:
         [(actors,)] = self._database.connection.execute("SELECT count(*) FROM casty_entity")

@@ -2,10 +2,12 @@
 
 `BehaviorTestKit` runs one behaviour without a system. `TestProbe` is an actor that records what it receives.
 `TestSystem` runs entities without ports, and moves their time. `simulate` runs whole systems in one thread on a virtual
-clock and an in-memory network. `run_plan` does this with a cluster and injects faults. See docs/testing.md.
+clock and an in-memory network. `run_plan` does this with a cluster and injects faults. `check_workflow` crashes a
+workflow at every point. See docs/testing.md.
 """
 
 from casty_trio.testing import effects as effects, faults as faults
+from casty_trio.testing.crashing_system import CrashingSystem as CrashingSystem
 from casty_trio.testing.event_loops import virtual_time as virtual_time, wait_all_tasks_blocked as wait_all_tasks_blocked
 from casty_trio.testing.failures import (
     ActorFailures as ActorFailures,
@@ -18,6 +20,7 @@ from casty_trio.testing.failures import (
     StateChangedError as StateChangedError,
     UnexpectedFailureError as UnexpectedFailureError,
     UnsupportedTrioError as UnsupportedTrioError,
+    WorkflowCheckError as WorkflowCheckError,
     WouldWaitError as WouldWaitError,
 )
 from casty_trio.testing.kit import BehaviorTestKit as BehaviorTestKit, RecordingRef as RecordingRef
@@ -57,3 +60,4 @@ from casty_trio.testing.simulation import (
 )
 from casty_trio.testing.state_stores import check_state_store as check_state_store
 from casty_trio.testing.system import TestSystem as TestSystem
+from casty_trio.testing.workflow_check import check_workflow as check_workflow

@@ -54,6 +54,10 @@ class UnexpectedFailureError(CastyError, AssertionError):
     """An actor failed during a test that has not allowed this; the cause is the exception of the actor."""
 
 
+class WorkflowCheckError(CastyError, AssertionError):
+    """A run of `check_workflow` differs. The text names the crash point, the difference and the likely cause."""
+
+
 class InvariantError(CastyError, AssertionError):
     """An invariant was violated. The notes contain the events before the violation.
 

@@ -119,10 +119,13 @@ class TestSystem(ClusteredActorSystem):
         self._database = self.store._database.connection  # pyright: ignore[reportPrivateUsage] # stores have no such query
         self._settled_at = 0.0
         self._native_loop: object = None
-        env = _OfflineEnv(self._clock)
+        env = self._new_env()
         super().__init__(
             name, LOOPBACK, PORT, name, messages=messages, converter=converter, settings=settings, env=env, store=self.store
         )
+
+    def _new_env(self) -> Env:
+        return OfflineEnv(self._clock)
 
     @asynccontextmanager
     async def _live(self) -> AsyncGenerator[None]:
@@ -318,7 +321,7 @@ def _recipients(messages: list[DueMessage]) -> str:
     return ", ".join(f"{each.kind}/{each.entity_id}" for each in messages[:5])
 
 
-class _OfflineEnv(Env):
+class OfflineEnv(Env):
     """An environment without a network and without threads. Its wall clock follows the clock of the store."""
 
     check_serialization: bool = True

@@ -69,23 +69,26 @@ class Branch:
 
     Attributes:
         prefix: the beginning of its keys.
+        last_key: the key of its latest operation.
         task: its task, once it runs.
         was_cancelled: whether it has got `WorkflowCancelled`.
         parent: the branch that waits for it in ``gather``.
     """
 
-    __slots__ = ("_counts", "parent", "prefix", "task", "was_cancelled")
+    __slots__ = ("_counts", "last_key", "parent", "prefix", "task", "was_cancelled")
 
     def __init__(self, prefix: str = "", parent: Branch | None = None) -> None:
         self.parent: Branch | None = parent
         self.prefix: str = prefix
+        self.last_key: str = prefix
         self.task: object = None
         self.was_cancelled: bool = parent is not None and parent.was_cancelled
         self._counts: Counter[str] = Counter()
 
     def next_key(self, name: str) -> str:
         self._counts[name] += 1
-        return f"{self.prefix}{name}#{self._counts[name]}"
+        self.last_key = f"{self.prefix}{name}#{self._counts[name]}"
+        return self.last_key
 
     def is_behind(self, last_keys: dict[str, str]) -> bool:
         """Whether it has not come as far as an earlier replay. ``last_keys`` has the last key for each prefix."""

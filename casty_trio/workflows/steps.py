@@ -88,7 +88,7 @@ class StepCall:
             return Pause(str(error), error)
         try:
             with anyio.move_on_after(step.timeout) as limit:
-                result = await step.function(self._instance, **arguments)
+                result = await self._replay.type.run_step(partial(step.function, self._instance, **arguments))
         except (Interrupted, BaseExceptionGroup) as error:
             if (pause := _mistake_in(cast("BaseException", error))) is None:
                 raise

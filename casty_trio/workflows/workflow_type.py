@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+import operator
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from casty_trio.entities.application_errors import ErrorCodec
@@ -24,6 +26,7 @@ class WorkflowType:
         run: encodes the result of ``run``.
         argument: encodes the argument of ``run``.
         steps: encodes the arguments and the result of each step.
+        run_step: calls the method of a step. ``check_workflow`` replaces it, to crash before and after the method.
 
     Raises:
         UsageError: the class cannot be served; the text says why.
@@ -35,6 +38,7 @@ class WorkflowType:
         self.run: Method = _run_method(cls, codec)
         self.argument: AnnotationCodec = next(iter(self.run.parameters.values()))
         self.steps: dict[Step, Method] = {}
+        self.run_step: Callable[[Callable[[], Awaitable[object]]], Awaitable[object]] = operator.call
         owners: dict[str, str] = {}
         for attribute, member in (item for base in cls.__mro__ for item in vars(base).items()):
             if (step := step_of(member)) is None:

@@ -1,0 +1,71 @@
+"""Compares the values that a scenario has returned in several runs.
+
+A value is split into named parts, and a part into items. Items are compared as texts, because an old and a new version of a
+program may have classes of their own. Their order does not count, because steps in ``gather`` may end in any order.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import reprlib
+from collections import Counter, deque
+from collections.abc import Collection, Mapping, Sequence, Set
+from typing import Final, TypeAlias, cast
+
+Observation: TypeAlias = dict[str, Counter[str]]
+"""The items of each part, by its name."""
+
+LONGEST_TEXT: Final = 400
+"""Characters of a part in an error."""
+
+
+def observe(value: object) -> Observation:
+    """Describe the present content of a value. Each element of a tuple or a dict is a part."""
+    if isinstance(value, tuple):
+        parts = {f"returned[{place}]": each for place, each in enumerate(cast("tuple[object, ...]", value))}
+    elif isinstance(value, Mapping):
+        parts = {f"returned[{key!r}]": each for key, each in cast("Mapping[object, object]", value).items()}
+    else:
+        parts = {"the returned value": value}
+    return {name: Counter([_text(part)] if (items := _items(part)) is None else items) for name, part in parts.items()}
+
+
+def differences(found: Observation, expected: Sequence[Observation]) -> list[str]:
+    """Describe the parts that differ. With several expected observations, each item may agree with any of them."""
+    lines: list[str] = []
+    for name in dict.fromkeys(name for each in (found, *expected) for name in each):
+        part, allowed = found.get(name, Counter()), [each.get(name, Counter()) for each in expected]
+        counts = {item: [each[item] for each in allowed] for some in (part, *allowed) for item in some}
+        if not all(min(numbers) <= part[item] <= max(numbers) for item, numbers in counts.items()):
+            lines.append(f"{name} has {_show(part)} instead of {' or '.join(dict.fromkeys(map(_show, allowed)))}")
+    return lines
+
+
+def _items(value: object) -> list[str] | None:
+    """The texts of the items of a collection; None for other values."""
+    if isinstance(value, Mapping):
+        return [f"{key!r}: {_text(each)}" for key, each in cast("Mapping[object, object]", value).items()]
+    if isinstance(value, list | Set | deque):
+        return [_text(each) for each in cast("Collection[object]", value)]
+    return None
+
+
+@reprlib.recursive_repr()
+def _text(value: object) -> str:
+    cls = type(value)
+    if (items := _items(value)) is not None:
+        return f"[{', '.join(sorted(items))}]"
+    if cls is tuple:
+        return f"({', '.join(map(_text, cast('tuple[object, ...]', value)))})"
+    if dataclasses.is_dataclass(cls):
+        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(cls) if field.compare}
+    elif cls.__repr__ is object.__repr__:  # it would show the address in memory
+        fields = getattr(value, "__dict__", {})
+    else:
+        return repr(value)
+    return f"{cls.__name__}({', '.join(f'{name}={_text(each)}' for name, each in fields.items())})"
+
+
+def _show(part: Counter[str]) -> str:
+    text = ", ".join(item if number == 1 else f"{item} ({number} times)" for item, number in part.items()) or "nothing"
+    return text if len(text) <= LONGEST_TEXT else f"{text[:LONGEST_TEXT]}..."

@@ -1,0 +1,357 @@
+"""`check_workflow` finds planted mistakes, and passes correct workflows."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+
+import anyio
+import pytest
+
+from casty_trio import ApplicationError, Entity, Workflow, WorkflowCancelled, step
+from casty_trio.errors import UsageError, WaitTimeoutError, WorkflowPausedError
+from casty_trio.testing import CrashingSystem, WorkflowCheckError, check_workflow
+
+Scenario = Callable[[CrashingSystem], Awaitable[object]]
+
+
+class Bank:
+    """A fake service, which ignores a second booking with the same key."""
+
+    def __init__(self, outages: int = 0) -> None:
+        self.bookings: list[str] = []
+        self.keys: set[str] = set()
+        self.outages = outages
+
+    def book(self, text: str, key: str | None = None) -> None:
+        if self.outages:
+            self.outages -= 1
+            raise ConnectionError
+        if key not in self.keys:
+            self.bookings.append(text)
+        if key is not None:
+            self.keys.add(key)
+
+
+@dataclass
+class Approval:
+    by: str
+
+
+class Payment(Workflow[int, str]):
+    def __init__(self, bank: Bank) -> None:
+        self.bank = bank
+
+    @step
+    async def book(self, text: str) -> str:
+        self.bank.book(text, self.ctx.call_id)
+        return text
+
+    async def run(self, amount: int) -> str:
+        return await self.book(f"pay {amount}")
+
+
+class Till(Entity[int]):
+    def __init__(self, bank: Bank) -> None:
+        self.bank = bank
+
+    async def add(self, amount: int) -> int:
+        self.state += amount
+        self.ctx.tell(self.report)
+        return self.state
+
+    async def report(self) -> None:
+        self.bank.book(f"report at {self.ctx.now()}", self.ctx.call_id)
+
+    async def add_carelessly(self, amount: int) -> None:
+        self.bank.book(f"add {amount}")
+        self.state += amount
+
+
+def paying(cls: type[Payment], new: type[Payment] | None = None, *, outages: int = 0, till: bool = False) -> Scenario:
+    async def scenario(system: CrashingSystem) -> object:
+        bank = Bank(outages)
+        system.serve(cls, bank)
+        if new is not None:
+            system.serve_after_crash(new, bank)
+        if till:
+            system.serve(Till, bank)
+        payment = system.workflow(cls, "p")
+        assert await payment.start(30)
+        return {"result": await payment.result(), "bookings": bank.bookings, "keys": None if new else bank.keys}
+
+    return scenario
+
+
+def report_of(scenario: Scenario) -> list[str]:
+    with pytest.raises(WorkflowCheckError) as caught:
+        check_workflow(scenario)
+    return str(caught.value).splitlines()
+
+
+# --- Mistakes -------------------------------------------------------------------------------------------------------------
+
+
+def test_real_time_in_the_arguments_of_a_step_is_found() -> None:
+    class Stamped(Payment):
+        @step
+        async def stamp(self, at: datetime) -> None: ...
+
+        async def run(self, amount: int) -> str:
+            await self.stamp(datetime.now(UTC))
+            return "done"
+
+    point, difference, cause = report_of(paying(Stamped))
+    assert point == "a crash after the commit of Stamped/p (stamp) changes the outcome"
+    assert "paused, because the replay calls stamp with other arguments" in difference
+    assert "datetime.now()" in cause
+
+
+@pytest.mark.long
+def test_real_time_in_the_result_is_found() -> None:
+    class Stamped(Payment):
+        async def run(self, amount: int) -> str:
+            return str(datetime.now(UTC))
+
+    point, difference, cause = report_of(paying(Stamped))
+    assert point == "two runs without a crash differ"
+    assert difference.startswith("Difference: returned['result'] has '20")
+    assert "run uses datetime.now()" in cause
+
+
+def test_io_outside_a_step_is_found() -> None:
+    class Direct(Payment):
+        async def run(self, amount: int) -> str:
+            self.bank.book("fee")
+            return await super().run(amount)
+
+    point, difference, cause = report_of(paying(Direct))
+    assert point == "a crash before the step Direct.book changes the outcome"
+    assert difference == "Difference: returned['bookings'] has 'fee' (2 times), 'pay 30' instead of 'fee', 'pay 30'"
+    assert "I/O outside a step" in cause
+
+
+class WithoutKey(Payment):
+    @step
+    async def book(self, text: str) -> str:
+        self.bank.book(text)
+        return text
+
+
+class WithNewKey(Payment):
+    @step
+    async def book(self, text: str) -> str:
+        self.bank.book(text, str(self.ctx.uuid()))
+        return text
+
+
+@pytest.mark.parametrize("cls", [WithoutKey, pytest.param(WithNewKey, marks=pytest.mark.long)])
+def test_step_that_is_not_idempotent_is_found(cls: type[Payment]) -> None:
+    point, difference, *_, cause = report_of(paying(cls))
+    assert point == f"a crash after the step {cls.__name__}.book changes the outcome"
+    assert "'pay 30' (2 times) instead of 'pay 30'" in difference
+    assert f"the step {cls.__name__}.book has run again, and is not idempotent" in cause
+
+
+@pytest.mark.long
+def test_method_of_an_entity_that_is_not_idempotent_is_found() -> None:
+    class Careless(Payment):
+        async def run(self, amount: int) -> str:
+            await self.ctx.entity(Till, "t").add_carelessly(amount)
+            return "done"
+
+    point, _, cause = report_of(paying(Careless, till=True))
+    assert point == "a crash before the commit of Till/t changes the outcome"
+    assert "a method of Till has run again" in cause
+
+
+def test_new_version_that_changes_the_arguments_of_a_finished_step_is_found() -> None:
+    class InCents(Payment, name="Payment"):
+        async def run(self, amount: int) -> str:
+            return await self.book(f"pay {100 * amount} cents")
+
+    point, difference, cause = report_of(paying(Payment, InCents))
+    assert point == "a deploy after the commit of Payment/p (book) changes the outcome"
+    assert "calls book with other arguments" in difference
+    assert "the new version changes the arguments of a finished step" in cause
+
+
+@pytest.mark.long
+def test_new_version_that_renames_a_step_is_found() -> None:
+    class Renamed(Payment, name="Payment"):
+        @step
+        async def transfer(self, text: str) -> str:
+            self.bank.book(text, self.ctx.call_id)
+            return text
+
+        async def run(self, amount: int) -> str:
+            return await self.transfer(f"pay {amount}")
+
+    _, difference, cause = report_of(paying(Payment, Renamed))
+    assert "'pay 30' (2 times)" in difference
+    assert "renamed" in cause
+
+
+@pytest.mark.long
+def test_assertion_of_the_scenario_that_fails_after_a_crash_is_the_cause() -> None:
+    async def scenario(system: CrashingSystem) -> None:
+        system.serve(WithoutKey, bank := Bank())
+        await system.workflow(WithoutKey, "p").start(30)
+        assert bank.bookings == ["pay 30"]
+
+    with pytest.raises(WorkflowCheckError, match="after the step") as caught:
+        check_workflow(scenario)
+    assert isinstance(caught.value.__cause__, AssertionError)
+
+
+# --- Correct workflows ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.long
+def test_stored_values_and_gather_pass() -> None:
+    class Lottery(Payment):
+        async def run(self, amount: int) -> str:
+            ticket = f"{self.ctx.now()} {self.ctx.random()} {self.ctx.uuid()}"
+            return " ".join(await self.ctx.gather(self.book(ticket), self.book("fee")))
+
+    check_workflow(paying(Lottery))
+
+
+@pytest.mark.long
+def test_retries_waits_and_values_of_steps_pass() -> None:
+    class Patient(Payment):
+        @step
+        async def draw(self) -> str:
+            await anyio.sleep(2)
+            return f"{self.ctx.now()} {self.ctx.random()} {self.ctx.uuid()} {self.ctx.call_id}"
+
+        async def branch(self, days: int) -> str:
+            await self.ctx.sleep(timedelta(days=days))
+            return await self.book(f"{self.ctx.now()} {self.ctx.uuid()} {await self.draw()}")
+
+        async def run(self, amount: int) -> str:
+            await self.book("reserve")
+            return " ".join(await self.ctx.gather(self.branch(1), self.branch(2)))
+
+    check_workflow(paying(Patient, outages=1))
+
+
+@pytest.mark.long
+def test_entities_and_other_workflows_pass() -> None:
+    class Parent(Payment):
+        @step
+        async def add(self) -> int:
+            return await self.ctx.entity(Till, "t").add(1)
+
+        @step
+        async def refuse(self) -> None:
+            raise ApplicationError("no")
+
+        async def run(self, amount: int) -> str:
+            if not amount:
+                return await self.book(str(self.ctx.uuid()))
+            child = self.ctx.workflow(Parent, "child")
+            await child.start(0)
+            text = f"{await child.result()} {await self.ctx.entity(Till, 't').add(amount)} {await self.add()}"
+            with pytest.raises(ApplicationError):
+                await self.refuse()
+            return text
+
+    check_workflow(paying(Parent, till=True))
+
+
+@pytest.mark.long
+def test_messages_time_and_cancellation_of_a_scenario_take_effect_once() -> None:
+    class Approved(Payment):
+        async def run(self, amount: int) -> str:
+            try:
+                while True:
+                    approval = await self.ctx.receive(Approval, timeout=3)
+                    await self.book(approval.by if approval else "reminder")
+            except WorkflowCancelled:
+                return await self.book("refund")
+
+    async def scenario(system: CrashingSystem) -> None:
+        system.serve(Approved, bank := Bank())
+        payment, began = system.workflow(Approved, "p"), system.now()
+        await payment.start(30)
+        await payment.send(Approval("bob"))
+        await system.advance(4)
+        await payment.cancel()
+        assert bank.bookings == ["bob", "reminder", "refund"]
+        assert system.now() - began == timedelta(seconds=4)
+        assert [info.status async for _, info in system.find(Approved)] == ["completed"]
+
+    check_workflow(scenario)
+
+
+@pytest.mark.long
+def test_new_version_that_adds_and_removes_steps_passes() -> None:
+    class Old(Payment, name="Payment"):
+        @step
+        async def fax(self) -> None:
+            self.bank.book("fax", self.ctx.call_id)
+
+        async def run(self, amount: int) -> str:
+            await self.fax()
+            return await super().run(amount)
+
+    class New(Payment, name="Payment"):
+        @step
+        async def mail(self) -> None:
+            self.bank.book("mail", self.ctx.call_id)
+
+        async def run(self, amount: int) -> str:
+            await self.mail()
+            return await super().run(amount)
+
+    check_workflow(paying(Old, New))
+
+
+def test_correct_workflow_passes_with_its_fake_as_the_effects() -> None:
+    async def scenario(system: CrashingSystem) -> Bank:
+        system.serve(Payment, bank := Bank())
+        await system.workflow(Payment, "p").start(30)
+        return bank
+
+    check_workflow(scenario)
+
+
+# --- Wrong scenarios ------------------------------------------------------------------------------------------------------
+
+
+def test_failure_without_a_crash_is_raised_unchanged() -> None:
+    class Buggy(Payment):
+        async def run(self, amount: int) -> str:
+            raise ZeroDivisionError
+
+    with pytest.raises(WorkflowPausedError, match="ZeroDivisionError"):
+        check_workflow(paying(Buggy))
+
+
+def test_result_that_never_comes_names_the_wait() -> None:
+    class Waiting(Payment):
+        async def run(self, amount: int) -> str:
+            return (await self.ctx.receive(Approval)).by
+
+    with pytest.raises(WaitTimeoutError, match="Waiting/p does not end, because it waits for receive Approval"):
+        check_workflow(paying(Waiting))
+
+
+def test_new_version_with_another_name_is_refused() -> None:
+    with pytest.raises(UsageError, match="same name="):
+        check_workflow(paying(Payment, WithoutKey))
+
+
+def test_scenario_without_a_workflow_is_refused() -> None:
+    with pytest.raises(UsageError, match="let it start a workflow"):
+        check_workflow(lambda system: system.advance(1))
+
+
+def test_call_in_an_event_loop_is_refused() -> None:
+    async def main() -> None:
+        check_workflow(paying(Payment))
+
+    with pytest.raises(UsageError, match="check_workflow starts event loops itself"):
+        anyio.run(main)
