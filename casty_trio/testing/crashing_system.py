@@ -15,6 +15,7 @@ from casty_trio.actors.keyed_asks import AskKey, KeyedMessage
 from casty_trio.entities.entity import Entity, options_of as entity_options_of
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.gateway import EntityGateway
+from casty_trio.env import Env
 from casty_trio.errors import SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.model.ref import ActorRef
 from casty_trio.testing.crashing_node import Course, CrashingNode, CrashingStore
@@ -120,13 +121,13 @@ class Process:
                 return
             await self._host.wait_ended()
             self.node, has_started = CrashingNode(self.store, self._host, self._course), anyio.Event()
-            self._tasks.start_soon(self._host.run, lambda env, name: self._run_node(has_started))
+            self._tasks.start_soon(self._host.run, partial(self._run_node, has_started))
             await has_started.wait()
             for serve in self.served.values():
                 serve(self.node)
             self.node.review_now()
 
-    async def _run_node(self, has_started: anyio.Event) -> None:
+    async def _run_node(self, has_started: anyio.Event, env: Env, name: str) -> None:
         async with self.node:
             has_started.set()
             try:
@@ -162,12 +163,16 @@ class Process:
         await self.settle()
 
 
+def _pair_as_ref(type_name: str, entity_id: str) -> ActorRef[Any]:
+    return cast("ActorRef[Any]", (type_name, entity_id))
+
+
 class _Gateway(EntityGateway):
     """Sends the calls and queries of a scenario to the node that runs. Its refs are pairs of a type's name and an id."""
 
     def __init__(self, process: Process) -> None:
         node = process.node
-        super().__init__(node.runtime, node.gateway.codec, self._ask, lambda *key: cast("ActorRef[Any]", key))
+        super().__init__(node.runtime, node.gateway.codec, self._ask, _pair_as_ref)
         self._process = process
         self._numbers = count()
         self._first = node.gateway  # reading the classes again would take a tenth of each run

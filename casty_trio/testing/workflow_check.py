@@ -143,20 +143,23 @@ class _Run:
         async with anyio.create_task_group() as tasks:
             process = Process(host, self.course, tasks)
             await process.start()
-            try:
-                with ActorFailures():
+            with ActorFailures() as failures:
+                failures.allow(Exception)  # the first one becomes the error of the run
+                try:
                     value = await self.scenario(CrashingSystem(process))
                     await process.settle()
-                self.observation = observe(value)
-            except Exception as error:  # noqa: BLE001 - the check reports it, without the group of the tasks
-                self.error = error
+                    self.observation = observe(value)
+                except Exception as error:  # noqa: BLE001 - the check reports it, without the group of the tasks
+                    self.error = error
+            if failures.seen:
+                self.error = failures.seen[0].failure
             self.has_new_version = process.has_new_version
             host.crash()  # faster than a shutdown
 
     def problems(self, expected: Sequence[_Run]) -> list[str]:
         """Describe how this run differs."""
         if self.error is not None:
-            return [describe_error(self.error).splitlines()[0], *getattr(self.error, "__notes__", ())]
+            return [describe_error(self.error).splitlines()[0]]
         return differences(self.observation, [each.observation for each in expected])
 
     def repeated_steps(self, first: _Run) -> dict[tuple[str, str], int]:
@@ -188,7 +191,7 @@ def _report(run: _Run, expected: Sequence[_Run]) -> WorkflowCheckError:
 
 
 def _likely_cause(run: _Run, first: _Run) -> str:
-    if any("with other arguments than before" in each for each in run.problems([first])):
+    if "with other arguments than before" in str(run.error):
         return CHANGED_ARGUMENTS if first.has_new_version else OTHER_ARGUMENTS
     if first.has_new_version and run.course.crash_at == 0:
         return NEW_VERSION_FAILS
