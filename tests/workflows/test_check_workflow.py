@@ -309,6 +309,7 @@ def test_new_version_that_adds_and_removes_steps_passes() -> None:
     check_workflow(paying(Old, New))
 
 
+@pytest.mark.long
 def test_correct_workflow_passes_with_its_fake_as_the_effects() -> None:
     async def scenario(system: CrashingSystem) -> Bank:
         system.serve(Payment, bank := Bank())
