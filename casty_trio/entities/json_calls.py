@@ -27,6 +27,13 @@ class ArgumentsFromJson(ShardQuery, frozen=True):
     method: str
     json: str
 
+    def given(self) -> dict[str, Any]:
+        """Decode the object, or raise an `InvalidCallError`."""
+        try:
+            return msgspec.json.decode(self.json, type=dict[str, Any])
+        except (msgspec.MsgspecError, RecursionError) as error:
+            raise InvalidCallError(f"the arguments have to be a JSON object, such as '{{\"amount\": 5}}': {error}") from None
+
 
 @message("casty_trio.EncodedArguments")
 class EncodedArguments(msgspec.Struct, frozen=True):
@@ -47,12 +54,8 @@ class ReplyToJson(ShardQuery, frozen=True):
 async def encode_arguments(entity_type: EntityType, entity_id: str, query: ArgumentsFromJson) -> EncodedArguments | Refused:
     """Answer the query."""
     try:
-        given = msgspec.json.decode(query.json, type=dict[str, Any])
-    except (msgspec.MsgspecError, RecursionError) as error:
-        return Refused(f"the arguments have to be a JSON object, such as '{{\"amount\": 5}}': {error}")
-    try:
         method = entity_type.method(query.method)
-        values = method.convert_json(given)
+        values = method.convert_json(query.given())
         return EncodedArguments(method.encode_arguments(values), fingerprint(values))
     except InvalidCallError as error:
         return Refused(str(error))

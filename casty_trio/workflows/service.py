@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
+from casty_trio.actors.keyed_asks import fingerprint
 from casty_trio.actors.meters import Meters, StepMeter, WorkflowMeter
+from casty_trio.entities.entity_type import EntityType
+from casty_trio.entities.json_calls import ArgumentsFromJson, EncodedArguments, encode_arguments
+from casty_trio.entities.messages import Refused
 from casty_trio.entities.service import EntityService, constructor_of
-from casty_trio.errors import UsageError
+from casty_trio.errors import InvalidCallError, UsageError
 from casty_trio.model.ref import ActorRef
 from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.workflows.handle import hosted_type
@@ -15,6 +20,7 @@ from casty_trio.workflows.host import INTERNAL_METHODS, ServedType
 from casty_trio.workflows.replay import Replay
 from casty_trio.workflows.results import ReadWorkflow, WorkflowResults
 from casty_trio.workflows.set_aside import SetAsideCalls
+from casty_trio.workflows.workflow_type import WorkflowType
 
 
 class WorkflowService:
@@ -61,9 +67,26 @@ class WorkflowService:
         )
         self._entities.serve(host, (served,), {})
         self._entities.answer(name, ReadWorkflow, results.answer)
+        self._entities.answer(name, ArgumentsFromJson, partial(_encode_json, workflow_type, gateway.type_of(host)))
         self.served[name] = served
         meter = self._meters.type_for(name, "sharded")
         meter.workflows = served.meter
         served.meter.steps.update({step.name: StepMeter() for step in workflow_type.steps})
         for method in INTERNAL_METHODS:
             meter.methods.pop(method, None)
+
+
+async def _encode_json(
+    workflow: WorkflowType, host: EntityType, workflow_id: str, query: ArgumentsFromJson
+) -> EncodedArguments | Refused:
+    """Translate the arguments of the command ``call``. Those of ``start`` are the parameter of ``run``, by its name."""
+    if query.method in ("info", "cancel", "resume"):
+        return await encode_arguments(host, workflow_id, query)
+    if query.method != "start":
+        return Refused(f"{host.name} is a workflow: call start, info, cancel or resume; only a program can send to it")
+    try:
+        [argument] = workflow.run.convert_json(query.given()).values() or [None]
+        encoded = host.method("start").encode_arguments({"argument": workflow.encode_argument(argument)})
+        return EncodedArguments(encoded, fingerprint([argument]))
+    except InvalidCallError as error:
+        return Refused(str(error))

@@ -15,7 +15,7 @@ import pydantic
 import pytest
 import trio
 
-from casty_trio import ApplicationError, ClusterClient, Entity
+from casty_trio import ApplicationError, ClusterClient, Entity, Workflow
 from casty_trio.cli.commands import main
 
 pytestmark = pytest.mark.slow
@@ -52,15 +52,20 @@ class Account(Entity[int], num_shards=1):
         raise ValueError("a bug")
 
 
+class Welcome(Workflow[Profile, None], num_shards=1):
+    async def run(self, profile: Profile) -> None:
+        await self.ctx.receive(Profile)
+
+
 class Loan(Entity[int]):
     def __init__(self, rate: float) -> None: ...
 
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The store of a node that serves `Account` and a sharded behaviour."""
+    """The store of a node that serves `Account`, `Welcome` and a sharded behaviour."""
     path = str(tmp_path_factory.mktemp("call") / "bank.db")
-    names = ["tests.cli.test_call:Account", "tests.cli.program:spawn_counter"]
+    names = ["tests.cli.test_call:Account", "tests.cli.test_call:Welcome", "tests.cli.program:spawn_counter"]
     command = [sys.executable, "-m", "casty_trio", "node", *names, "--system", "bank", "--store", path]
     with subprocess.Popen(command, cwd=Path(__file__).parents[2], stdout=subprocess.PIPE, text=True) as node:
         try:
@@ -109,7 +114,7 @@ def test_key_counts_for_the_command_and_for_proxies(call: Run, store: str) -> No
     ("arguments", "expected"),
     [
         (["Account", "deposit"], "write TYPE/ID"),
-        (["Acc/ann", "deposit"], "no node serves the type 'Acc': the cluster has Account, counter"),
+        (["Acc/ann", "deposit"], "no node serves the type 'Acc': the cluster has Account, Welcome, counter"),
         (["counter/ann", "count"], "use the command 'ask'"),
         (["Account/ann", "__init__"], "its methods are deposit, echo, fail, plan, withdraw"),
         (["Account/ann", "deposit"], "needs the argument 'amount'"),
@@ -151,3 +156,14 @@ def test_node_refuses_a_class_that_it_cannot_serve(
 ) -> None:
     assert main(["node", *arguments, "--system", "bank"]) == 1
     assert expected in capsys.readouterr().err
+
+
+def test_call_starts_a_workflow_with_the_argument_of_run(call: Run) -> None:
+    assert call("Welcome/ann", "start", '{"profile": {"name": "Ann"}}') == (0, "true\n")
+    assert json.loads(call("Welcome/ann", "info")[1])["status"] == "running"
+
+
+def test_call_names_the_methods_of_a_workflow(call: Run) -> None:
+    code, text = call("Welcome/bob", "advance")
+    assert code == 1
+    assert "call start, info, cancel or resume" in text
