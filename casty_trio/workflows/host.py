@@ -300,7 +300,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
                 self._cell.context.passivate()
         elif may_replay and not journal.is_leaving:
             self._replay = Replay(self._served.type, journal, self._served.gateway)
-            run = partial(_run_replay, self._served, self.ctx.id, self._replay)
+            run = partial(_run_replay, self._served, self._replay)
             self._cell.ensure_children().start_task(run, "run", 0.0)
 
     # --- Changes of the status ----------------------------------------------------------------------------------------
@@ -386,7 +386,7 @@ def running_steps(cell: ActorCell[Any]) -> list[Operation]:
     return [request.operation for request in runner.instance.journal.requests.values() if request.scope is not None]
 
 
-async def _run_replay(served: ServedType, workflow_id: str, replay: Replay) -> None:
+async def _run_replay(served: ServedType, replay: Replay) -> None:
     async def call_run(argument: Any) -> object:
         instance = served.type.cls.__new__(served.type.cls)
         instance.ctx = WorkflowContext(instance, replay)
@@ -396,9 +396,7 @@ async def _run_replay(served: ServedType, workflow_id: str, replay: Replay) -> N
     leave_trace()  # of the message that has woken the workflow
     stored_calls.set(WorkflowCalls(replay, served.entity_ref))
     served.replays[replay] = None
-    served.results.running.add(workflow_id)
     try:
         await replay.run(call_run)
     finally:
         del served.replays[replay]
-        served.results.running.discard(workflow_id)

@@ -57,14 +57,9 @@ class _Waiter:
 
 
 class WorkflowResults:
-    """The queries for the workflows of one type on this node.
-
-    Attributes:
-        running: the ids of workflows that have a replay on this node. Their results need no read, which would delay commits.
-    """
+    """The queries for the workflows of one type on this node."""
 
     def __init__(self, type_name: str, calls: StoreCalls, codec: StateCodec) -> None:
-        self.running: set[str] = set()
         self._type_name = type_name
         self._calls = calls
         self._codec = codec
@@ -72,7 +67,6 @@ class WorkflowResults:
 
     def publish(self, workflow_id: str, state: WorkflowState) -> None:
         """A workflow has stored its end or its pause."""
-        self.running.discard(workflow_id)
         for waiter in self._waiters.get(workflow_id, ()):
             waiter.state = state
             waiter.woken.set()
@@ -94,9 +88,6 @@ class WorkflowResults:
 
     async def _wait(self, workflow_id: str, waiter: _Waiter, *, until_end: bool) -> WorkflowState | None:
         delay = FIRST_LOOK
-        if until_end and workflow_id in self.running:
-            with anyio.move_on_after(SHORTEST_WAIT):
-                await waiter.woken.wait()
         while waiter.state is None:
             state = await self._read(workflow_id)
             if state is None and not await self._has_messages(workflow_id):  # an entity may have told it to start
