@@ -512,7 +512,7 @@ def test_timer_that_is_cancelled_in_the_mailbox_fails_no_entity_that_is_about_to
     diary = Diary()
 
     def entity(entity_id: str) -> Behavior[str]:
-        async def receive(ctx: ActorContext[str], message: str) -> None:
+        async def receive(ctx: ActorContext[Any], message: str) -> None:
             if message == "work":
                 ctx.start_soon(diary.call, ctx, Call("task", 5.0))
                 ctx.timers.once("limit", 1.0, "too late")
