@@ -19,16 +19,16 @@ nav:
       - Monitoring: monitoring.md
       - Security: security.md
       - Platforms: platforms.md
-      - Performance: performance.md
-      - Reliability: reliability.md
+      - Performance: reference/performance.md
+      - Reliability: reference/reliability.md
   - Reference:
-      - API reference: api.md
-      - Semantics: semantics.md
-      - Changelog: changelog.md
+      - API reference: reference/api.md
+      - Semantics: reference/semantics.md
+      - Changelog: reference/changelog.md
   - Develop:
-      - Design: design.md
-      - Wire protocol: wire.md
-      - Contributing: contributing.md
+      - Design: develop/design.md
+      - Wire protocol: develop/wire.md
+      - Contributing: develop/contributing.md
 
 validation: # a link that leads nowhere fails the build
   omitted_files: warn

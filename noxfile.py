@@ -90,7 +90,7 @@ def matrix(session: nox.Session) -> None:
 
 @nox.session(default=False)
 def servers(session: nox.Session) -> None:
-    """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer, Prometheus or Chromium; see docs/contributing.md."""
+    """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer, Prometheus or Chromium."""
     session.install("-e", ".", *group("test"))
     paths = ["tests/cli", "tests/dashboard", "tests/deploy", "tests/discovery", "tests/examples", "tests/persistence"]
     paths += ["tests/web", "tests/test_leases.py", "tests/test_kubernetes_leases.py"]
@@ -208,7 +208,7 @@ def splits(session: nox.Session) -> None:
 def planned(session: nox.Session) -> None:
     """Let nodes of simulated clusters join, leave and restart one after the other, and check that no message is lost.
 
-    The next run continues. The totals are written into docs/reliability.md.
+    The next run continues. The totals are written into docs/reference/reliability.md.
     """
     session.install("-e", ".", *group("test"))
     results = Path(session.create_tmp()) / "planned.jsonl"
@@ -219,7 +219,7 @@ def planned(session: nox.Session) -> None:
 def convergence(session: nox.Session) -> None:
     """Measure the time until members detect a fault, and until all agree on the members again.
 
-    A run takes at most half an hour; the next one continues. The figures are written into docs/reliability.md.
+    A run takes at most half an hour; the next one continues. The figures are written into docs/reference/reliability.md.
     """
     session.install("-e", ".", *group("test"))
     results = Path(session.create_tmp()) / "convergence.jsonl"
@@ -231,7 +231,7 @@ def convergence(session: nox.Session) -> None:
 def chaos(session: nox.Session) -> None:
     """Kill, pause and disconnect nodes in real processes for twenty minutes, or for three with `-- --minutes 3`.
 
-    The results are added to those of earlier runs, and the totals are written into docs/reliability.md.
+    The results are added to those of earlier runs, and the totals are written into docs/reference/reliability.md.
     """
     session.install("-e", ".", *group("test"))
     results = Path(session.create_tmp()) / "chaos.jsonl"
@@ -242,7 +242,7 @@ def chaos(session: nox.Session) -> None:
 def entities(session: nox.Session) -> None:
     """Restart and kill real nodes during asks to all their entities. `-- --rounds 1` is shorter; the next run continues.
 
-    The time until entities reply again is written into docs/reliability.md.
+    The time until entities reply again is written into docs/reference/reliability.md.
     """
     session.install("-e", ".", *group("test"))
     results = Path(session.create_tmp()) / "entities.jsonl"
@@ -262,9 +262,9 @@ def durable(session: nox.Session) -> None:
 
 @nox.session(default=False)
 def planted(session: nox.Session) -> None:
-    """Add bugs to the membership, search for a seed that finds each, and write the seeds into docs/reliability.md."""
+    """Add bugs to the membership, search for a seed that finds each, and write the seeds into the documentation."""
     session.install("-e", ".", *group("test"))
-    session.run("python", "-m", "tests.sim.planted", *(session.posargs or ["--write", "docs/reliability.md"]))
+    session.run("python", "-m", "tests.sim.planted", *(session.posargs or ["--write", "docs/reference/reliability.md"]))
 
 
 @nox.session(default=False)

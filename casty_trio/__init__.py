@@ -2,7 +2,7 @@
 
 This module has the names that most programs use. The modules `events`, `errors`, `settings`, `stores` and `statistics` have
 all names of their kind. `discovery`, `leases`, `tls`, `web` and `testing` are public, too. Everything else is
-internal: `docs/design.md` describes the folders and how they work together.
+internal: `docs/develop/design.md` describes the folders and how they work together.
 """
 
 from casty_trio import (

@@ -27,7 +27,7 @@ def running(name: str, folder: Path, options: Mapping[str, object], is_ready: Ca
     """Run a server in a folder, and wait until it is ready. Skips the test if the program is not installed."""
     program, log = shutil.which(name), folder / f"{name}.log"
     if program is None:
-        pytest.skip(f"{name} is missing: docs/contributing.md shows how to install it")
+        pytest.skip(f"{name} is missing: docs/develop/contributing.md shows how to install it")
     command = [program, *(f"--{option}={value}" for option, value in options.items())]
     with log.open("wb") as output, subprocess.Popen(command, cwd=folder, stdout=output, stderr=output) as server:
         try:

@@ -1,4 +1,4 @@
-"""The cell: the task of one actor, and the parts that it works with. ``docs/design.md`` begins with its theory of operation.
+"""The cell: the task of one actor, and the parts that it works with. See also ``docs/develop/design.md``.
 
 | Part | Module | Job |
 | --- | --- | --- |

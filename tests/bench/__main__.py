@@ -6,7 +6,7 @@ python -m tests.bench --rows 'tell*' ask --rounds 15  selected rows, fifteen rou
 python -m tests.bench --rows 'loops*' --minutes 5     Trio, asyncio and uvloop, as many rounds as fit
 python -m tests.bench --baseline /path/to/checkout    also with the package of another checkout, to see a change
 python -m tests.bench --python /path/to/python        with another Python, which has the packages installed
-python -m tests.bench --update-docs run.json          store the run, and write all stored runs into docs/performance.md
+python -m tests.bench --update-docs run.json          store the run, and write all stored runs into the documentation
 """
 
 import argparse

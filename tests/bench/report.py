@@ -1,4 +1,4 @@
-"""Tables of the results: as text, and in Markdown for docs/performance.md."""
+"""Tables of the results: as text, and in Markdown for docs/reference/performance.md."""
 
 from collections.abc import Sequence
 from itertools import chain
@@ -26,7 +26,7 @@ __all__ = [
     "update_page",
 ]
 
-PAGE = ROOT / "docs" / "performance.md"
+PAGE = ROOT / "docs" / "reference/performance.md"
 BEGIN = "<!-- figures: written by python -m tests.bench --update-docs, not by hand -->"
 END = "<!-- end of figures -->"
 CLUSTER_BEGIN = "<!-- cluster figures: written by python -m tests.bench --update-docs, not by hand -->"

@@ -23,10 +23,10 @@ from tests.bench.summary import Ratio, Spread, ratio, spread
 __all__ = ["RUNS", "Part", "Results", "RowResult", "collect", "load", "save", "store_run", "stored_runs"]
 
 RUNS = Path(__file__).parent / "runs"
-"""The runs in docs/performance.md: a file for each part of the page and Python version."""
+"""The runs in docs/reference/performance.md: a file for each part of the page and Python version."""
 
 Part = Literal["python", "loops", "cluster", "crowd", "durable", "calls", "workflows", "monitoring"]
-"""A part of docs/performance.md. "python" has a table for each version."""
+"""A part of docs/reference/performance.md. "python" has a table for each version."""
 
 
 @dataclass(frozen=True)

@@ -29,7 +29,7 @@ from tests.doc_tables import DOCS, write_between
 SIZES: Final = (5, 20, 50)
 LIMIT: Final = 300.0
 """A cluster that has not agreed after so many seconds is reported as a failure."""
-PAGE: Final = DOCS / "reliability.md"
+PAGE: Final = DOCS / "reference/reliability.md"
 BEGIN: Final = "<!-- convergence: written by python -m tests.cluster.convergence --update-docs, not by hand -->"
 END: Final = "<!-- end of convergence -->"
 

@@ -16,7 +16,7 @@ from typing import Final
 from tests.cluster.detector_model import Cluster
 from tests.doc_tables import DOCS, write_between
 
-PAGE: Final = DOCS / "reliability.md"
+PAGE: Final = DOCS / "reference/reliability.md"
 BEGIN: Final = "<!-- detection: written by python -m tests.cluster.detector_figures --update-docs, not by hand -->"
 END: Final = "<!-- end of detection -->"
 PAUSES = (0.5, 1.0, 1.5, 2.0, 2.5, 5.0, 10.0, 30.0)

@@ -13,7 +13,7 @@ from tests.cluster.member_model import MemberCluster
 from tests.long_cases import long_after
 
 BOUND = 20.0
-"""The limit for five nodes in seconds; docs/reliability.md explains it."""
+"""The limit for five nodes in seconds; docs/reference/reliability.md explains it."""
 
 
 @pytest.mark.parametrize("seed", long_after(1, range(3)))

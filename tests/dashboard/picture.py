@@ -17,7 +17,7 @@ from playwright.sync_api import sync_playwright
 from tests.cluster.chaos.processes import reserve_ports
 from tests.web.server import ROOT
 
-PICTURE = ROOT / "docs" / "dashboard.webp"
+PICTURE = ROOT / "docs" / "pictures/dashboard.webp"
 
 
 def take_picture(url: str) -> None:
@@ -43,6 +43,6 @@ def main(seconds: float) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Make docs/dashboard.webp.")
+    parser = argparse.ArgumentParser(description="Make docs/pictures/dashboard.webp.")
     parser.add_argument("--seconds", type=float, default=310, help="how long the example runs before (default: 310)")
     main(parser.parse_args().seconds)

@@ -1,4 +1,4 @@
-"""The list in docs/design.md of the files that an ask passes through."""
+"""The list in docs/develop/design.md of the files that an ask passes through."""
 
 import re
 import sys
@@ -11,7 +11,7 @@ from casty_trio.testing import Simulation
 from tests.sim.shop import Carts, GetAll, carts_of, entity_request, run_node_and_client
 
 PACKAGE = Path(casty_trio.__file__).parent
-PAGE = Path(__file__).parents[2] / "docs" / "design.md"
+PAGE = Path(__file__).parents[2] / "docs" / "develop/design.md"
 
 
 def files_of_one_ask() -> set[str]:

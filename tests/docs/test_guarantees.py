@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-GUARANTEES = set(re.findall(r"^\*\*([A-Z]\d+)\. ", (ROOT / "docs/semantics.md").read_text(), re.MULTILINE))
+GUARANTEES = set(re.findall(r"^\*\*([A-Z]\d+)\. ", (ROOT / "docs/reference/semantics.md").read_text(), re.MULTILINE))
 
 
 def named_guarantees(text: str) -> Iterator[tuple[str, bool]]:

@@ -1,4 +1,4 @@
-"""The API reference in docs/api.md, which is built from the docstrings."""
+"""The API reference in docs/reference/api.md, which is built from the docstrings."""
 
 import re
 from pathlib import Path
@@ -12,7 +12,7 @@ from casty_trio import errors, events, settings, statistics, stores
 from casty_trio.stores import StateStore
 
 PACKAGE = Path(casty_trio.__file__).parent
-PAGE = (Path(__file__).parents[2] / "docs" / "api.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "reference/api.md").read_text(encoding="utf-8")
 MODULES = (errors, events, settings, statistics, stores, casty_trio)
 PLACES = {name: module for module in MODULES for name in module.__all__}
 """The module under which the page lists a name. `casty_trio` takes precedence."""

@@ -1,4 +1,4 @@
-"""The tables in docs/wire.md and docs/security.md."""
+"""The tables in docs/develop/wire.md and docs/security.md."""
 
 from pathlib import Path
 
@@ -10,11 +10,11 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 
 def test_wire_page_contains_the_session_states() -> None:
-    assert state_table() in (DOCS / "wire.md").read_text(encoding="utf-8")
+    assert state_table() in (DOCS / "develop/wire.md").read_text(encoding="utf-8")
 
 
 def test_wire_page_contains_every_kind_of_frame() -> None:
-    text = (DOCS / "wire.md").read_text(encoding="utf-8")
+    text = (DOCS / "develop/wire.md").read_text(encoding="utf-8")
     kinds = {name: value for name, value in vars(FrameKind).items() if name.isupper()}
     assert [name for name, value in kinds.items() if f"| `{name}` | {value} |" not in text] == []
 

@@ -115,7 +115,7 @@ def pgbouncer(database: str, size: int = 2) -> Generator[str]:
     """
     program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
     if program is None:
-        pytest.skip("pgbouncer is missing: docs/contributing.md shows how to install it")
+        pytest.skip("pgbouncer is missing: docs/develop/contributing.md shows how to install it")
     with tempfile.TemporaryDirectory(prefix="pgbouncer-") as name:
         folder, user = Path(name), "pgserver" if os.geteuid() == 0 else None  # the user of the servers; it refuses root
         (folder / "ini").write_text(PGBOUNCER.format(host=conninfo_to_dict(database)["host"], folder=folder, size=size))

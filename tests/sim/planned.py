@@ -25,7 +25,7 @@ from tests.doc_tables import DOCS, write_between
 from tests.run_results import describe_failure, keep, read, silence
 from tests.sim.clustered import clustered
 
-PAGE: Final = DOCS / "reliability.md"
+PAGE: Final = DOCS / "reference/reliability.md"
 BEGIN: Final = "<!-- planned: written by python -m tests.sim.planned --update-docs, not by hand -->"
 END: Final = "<!-- end of planned -->"
 

@@ -1,7 +1,7 @@
 """Plants known bugs, and checks that the simulation finds each of them.
 
     python -m tests.sim.planted                        (runs seeds from 0 until each bug is found; about two minutes)
-    python -m tests.sim.planted --write docs/reliability.md
+    python -m tests.sim.planted --write docs/reference/reliability.md
 
 A bug replaces one function or setting during a run. If the function no longer exists, planting the bug fails. Each bug
 has a known seed that finds it; `test_planted` runs these seeds.

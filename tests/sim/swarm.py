@@ -24,7 +24,7 @@ from tests.doc_tables import DOCS, write_between
 from tests.run_results import describe_failure, keep, read, silence
 from tests.sim.hand_offs import HAND_OFFS, kind_of
 
-PAGE = DOCS / "reliability.md"
+PAGE = DOCS / "reference/reliability.md"
 BEGIN = "<!-- simulation: written by python -m tests.sim.swarm --update-docs, not by hand -->"
 END = "<!-- end of simulation -->"
 

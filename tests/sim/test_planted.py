@@ -53,7 +53,7 @@ def test_table_replaces_the_text_between_its_markers(tmp_path: Path) -> None:
 
 
 def test_documentation_lists_all_planted_bugs() -> None:
-    text = (ROOT / "docs" / "reliability.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs" / "reference/reliability.md").read_text(encoding="utf-8")
     found = text.partition(BEGIN)[2].partition(END)[0]
     assert [line.split("|")[1].strip() for line in found.splitlines() if line.startswith("| ")][2:] == [
         bug.name for bug in PLANTED

@@ -12,7 +12,7 @@ from tests.doc_tables import DOCS, write_between
 
 __all__ = ["BEGIN", "END", "PAGE", "Summary", "update_page"]
 
-PAGE: Final = DOCS / "reliability.md"
+PAGE: Final = DOCS / "reference/reliability.md"
 BEGIN: Final = "<!-- processes: written by python -m tests.cluster.chaos --update-docs, not by hand -->"
 END: Final = "<!-- end of processes -->"
 

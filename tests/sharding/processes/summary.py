@@ -10,7 +10,7 @@ from tests.doc_tables import DOCS, write_between
 
 __all__ = ["BEGIN", "END", "KINDS", "PAGE", "RESTART", "Summary", "update_page"]
 
-PAGE: Final = DOCS / "reliability.md"
+PAGE: Final = DOCS / "reference/reliability.md"
 BEGIN: Final = "<!-- entities: written by python -m tests.sharding.processes --update-docs, not by hand -->"
 END: Final = "<!-- end of entities -->"
 RESTART: Final = "rolling restart"
