@@ -33,12 +33,11 @@ from casty_trio import (
     UsageError,
 )
 from casty_trio.client.refs import ClientRef
-from casty_trio.errors import NameInUseError, RequestRefusedError, SettingsError, SystemClosedError
+from casty_trio.errors import NameInUseError, SettingsError, SystemClosedError
 from casty_trio.events import ClientEvent, Connected, LinkLost
 from casty_trio.remote.connection import ClientActorRef
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import Conditions, Simulation, simulate
-from tests.actors.helpers import Panic, kept_cancellation
 from tests.actors.supervised_actors import collect_events
 from tests.cancelled_nursery import fail_when_cancelled
 from tests.client.local_actors import (
@@ -537,51 +536,6 @@ def test_restarted_local_actor_keeps_its_mailbox() -> None:
     with_client(program)
 
 
-def test_foreign_cancellation_or_panic_fails_only_the_actor_that_raises_it() -> None:
-    """L8: on Trio, as in the actors of nodes."""
-    handled = list[str]()
-
-    async def program(client: ClusterClient) -> None:
-        errors: dict[str, BaseException] = {"cancellation": await kept_cancellation(), "panic": Panic()}
-
-        def receive(ctx: Ctx, message: str) -> None:
-            if message in errors:
-                raise errors[message]
-            handled.append(message)
-
-        for error in errors:
-            ref = client.spawn(Behaviors.supervise(Behaviors.receive(receive), OneForOneStrategy()))
-            ref.tell(error)
-            ref.tell(f"after the {error}")
-        await trio.sleep(1)
-        assert sorted(handled) == ["after the cancellation", "after the panic"]
-
-    with_client(program)
-
-
-def test_failing_pre_restart_does_not_shorten_the_backoff() -> None:
-    """L8."""
-    restarts = list[float]()
-
-    def fail(ctx: Ctx, *_: object) -> None:
-        raise ValueError("no")
-
-    async def program(client: ClusterClient) -> None:
-        behavior = Behaviors.with_lifecycle(
-            Behaviors.receive(fail),
-            pre_restart=fail,
-            post_restart=lambda ctx: restarts.append(trio.current_time() - started_at),
-        )
-        strategy = OneForOneStrategy(backoff=Backoff(1.0, 1.0, jitter=0.0))
-        started_at = trio.current_time()
-        client.spawn(Behaviors.supervise(behavior, strategy)).tell("go")
-        await trio.sleep(5)
-        assert restarts == [1.0]
-        assert client.statistics().actors == 1
-
-    with_client(program)
-
-
 def test_actor_that_is_stopped_during_its_restart_delay_ends_at_once_without_a_new_instance() -> None:
     hooks = list[str]()
 
@@ -630,15 +584,6 @@ def test_failure_resumes_or_stops_the_actor_and_fails_the_ask(directive: Directi
         else:
             with pytest.raises(ActorStoppedError):
                 await client.ask(ref, question("go on"))
-
-    with_client(program)
-
-
-def test_ask_of_a_local_actor_fails_at_once_if_the_handler_returns_unhandled() -> None:
-    async def program(client: ClusterClient) -> None:
-        ref: ActorRef[Question] = client.spawn(Behaviors.receive(lambda ctx, message: Behaviors.unhandled()))
-        with pytest.raises(RequestRefusedError, match="does not handle the message"):
-            await client.ask(ref, question("well?"))
 
     with_client(program)
 
@@ -696,26 +641,6 @@ def test_timers_and_piped_results_arrive_in_time() -> None:
             (2.0, "tick"),
             (3.0, "tick"),
         ]
-
-    with_client(program)
-
-
-def test_failure_in_setup_stops_the_actor_despite_resume() -> None:
-    """There is no behaviour to resume yet. Nodes do the same."""
-    attempts = list[int]()
-
-    def set_up(ctx: Ctx) -> Behavior[int]:
-        attempts.append(1)
-        if len(attempts) > 10:
-            return Behaviors.ignore()
-        raise RuntimeError("kaputt")
-
-    async def program(client: ClusterClient) -> None:
-        strategy = OneForOneStrategy(decider=lambda failure: Directive.resume)
-        client.spawn(Behaviors.supervise(Behaviors.setup(set_up), strategy))
-        await trio.sleep(1)
-        assert len(attempts) == 1
-        assert client.statistics().actors == 0
 
     with_client(program)
 

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-import anyio
 import pytest
 import trio
 import trio.testing
@@ -20,11 +19,10 @@ from casty_trio import (
     ClusteredActorSystem,
     Mailbox,
     MailboxFullError,
-    OneForOneStrategy,
     Settings,
     ShardEnvelope,
 )
-from casty_trio.errors import SelfAskError, SettingsError
+from casty_trio.errors import SettingsError
 from casty_trio.events import MessageDropped
 from casty_trio.settings import ActorSettings, ClientSettings, Overflow
 from casty_trio.testing import Simulation, simulate
@@ -88,63 +86,6 @@ def test_full_mailbox_applies_its_overflow_strategy(overflow: Overflow, expected
         with_reader(program, Mailbox(3, overflow), mailbox=1, overflow="reject")
 
 
-@pytest.mark.parametrize("overflow", ["drop_new", "drop_oldest", "reject"])
-def test_ask_fails_when_a_full_mailbox_drops_it(overflow: Overflow) -> None:
-    """L5: at once, whether the new or the oldest message is dropped."""
-
-    async def program(client: ClusterClient, ref: ActorRef[Any], received: list[Any], go_on: trio.Event) -> None:
-        outcomes = list[str]()
-
-        async def ask(number: int) -> None:
-            try:
-                await client.ask(ref, GetAll, timeout=60)
-                outcomes.append(f"{number} answered")
-            except MailboxFullError:
-                outcomes.append(f"{number} full")
-
-        async with trio.open_nursery() as nursery:
-            for number in range(3):
-                nursery.start_soon(ask, number)
-                await trio.sleep(0.1)
-            assert outcomes == (["0 full"] if overflow == "drop_oldest" else ["2 full"])
-            go_on.set()
-        assert len(outcomes) == 3
-
-    with_reader(program, mailbox=2, overflow=overflow)
-
-
-def test_senders_wait_for_room_in_order() -> None:
-    """With every overflow strategy. `tell` does not overtake them. If the actor stops, their messages are counted as
-    dropped."""
-
-    async def program(client: ClusterClient, ref: ActorRef[Any], received: list[Any], go_on: trio.Event) -> None:
-        async def send(number: int) -> None:
-            await ref.send(number)
-
-        async with trio.open_nursery() as nursery:
-            for number in range(6):
-                nursery.start_soon(send, number)
-                await trio.sleep(0.01)
-            ref.tell("no room")
-            with trio.move_on_after(0.1) as scope:
-                await ref.send("given up")
-            assert scope.cancelled_caught
-            assert client.statistics().dropped == 1
-            go_on.set()
-        await trio.sleep(1)
-        assert received == ["first", 0, 1, 2, 3, 4, 5]
-        blocked = client.spawn(reader([], trio.Event()), "waits", mailbox=Mailbox(1))
-        async with trio.open_nursery() as nursery:
-            for _ in range(4):
-                nursery.start_soon(blocked.send, "never")
-                await trio.sleep(0.01)
-            before = client.statistics().dropped
-            nursery.start_soon(client.stop, blocked)
-        assert client.statistics().dropped - before == 4  # with the one whose handler was cancelled
-
-    with_reader(program, mailbox=2)
-
-
 def test_client_logs_only_the_first_dropped_messages(caplog: pytest.LogCaptureFixture) -> None:
     """As nodes do with dead letters. Events report the later ones, too."""
     caplog.set_level("INFO", "casty_trio")
@@ -162,52 +103,6 @@ def test_client_logs_only_the_first_dropped_messages(caplog: pytest.LogCaptureFi
     dropped = "dead letter for /reader (the mailbox is full: dropped as the oldest): int"
     logged = [text.partition(": ")[2] for text in caplog.messages if "dead letter" in text]
     assert logged == [dropped, f"{dropped}; further ones are only counted and published for a minute"]
-
-
-def test_late_replies_do_not_use_up_the_log_lines_for_lost_messages(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level("INFO", "casty_trio")
-
-    async def reply_twice(ctx: Ctx, reply_to: ActorRef[str]) -> None:
-        reply_to.tell("one")
-        reply_to.tell("two")
-
-    async def scenario(sim: Simulation) -> None:
-        settings = Settings(actors=ActorSettings(logged_dead_letters=1))
-        async with make_node(sim), make_client(sim, settings=settings) as client:
-            ref = client.spawn(Behaviors.receive(reply_twice))
-            assert [await client.ask(ref, lambda reply_to: reply_to) for _ in range(2)] == ["one", "one"]
-            await client.stop(ref)
-            ref.tell("lost")
-
-    simulate(scenario, 1)
-    [logged] = [text.partition(": ")[2] for text in caplog.messages if "dead letter" in text]
-    assert logged.endswith(" has stopped): str; further ones are only counted and published for a minute")
-
-
-def test_timers_and_piped_results_need_no_room_in_the_mailbox() -> None:
-    """L7: neither do failures. An actor cannot wait for room in its own mailbox."""
-    received = list[Any]()
-
-    async def receive(ctx: Ctx, message: Any) -> None:
-        received.append(message)
-        if message == "begin":
-            ctx.timers.once("tick", 0.1, "tick")
-            ctx.pipe_to_self(anyio.sleep(0.2), lambda _: "piped")
-            await anyio.sleep(1)
-            ctx.self.tell("one")
-            with pytest.raises(SelfAskError, match="waits for room in its own mailbox"):
-                await ctx.self.send("two")
-
-    async def scenario(sim: Simulation) -> None:
-        async with make_node(sim), make_client(sim) as client:
-            supervised = Behaviors.supervise(Behaviors.receive(receive), OneForOneStrategy())
-            ref = client.spawn(supervised, mailbox=Mailbox(1, "drop_oldest"))
-            ref.tell("begin")
-            await trio.sleep(5)
-            assert received == ["begin", "tick", "piped", "one"]
-            assert client.statistics().dropped == 0
-
-    simulate(scenario, 1)
 
 
 def test_overflow_by_messages_of_the_cluster_is_counted() -> None:

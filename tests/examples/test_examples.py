@@ -88,3 +88,8 @@ def test_users_of_a_node_that_has_joined_again_are_online() -> None:
             nursery.cancel_scope.cancel()
 
     run(scenario)
+
+
+def test_index_links_to_every_example() -> None:
+    linked = {EXAMPLES / target for target in re.findall(r"\]\((.+?)\)", (EXAMPLES / "README.md").read_text("utf-8"))}
+    assert linked == {path.parent if path.name == "run.py" else path for path in programs()} | ENDLESS
