@@ -21,8 +21,7 @@ log: Log = library_logger("web")
 def install(app: Starlette, *, statuses: Mapping[type[ApplicationError], int] | None = None) -> None:
     """Let an app answer the errors of calls with responses, and stop its server if its lifespan fails after the start.
 
-    [In a web server](entities.md#in-a-web-server) lists the responses. The app's own handler for a class of errors takes
-    precedence.
+    [HTTP responses](entities.md#http-responses) lists them. The app's own handler for a class of errors takes precedence.
 
     Parameters:
         app: an app of Starlette or FastAPI that has not started.

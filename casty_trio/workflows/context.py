@@ -7,7 +7,7 @@ import math
 from collections.abc import Awaitable, Coroutine
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
 from casty_trio.entities.context import seconds_until
@@ -31,6 +31,15 @@ T = TypeVar("T")
 U = TypeVar("U")
 V = TypeVar("V")
 
+ONLY_IN_ENTITIES: Final = {
+    "tell": "await the call, as in await self.ctx.entity(Account, id).deposit(30); in run, it takes effect exactly once",
+    "schedule": "wait with await self.ctx.sleep(...) in run",
+    "emit": "call an entity that emits the event, or publish to a topic in a step",
+    "find": "use self.ctx.system.find in a step",
+    "history": "use self.ctx.system.history in a step",
+}
+"""Members of the context of an entity, and their replacements in a workflow."""
+
 
 class WorkflowContext:
     """The id of a workflow, and its stored operations; the value of ``self.ctx``.
@@ -46,6 +55,13 @@ class WorkflowContext:
         self._replay = replay
         self._actor = replay.journal.cell.context
         self._env = replay.journal.cell.runtime.env
+
+    if not TYPE_CHECKING:  # type checkers would accept every name
+
+        def __getattr__(self, name: str) -> object:
+            if name in ONLY_IN_ENTITIES:
+                self._replay.refuse(f"only entities have self.ctx.{name}: {ONLY_IN_ENTITIES[name]}")
+            return object.__getattribute__(self, name)
 
     @property
     def id(self) -> str:

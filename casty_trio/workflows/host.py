@@ -59,6 +59,9 @@ LONGEST_ASLEEP: Final = 600.0
 SOON: Final = 1.0
 """Seconds until the review if the workflow moves. A workflow also stays in memory for so long after its last entry."""
 
+LONG_CALL: Final = 60.0
+"""Seconds without a reply after which each review logs a call. This is twice the default time limit of a method."""
+
 MOST_REPLAYS: Final = 10
 """Replays without progress after which a workflow pauses, because it may be the reason why its nodes end."""
 
@@ -330,15 +333,21 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             state.status, state.reason, state.changed, state.replays = "running", "", self._journal.now(), 0
 
     async def _check_calls(self) -> None:
-        """Pause if the message of a call is set aside."""
-        state = self.state
+        """Pause if the message of a call is set aside. Warn if a call gets no reply for another reason."""
+        state, topic = self.state, f"long calls of {self._served.type.options.name}"
         for wait in state.calls:
-            is_late = self._journal.now() - wait.operation.began >= SOON
-            if is_late and await self._served.set_aside.contains(state.call_id(wait.operation.key)):
+            name, waited = wait.operation.name, self._journal.now() - wait.operation.began
+            if waited >= SOON and await self._served.set_aside.contains(state.call_id(wait.operation.key)):
                 wait.is_set_aside = True
-                name = wait.operation.name
                 self._pause(Pause(f"its call of {name} was set aside: correct the failure that the entity has logged"))
                 return
+            if waited >= LONG_CALL and self._cell.runtime.repeat_log.allows(topic):
+                self.ctx.log.warning(
+                    "the workflow has waited %.0f s for its call of %s: check that a node serves this type. "
+                    "If the message was discarded, only cancel(force=True) ends the workflow",
+                    waited,
+                    name,
+                )
 
     def _check_run(self) -> None:
         """Warn once if ``run`` awaits something that is no operation. One review alone may find it between two of them."""

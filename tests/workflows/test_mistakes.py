@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, cast
 
 import anyio
 import pytest
@@ -85,6 +85,8 @@ MISTAKES_OF_RUN: dict[str, tuple[Any, str]] = {
     "gather": (lambda job: job.ctx.gather(job.act), r"each argument of self\.ctx\.gather"),
     "own result": (lambda job: job.ctx.workflow(Job, job.ctx.id).result(), "its own result.*use another id"),
     "key": (lambda job: job.ctx.system.entity(Ledger, "a", idempotency_key="k").add("a"), "leave idempotency_key= out"),
+    "tell": (lambda job: job.ctx.tell(job.ledger.add, "a"), r"only entities have self\.ctx\.tell: await the call"),
+    "schedule": (lambda job: job.ctx.schedule("a", 1, job.act), r"only entities have .*self\.ctx\.sleep"),
 }
 
 MISTAKES_OF_STEPS: dict[str, tuple[Script, str]] = {
@@ -95,6 +97,7 @@ MISTAKES_OF_STEPS: dict[str, tuple[Script, str]] = {
     "step": (lambda job: job.pay("a"), r"the step Job\.act uses Job\.pay.*do it in run"),
     "step in a task": (use_a_task_group, r"the step Job\.act uses Job\.act.*do it in run"),
     "await": (forget_a_call, "never awaited"),
+    "emit": (lambda job: cast("Any", job.ctx).emit(1), r"only entities have self\.ctx\.emit: call an entity"),
 }
 
 
@@ -286,3 +289,19 @@ async def test_run_that_sleeps_on_the_event_loop_is_logged_once(office: Office, 
 async def test_long_step_is_not_logged_as_a_mistake(office: Office, caplog: pytest.LogCaptureFixture) -> None:
     assert await office.run(lambda job: job.pay("a"), a=lambda job: anyio.sleep(40)) is None
     assert "is not stored" not in caplog.text
+
+
+async def test_context_has_no_other_names(office: Office) -> None:
+    await office.start(lambda job: cast("Any", job.ctx).wait(1))
+    assert "AttributeError: 'WorkflowContext' object has no attribute 'wait'" in await office.reason()
+
+
+@pytest.mark.long
+async def test_call_that_no_node_serves_is_logged_after_a_minute(office: Office, caplog: pytest.LogCaptureFixture) -> None:
+    await office.start(lambda job: job.ctx.workflow(Short, "a").start(1))
+    await anyio.sleep(55)
+    assert "has waited" not in caplog.text
+    await anyio.sleep(65)
+    assert "for its call of Short/a.start: check that a node serves this type" in caplog.text
+    office.node.serve(Short)
+    assert await office.result() is True
