@@ -39,19 +39,27 @@ validation: # a link that leads nowhere fails the build
 theme:
   name: material
   font: false # pages load nothing from elsewhere
+  icon: { logo: material/graph }
   features:
     - content.code.copy
-    - navigation.sections
+    - content.tabs.link # a choice such as "asyncio" holds for all pages
+    - navigation.footer
+    - navigation.tabs
+    - navigation.tabs.sticky
     - navigation.top
+    - search.highlight
     - search.suggest
+    - toc.follow
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
       primary: indigo
+      accent: indigo
       toggle: { icon: material/weather-night, name: Dark }
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       primary: indigo
+      accent: indigo
       toggle: { icon: material/weather-sunny, name: Light }
 
 extra_css: [extra.css]

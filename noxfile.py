@@ -155,6 +155,13 @@ def docs(session: nox.Session) -> None:
     pytest(session, "tests/docs")
 
 
+@nox.session(default=False)
+def pictures(session: nox.Session) -> None:
+    """Draw the diagrams and charts in docs/pictures/, from the code and the stored runs of the benchmarks."""
+    session.install("-e", ".", *group("test"))
+    session.run("python", "-m", "tests.pictures")
+
+
 @nox.session
 def examples(session: nox.Session) -> None:
     """Run every example and compare its output."""
