@@ -154,7 +154,10 @@ class Shutdown:
             if inspect.isawaitable(result):
                 await result
         if scope.cancelled_caught:
-            self._failed(phase, str(hook), TimeoutError(f"it took more than {limit:g} s, and was cancelled"))
+            is_own_limit = limit < PHASES[phase](self._settings)
+            setting = "the timeout= of the hook" if is_own_limit else f"ShutdownSettings.{phase.replace('-', '_')}"
+            text = f"it took more than {limit:g} s, and was cancelled; if it needs more time, raise {setting}"
+            self._failed(phase, str(hook), TimeoutError(text))
 
     def _failed(self, phase: Phase, hook: str, failure: Exception) -> None:
         self._log.error("shutdown: %s failed in the phase %r", hook, phase, exc_info=failure)

@@ -116,7 +116,9 @@ class Watchdog:
         path = self._paths[0] if len(set(self._paths)) == 1 else ""
         self._logged = self._asked_at, path, where
         text = "the event loop has been blocked for %.1f s, so nothing else runs: %s is at %s"
-        self._runtime.log.warning(text, seconds, path or "code that belongs to no single actor", where)
+        are_many = len(set(self._paths) - {""}) > 1
+        nameless = "many actors are busy in turn, and the latest" if are_many else "code that belongs to no single actor"
+        self._runtime.log.warning(text, seconds, path or nameless, where)
 
     def _answer(self) -> None:
         """The callback in the loop: publishes `LoopBlocked` if a warning was logged."""

@@ -51,12 +51,17 @@ class HttpServer:
     """The admin app of a node, at the address of ``--http``.
 
     Raises:
-        SettingsError: the extra is missing, or the token is too short.
+        SettingsError: the extra is missing, or the token is too short or is one of the cluster's ``secrets``.
         OSError: the file of the token cannot be read.
     """
 
     def __init__(
-        self, system: ClusteredActorSystem, options: argparse.Namespace, env: Env, is_ready: Callable[[], bool]
+        self,
+        system: ClusteredActorSystem,
+        options: argparse.Namespace,
+        env: Env,
+        is_ready: Callable[[], bool],
+        secrets: list[str],
     ) -> None:
         loop = "trio" if options.loop == "trio" else "asyncio"
         self._hypercorn, self._worker = import_extra("admin", "hypercorn", f"hypercorn.{loop}")
@@ -64,6 +69,9 @@ class HttpServer:
 
         file: Path | None = options.http_token_file
         token = env.variable(TOKEN_VARIABLE) if file is None else file.read_text(encoding="utf-8")
+        if token is not None and token.strip() in map(str.strip, secrets):
+            # Browsers send the token in plain HTTP, and whoever has the secret can join as a node.
+            raise SettingsError("the token of --http is the secret of the cluster: 'casty-trio secret' prints another one")
         self._app: ASGIApp = admin_app(system, token=token, actions=options.http_actions, is_ready=is_ready)
         self._address: tuple[str, int] = options.http
 

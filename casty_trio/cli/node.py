@@ -124,9 +124,11 @@ def _node(options: argparse.Namespace, env: Env) -> int:
         options = options_of_worker(options, options.workers - 1 if number is None else number)
     programs = {name: _import_program(name, options) for name in options.program if name}
     announce = set_up_logging(options.log_format)  # after the program, which may add handlers
-    system = _create_system(options, env)
+    credentials = read_credentials(options, env)
+    system = _create_system(options, env, credentials)
     node = NodeProcess(system, programs, env, announce, ready_file=options.ready_file, must_join=options.store is not None)
-    http = None if options.http is None else HttpServer(system, options, env, lambda: node.has_started)
+    secrets: list[str] = credentials["secret"] or []
+    http = None if options.http is None else HttpServer(system, options, env, lambda: node.has_started, secrets)
     if options.workers is not None:
         if number is None:
             return run_on("trio", lambda: Supervisor(options.arguments, options.workers, env).run())
@@ -157,8 +159,7 @@ def _check_seeds(options: argparse.Namespace, env: Env) -> None:
         )
 
 
-def _create_system(options: argparse.Namespace, env: Env) -> ClusteredActorSystem:
-    credentials = read_credentials(options, env)
+def _create_system(options: argparse.Namespace, env: Env, credentials: dict[str, Any]) -> ClusteredActorSystem:
     if (options.workers or 1) > 1 and credentials["tls"] and credentials["tls"].node_id(options.system):
         raise SettingsError("--cert is for one node: create one for all --workers with 'cert node', without a NAME")
     return ClusteredActorSystem(

@@ -16,7 +16,7 @@ ASK_OUTCOMES: Final = (
     "store_unavailable",
     "lost",
 )
-"""The ends of an ask; ``docs/monitoring.md`` names the errors of each."""
+"""The ends of an ask; ``docs/reference/metrics.md`` names the errors of each."""
 
 STEP_OUTCOMES: Final = ("ok", "application_error", "failed", "cancelled")
 """The ends of an attempt of a step. An attempt that exceeds its time limit has failed."""

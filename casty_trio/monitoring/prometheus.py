@@ -1,7 +1,7 @@
 """Turns a `NodeReport` into the metrics of Prometheus. Importing this module needs ``prometheus-client``.
 
 Labels come only from the names of types, methods and classes, and from fixed lists.
-``docs/monitoring.md`` lists the metrics.
+``docs/reference/metrics.md`` lists the metrics.
 """
 
 from __future__ import annotations

@@ -446,6 +446,9 @@ class ShardingService:
         self.stop_hosting(until)
         began = current_time()
         await wait_shards_moved(self._node, self._running, until)
+        if late := [repr(region.shard_type) for region in self._running if region.must_hand_off]:
+            text = "the shards of %s have not moved in time, so messages to them may be lost: raise %s"
+            self._node.cluster_log.warning(text, ", ".join(late), "ShardingSettings.leave_timeout")
         async with open_nursery() as nursery:
             nursery.start_soon(self._fail_abandoned_asks)
             await self._wait_for_tasks(began, until - _reserve(until - began))

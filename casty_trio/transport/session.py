@@ -64,8 +64,8 @@ UNTRUSTED: Final = frozenset({"tls", "certificate"})
 """Codes of refusals that do not apply to other nodes, or end with a renewed certificate."""
 
 REFUSALS: Final = PERMANENT | UNTRUSTED | {"protocol", "busy", "crossing", "address", "gone", "closed"}
-"""The codes with which a node or client refuses a connection. docs/security.md explains them. `AdmissionControl` counts
-unknown codes together, because a peer may invent them."""
+"""The codes with which a node or client refuses a connection. docs/reference/access.md explains them.
+`AdmissionControl` counts unknown codes together, because a peer may invent them."""
 
 Side = Literal["dialer", "acceptor"]
 

@@ -160,6 +160,8 @@ async def test_hook_is_cancelled_at_its_deadline(loop_name: str, autojump_clock:
     assert anyio.current_time() == 5.0
     assert [(event.phase, type(event.failure)) for event in events[:2]] == [("before-leave", TimeoutError)] * 2
     assert [str(event.failure).split(" s,")[0] for event in events[:2]] == ["it took more than 1", "it took more than 2"]
+    advice = [str(event.failure).split("raise ")[1] for event in events[:2]]
+    assert advice == ["the timeout= of the hook", "ShutdownSettings.before_leave"]
     # On asyncio, the task group of anyio drops the cancellation and raises only the failure.
     failures = [ExceptionGroup, TimeoutError] if loop_name == "trio" else [ExceptionGroup]
     assert [(event.phase, type(event.failure)) for event in events[2:]] == [("drain", kind) for kind in failures]

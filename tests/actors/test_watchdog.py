@@ -123,6 +123,7 @@ async def test_no_actor_is_reported_for_other_blocking_code(caplog: pytest.LogCa
         assert isinstance(event, LoopBlocked)
         assert event.path == ""
     assert "code that belongs to no single actor is at" in caplog.text
+    assert "many actors are busy in turn, and the latest is at" in caplog.text
 
 
 @pytest.mark.slow

@@ -226,3 +226,9 @@ def test_worker_whose_port_is_in_use_starts_again_with_growing_delays(node: Node
 def test_wrong_options_end_the_command_with_advice(options: str, advice: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["node", "--system=shop", *options.split()]) == 1
     assert advice in capsys.readouterr().err
+
+
+def test_secret_of_the_cluster_is_refused_as_token(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (file := tmp_path / "secret").write_text(f"{TOKEN * 2}\n")
+    assert main(["node", "--system=shop", "--http=127.0.0.1:0", f"--secret-file={file}", f"--http-token-file={file}"]) == 1
+    assert "is the secret of the cluster" in capsys.readouterr().err

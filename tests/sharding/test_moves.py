@@ -225,6 +225,23 @@ def test_leaving_node_stops_its_entities_after_leave_timeout() -> None:
     run_cluster(1, scenario)
 
 
+@pytest.mark.parametrize("has_crash", [False, True])
+def test_leaving_node_warns_if_its_shards_have_not_moved(caplog: pytest.LogCaptureFixture, *, has_crash: bool) -> None:
+    """No shard moves until a crashed member is removed."""
+
+    async def scenario(cluster: Cluster) -> None:
+        settings = Settings(sharding=ShardingSettings(leave_timeout=2.0))
+        await cluster.form("n1", "n2", "n3", begin=recorded_carts(Log(), {}, 0.0), settings=settings)
+        await wait_shards_balanced(cluster, 3)
+        if has_crash:
+            cluster.sim.host("n1").crash()
+        cluster.sim.host("n3").terminate()
+        await cluster.wait_ended("n3")
+
+    run_cluster(1, scenario)
+    assert ("may be lost: raise ShardingSettings.leave_timeout" in caplog.text) == has_crash
+
+
 def test_leaving_node_waits_for_an_entity_that_cannot_be_cancelled() -> None:
     """S1: otherwise, another node would start it too early."""
 

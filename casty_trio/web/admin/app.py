@@ -30,7 +30,7 @@ def admin_app(
     """Create an ASGI app with probes, metrics, a JSON API and the dashboard. It needs ``casty-trio[admin]``.
 
     ``/live``, ``/ready`` and ``/metrics`` are open to everybody. Without ``token`` and ``protected``, the other routes
-    answer only requests from this machine to a loopback address. See [the routes](monitoring.md#probes-and-the-admin-app).
+    answer only requests from this machine to a loopback address. See [the routes](metrics.md#the-admin-app).
 
     Parameters:
         system: the node or client, or a function that returns it, or None while there is none. By default, the app takes it
