@@ -230,6 +230,12 @@ class DataService(DataAccess):
         deadline = self._now() + timeout
         if change.action != "add" and not self._initialized.is_set():  # it could not remove values that it does not have
             await self._wait_for(1, deadline, "", self._initialized.is_set, self._compare_all)
+        try:
+            await self._change_and_confirm(change, write, deadline, by_client=by_client)
+        except NotEnoughNodesError as error:
+            raise NotEnoughNodesError(f"{error}; the change stays and may reach the others later") from None
+
+    async def _change_and_confirm(self, change: ValueChange, write: Level, deadline: float, *, by_client: bool) -> None:
         if write != "local" and change.replaces:
             try:
                 await self.catch_up(write, deadline - self._now())  # so that it also replaces what has not arrived yet

@@ -571,7 +571,9 @@ class ClientReceptionistService:
         recipients = self._recipients(frame)
         if not recipients:
             what = "nobody has subscribed for clients to the topic" if frame.how == PUBLISH else "nothing is exposed at"
-            cluster.node.reject_message(frame, slot, UnknownActorError(f"{what} {escaped(frame.target)}"))
+            method = "register_subscriber" if frame.how == PUBLISH else "register_service"
+            reason = f"{what} {escaped(frame.target)}; a node has to call client_receptionist().{method}"
+            cluster.node.reject_message(frame, slot, UnknownActorError(reason))
             return
         # A message is decoded only for actors of this node, because its type may be registered on other nodes only.
         for is_remote in (True, False):

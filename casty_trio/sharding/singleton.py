@@ -819,6 +819,13 @@ class SingletonManager:
         if self._lease is not None and not self._lease.is_held:
             self._lease.release()
         self.update()
+        has_failed = self._instance is not None and self._instance.cell.last_failure is not None
+        if has_failed and self._state.phase is SingletonPhase.HOSTING and self._runtime.running:
+            self._node.cluster_log.warning(
+                "the singleton %r has failed, and no node runs it until it moves; to restart it after a failure, spawn "
+                "Behaviors.singleton(Behaviors.supervise(behavior, strategy))",
+                self.name,
+            )
 
     def _on_lease_changed(self) -> None:
         """The lease was acquired, lost or released."""

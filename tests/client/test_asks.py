@@ -432,7 +432,8 @@ def test_log_names_the_class_of_a_lost_message_that_the_node_cannot_decode(caplo
         await until(lambda: node.statistics().dead_letters)
 
     run_node_and_client(scenario)
-    assert f"dead letter for /nobody (nothing is exposed at /nobody): {wire_name(OnlyOnClient)}" in caplog.text
+    reason = "nothing is exposed at /nobody; a node has to call client_receptionist().register_service"
+    assert f"dead letter for /nobody ({reason}): {wire_name(OnlyOnClient)}" in caplog.text
 
 
 def test_dead_letter_of_a_message_that_the_node_cannot_decode_has_only_its_name() -> None:

@@ -118,7 +118,9 @@ def test_majority_read_sees_majority_writes_during_a_partition() -> None:
         assert await online[2].read("majority") == {"ann", "bob"}
         with pytest.raises(NotEnoughNodesError, match="3 of 5 nodes are needed, and only 2 have answered in time"):
             await online[0].read("majority", timeout=2.0)
-        with pytest.raises(NotEnoughNodesError, match="3 of 5 nodes are needed, and only 2 have the change in time"):
+        with pytest.raises(
+            NotEnoughNodesError, match="3 of 5 nodes are needed, and only 2 have the change in time; the change stays"
+        ):
             await online[0].add("eve", write="majority", timeout=2.0)
         nodes.heal(FIVE[:2], FIVE[2:])
         await trio.sleep(5)

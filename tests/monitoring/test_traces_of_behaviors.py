@@ -401,5 +401,6 @@ def test_log_names_a_lost_message_without_its_envelope(caplog: pytest.LogCapture
                 ref.tell(Done())
 
     run(scenario)
-    assert f"(nothing is exposed at /nobody): {__name__}:Done" in caplog.text
+    reason = "nothing is exposed at /nobody; a node has to call client_receptionist().register_service"
+    assert f"({reason}): {__name__}:Done" in caplog.text
     assert "a Done was dropped" in caplog.text

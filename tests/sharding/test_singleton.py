@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import trio
 
-from casty_trio import Behaviors, MailboxFullError, NodeDownedError, Settings, UsageError
+from casty_trio import ActorContext, Behavior, Behaviors, MailboxFullError, NodeDownedError, Settings, UsageError
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import UnsupportedTypeError
 from casty_trio.settings import SingletonSettings
@@ -496,6 +496,24 @@ def test_instance_that_stops_itself_is_not_restarted() -> None:
             assert await nodes.systems["n2"].ask(refs["n2"], where, timeout=20.0) == "n2"
 
     run(scenario)
+
+
+@pytest.mark.parametrize(("message", "warnings"), [("fail", 1), ("stop", 0)])
+def test_log_explains_how_to_restart_a_failed_singleton(
+    message: str, warnings: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    def receive(ctx: ActorContext[str], text: str) -> Behavior[str]:
+        if text == "fail":
+            raise ValueError(text)
+        return Behaviors.stopped()
+
+    async def scenario(sim: Simulation) -> None:
+        async with make_node(sim) as node:
+            node.spawn(Behaviors.singleton(Behaviors.receive(receive)), "boss").tell(message)
+            await trio.sleep(1)
+
+    run(scenario)
+    assert caplog.text.count("the singleton 'boss' has failed, and no node runs it until it moves") == warnings
 
 
 def test_single_node_runs_the_singleton_at_once() -> None:
