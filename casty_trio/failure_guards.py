@@ -25,6 +25,13 @@ OTHER_LOOP: Final = {
 }
 """For each event loop, the errors that code for the other one raises there, and the advice."""
 
+OPEN_SCOPE: Final = (
+    "Cancel scope stack corrupted|Nursery stack corrupted|Attempted to exit a cancel scope that isn't",
+    "A hook, setup or handler may have left a nursery, a task group or a cancel scope open. To hold a resource from one "
+    "message to the next, write its `async with` block in a Behaviors.task(...), or in a task of ctx.start_soon(...).",
+)
+"""The errors of Trio and anyio for scopes that do not end in the order of their nesting, and the advice."""
+
 
 def is_cancelled() -> bool:
     """Whether the running task is cancelled."""
@@ -41,7 +48,7 @@ def as_failure(error: BaseException) -> Exception | None:
     then cancel all its tasks, and ignore the error. This function converts both into failures.
     """
     if isinstance(error, Exception):
-        _explain_other_loop(error)
+        _add_advice(error)
         return error
     if ends_program(error) or (is_cancelled() and has_cancellation(error, anyio.get_cancelled_exc_class())):
         return None
@@ -50,13 +57,13 @@ def as_failure(error: BaseException) -> Exception | None:
     return failure
 
 
-def _explain_other_loop(error: Exception) -> None:
-    """Add a note to the error of a library that needs the other event loop."""
+def _add_advice(error: Exception) -> None:
+    """Add a note to an error of the event loop whose text does not tell the author of an actor what to do."""
     if type(error) in (RuntimeError, TypeError) and not hasattr(error, "__notes__"):
         with suppress(RuntimeError):  # `BehaviorTestKit` runs without an event loop
-            pattern, note = OTHER_LOOP[running_loop().name]
-            if re.match(pattern, describe_error(error).partition(": ")[2]):
-                error.add_note(note)
+            for pattern, note in (OTHER_LOOP[running_loop().name], OPEN_SCOPE):
+                if re.match(pattern, describe_error(error).partition(": ")[2]):
+                    error.add_note(note)
 
 
 def split_failure(error: BaseException) -> tuple[Exception | None, BaseException | None]:

@@ -704,12 +704,16 @@ class Behaviors:
         actor together have ``ActorSettings.hook_timeout`` seconds, and all ``pre_restart`` hooks ``ActorSettings.grace``.
         Then the running hook is cancelled. The next ones still run, but are cancelled as soon as they wait.
 
+        A hook must not leave a nursery or a cancel scope open. Hold a resource that contains one, such as a websocket, in
+        an ``async with`` block of `Behaviors.task`.
+
         Parameters:
             behavior: the behaviour. It may have other wrappers, in any order.
             pre_start: ``pre_start(ctx)`` runs before the initial behaviour is created. If it fails or is cancelled, a
                 restart runs it again, instead of ``pre_restart`` and ``post_restart``.
             post_stop: ``post_stop(ctx)`` runs when the actor ends for any reason, after its children have ended. It also
-                runs if ``pre_start`` failed or was cancelled, so it must release only what was acquired.
+                runs if ``pre_start`` failed or was cancelled, so it must release only what was acquired. A restart does
+                not run it.
             pre_restart: ``pre_restart(ctx, failure)`` runs when a strategy has decided to restart the actor. The children
                 are still running.
             post_restart: ``post_restart(ctx)`` runs after the children have ended, before the initial behaviour is created

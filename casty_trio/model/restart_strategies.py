@@ -104,7 +104,7 @@ class SupervisionStrategy:
         within: length of the window, in seconds.
         backoff: delays before restarts. By default, there is none.
         decider: function that returns the `Directive` for an exception. By default, every exception causes a restart. It may
-            be called several times for one exception.
+            be called several times for one exception. The failure of a nursery in a handler is an ``ExceptionGroup``.
 
     Raises:
         SettingsError: a value has the wrong type or is out of range.

@@ -101,7 +101,7 @@ async def test_group_restart_cancels_a_slow_setup(autojump_clock: MockClock) -> 
 
 
 async def test_ask_in_a_setup_waits_until_another_member_has_restarted(autojump_clock: MockClock) -> None:
-    """L8: as docs/tutorial.md promises it. The actors themselves start in any order."""
+    """L8: as docs/how-to/supervise-actors.md promises it. The actors themselves start in any order."""
     strategy, log = RestForOneStrategy(backoff=Backoff(1, 1)), Log()
 
     async def connect(ctx: Ctx) -> Behavior[Any]:

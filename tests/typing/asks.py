@@ -57,7 +57,7 @@ async def wrong_replies(system: ActorSystem, client: ClusterClient, ref: ActorRe
     by_lambda: str = await system.ask(ref, lambda r: Get(reply_to=r))  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
     by_class: str = await system.ask(ref, Get)  # type: ignore[arg-type] # pyright: ignore[reportAssignmentType]
     by_factory: str = await system.ask(ref, get)  # type: ignore[arg-type] # pyright: ignore[reportAssignmentType]
-    # mypy does not check the reply of a lambda with a default argument, which the guides mention.
+    # mypy does not check the reply of a lambda with a default argument, which docs/reference/actors.md mentions.
     by_bound: str = await client.ask(region, lambda r, uid="a": ShardEnvelope(uid, Get(reply_to=r)))  # pyright: ignore[reportArgumentType]
     by_client: str = await client.ask(region, lambda r: ShardEnvelope("a", Get(reply_to=r)))  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
     print(by_lambda, by_class, by_factory, by_bound, by_client)
