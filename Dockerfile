@@ -1,0 +1,37 @@
+# An image that runs one node. Build it in the root of the repository:
+#
+#     docker build -t casty-trio .
+#
+# The image of a program adds its modules, and names the classes or functions that the node serves:
+#
+#     FROM casty-trio
+#     COPY shop/ shop/
+#     CMD ["node", "shop.main:start"]
+#
+# Options come from variables, such as CASTY_SYSTEM, CASTY_STORE and CASTY_HTTP_TOKEN.
+
+ARG PYTHON=3.13
+
+FROM python:${PYTHON}-slim AS build
+ARG EXTRAS=admin,kubernetes,postgres
+WORKDIR /source
+COPY pyproject.toml constraints.txt README.md LICENSE ./
+COPY casty_trio/ casty_trio/
+RUN python -m venv /opt/venv && /opt/venv/bin/pip install --no-cache-dir --constraint constraints.txt ".[${EXTRAS}]"
+
+FROM python:${PYTHON}-slim
+# The same user as in deploy/kubernetes.yaml. It may write only to /data, for a store in SQLite.
+RUN useradd --uid 10001 --user-group --no-create-home casty && install -d -o casty -g casty /data
+COPY --from=build /opt/venv /opt/venv
+ENV PATH=/opt/venv/bin:$PATH \
+    PYTHONUNBUFFERED=1 \
+    CASTY_PORT=25520 \
+    CASTY_HTTP=0.0.0.0:8558
+WORKDIR /app
+USER 10001:10001
+EXPOSE 25520 8558
+HEALTHCHECK --interval=10s --start-period=120s \
+    CMD ["python", "-c", "import os, urllib.request as r; r.urlopen('http://127.0.0.1:%s/ready' % os.environ['CASTY_HTTP'].split(':')[-1], timeout=5)"]
+# No shell stands in between, so the node gets SIGTERM and hands its shards over.
+ENTRYPOINT ["python", "-m", "casty_trio"]
+CMD ["node", "--help"]
