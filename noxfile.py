@@ -11,7 +11,7 @@ from pathlib import Path
 
 import nox
 
-nox.needs_version = ">=2024.4.15"
+nox.needs_version = ">=2025.10.14"
 nox.options.default_venv_backend = "uv|virtualenv"  # uv is faster, but optional
 nox.options.error_on_missing_interpreters = False  # skips the Python versions that are not installed
 nox.options.download_python = "never"  # tests use only installed versions
@@ -32,6 +32,8 @@ PURE = [  # state machines and values; pyproject.toml lists them, too
     "casty_trio/sharding/singleton_placement.py",
 ]
 USUAL_TESTS = ["-m", "not long and not servers"]  # they need nothing but packages from PyPI
+PINNED = ["--constraint", str(ROOT / "constraints.txt")]
+UNPINNED_GROUPS = {"bench", "fuzz", "peers"}  # their packages must not hold back the versions of the others
 PROJECT = nox.project.load_toml(ROOT / "pyproject.toml")
 
 
@@ -53,6 +55,11 @@ os.environ["PATH"] = os.pathsep.join([*pyenv_folders(), os.environ["PATH"], *SER
 def group(*names: str) -> list[str]:
     """The packages in these dependency groups."""
     return list(nox.project.dependency_groups(PROJECT, *names))
+
+
+def install(session: nox.Session, *groups: str) -> None:
+    """Install the package from its sources, and these dependency groups, with the versions in constraints.txt."""
+    session.install(*(PINNED if UNPINNED_GROUPS.isdisjoint(groups) else []), "-e", ".", *group(*groups))
 
 
 def lowest() -> list[str]:
@@ -77,21 +84,21 @@ def pytest(session: nox.Session, *arguments: str) -> None:
 @nox.session
 def tests(session: nox.Session) -> None:
     """Run the tests with the Python that runs nox, except those of the sessions `long` and `servers`."""
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     pytest(session, *(session.posargs or USUAL_TESTS))
 
 
 @nox.session(python=PYTHONS)
 def matrix(session: nox.Session) -> None:
     """Run the tests with each installed Python version, or with one: `nox -s matrix-3.12`."""
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     pytest(session, *(session.posargs or USUAL_TESTS))
 
 
 @nox.session(default=False)
 def servers(session: nox.Session) -> None:
     """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer, Prometheus or Chromium."""
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     paths = ["tests/cli", "tests/dashboard", "tests/deploy", "tests/discovery", "tests/examples", "tests/persistence"]
     paths += ["tests/web", "tests/test_leases.py", "tests/test_kubernetes_leases.py"]
     one_api_server = ["--dist", "loadgroup"]  # one process runs all tests that need Kubernetes, and one those of Prometheus
@@ -101,7 +108,7 @@ def servers(session: nox.Session) -> None:
 @nox.session(python=newest())
 def long(session: nox.Session) -> None:
     """Run the long tests with one Python version, and the property tests with more examples."""
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     session.env["HYPOTHESIS_PROFILE"] = "thorough"
     other_sessions = ["--ignore=tests/docs", "--ignore-glob=tests/examples/*example*.py"]  # docs and examples run them
     timeouts = ["-o", "timeout=900", "-o", "faulthandler_timeout=800"]  # seconds for one test on a slow machine
@@ -110,14 +117,14 @@ def long(session: nox.Session) -> None:
 
 @nox.session(python=PYTHONS[0])
 def tests_lowest(session: nox.Session) -> None:
-    """Run the tests with the lowest allowed releases of the runtime dependencies."""
+    """Run the tests with the lowest allowed releases of the runtime dependencies. Nothing else is pinned."""
     session.install("-e", ".", *lowest(), *group("test"))
     pytest(session, *(session.posargs or USUAL_TESTS))
 
 
 @nox.session(python=newest())
 def tests_newest(session: nox.Session) -> None:
-    """Run the tests with the newest releases of all dependencies."""
+    """Run the tests with the newest releases of all dependencies, instead of the pinned ones."""
     eager = () if session.venv_backend == "uv" else ("--upgrade-strategy", "eager")  # the default of uv
     session.install("--upgrade", *eager, "-e", ".", *group("test"))
     pytest(session, *(session.posargs or USUAL_TESTS))
@@ -126,7 +133,7 @@ def tests_newest(session: nox.Session) -> None:
 @nox.session
 def lint(session: nox.Session) -> None:
     """Check style, format, imports and spelling. `nox -s lint -- --fix` corrects style and format."""
-    session.install("-e", ".", *group("lint"))
+    install(session, "lint")
     fix = "--fix" in session.posargs
     session.run("ruff", "check", *(["--fix"] if fix else []), ".")
     session.run("ruff", "format", *([] if fix else ["--check"]), ".")
@@ -137,7 +144,7 @@ def lint(session: nox.Session) -> None:
 @nox.session
 def types(session: nox.Session) -> None:
     """Check the types with mypy and pyright, and that all public names have complete types."""
-    session.install("-e", ".", *group("types"))
+    install(session, "types")
     session.run("mypy", *(session.posargs or ["casty_trio", "tests", "examples"]))
     session.run("pyright")  # checks the package and tests/typing in strict mode
     session.run("pyright", "--verifytypes", "casty_trio", "--ignoreexternal")
@@ -146,7 +153,7 @@ def types(session: nox.Session) -> None:
 @nox.session
 def docs(session: nox.Session) -> None:
     """Build the documentation and run every program in it. `nox -s docs -- serve` shows it while you write."""
-    session.install("-e", ".", *group("docs", "test"))
+    install(session, "docs", "test")
     session.env["NO_MKDOCS_2_WARNING"] = "1"  # the dependency is limited to mkdocs 1
     if session.posargs:
         session.run("mkdocs", *session.posargs)
@@ -165,14 +172,14 @@ def pictures(session: nox.Session) -> None:
 @nox.session
 def examples(session: nox.Session) -> None:
     """Run every example and compare its output."""
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     pytest(session, "-m", "not servers", "tests/examples", "--ignore=tests/examples/test_chat_cluster.py", *session.posargs)
 
 
 @nox.session(python=newest())
 def coverage(session: nox.Session) -> None:
     """Measure the coverage of lines and branches. The pure modules must have 100 %."""
-    session.install("-e", ".", *group("coverage"))
+    install(session, "coverage")
     session.env["COVERAGE_FILE"] = str(session.cache_dir.resolve() / "coverage")  # PostgreSQL cannot use `create_tmp`
     session.env["PYTHONHASHSEED"] = "0"  # as in `pytest` above
     session.run("coverage", "erase")
@@ -188,7 +195,7 @@ def coverage(session: nox.Session) -> None:
 @nox.session
 def mutants(session: nox.Session) -> None:
     """Break one guarantee at a time, and check that its test fails. `nox -s mutants -- L6` does this for one guarantee."""
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     session.run("python", "-m", "tests.mutants", *session.posargs)
 
 
@@ -198,7 +205,7 @@ def simulate(session: nox.Session) -> None:
 
     CI runs `nox -s simulate -- --seconds 60`. Arguments after `--` are passed to `python -m tests.sim.swarm`.
     """
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     results = Path(session.create_tmp()) / "swarm.jsonl"
     session.run("python", "-m", "tests.sim.swarm", *(session.posargs or ["--results", str(results), "--update-docs"]))
 
@@ -206,7 +213,7 @@ def simulate(session: nox.Session) -> None:
 @nox.session(default=False)
 def splits(session: nox.Session) -> None:
     """Simulate 200 clusters with long pauses and partitions, and check that each becomes one cluster again."""
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     setup = ["--program", "tests.sim.splits:splits", "--swarm", "tests.sim.splits:SWARM"]
     session.run("python", "-m", "tests.sim.swarm", *setup, *(session.posargs or ["--seeds", "0..200"]))
 
@@ -217,7 +224,7 @@ def planned(session: nox.Session) -> None:
 
     The next run continues. The totals are written into docs/reference/reliability.md.
     """
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     results = Path(session.create_tmp()) / "planned.jsonl"
     session.run("python", "-m", "tests.sim.planned", "--results", str(results), "--update-docs", *session.posargs)
 
@@ -228,7 +235,7 @@ def convergence(session: nox.Session) -> None:
 
     A run takes at most half an hour; the next one continues. The figures are written into docs/reference/reliability.md.
     """
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     results = Path(session.create_tmp()) / "convergence.jsonl"
     session.run("python", "-m", "tests.cluster.detector_figures", "--update-docs")
     session.run("python", "-m", "tests.cluster.convergence", "--results", str(results), "--update-docs", *session.posargs)
@@ -240,7 +247,7 @@ def chaos(session: nox.Session) -> None:
 
     The results are added to those of earlier runs, and the totals are written into docs/reference/reliability.md.
     """
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     results = Path(session.create_tmp()) / "chaos.jsonl"
     session.run("python", "-m", "tests.cluster.chaos", "--results", str(results), "--update-docs", *session.posargs)
 
@@ -251,7 +258,7 @@ def entities(session: nox.Session) -> None:
 
     The time until entities reply again is written into docs/reference/reliability.md.
     """
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     results = Path(session.create_tmp()) / "entities.jsonl"
     arguments = session.posargs or ["--rounds", "3"]
     session.run("python", "-m", "tests.sharding.processes", "--results", str(results), "--update-docs", *arguments)
@@ -263,21 +270,21 @@ def durable(session: nox.Session) -> None:
 
     It takes ten minutes. `-- --store sqlite --minutes 3` uses another store and takes three.
     """
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     session.run("python", "-m", "tests.persistence.processes", *(session.posargs or ["--store", "postgres"]))
 
 
 @nox.session(default=False)
 def planted(session: nox.Session) -> None:
     """Add bugs to the membership, search for a seed that finds each, and write the seeds into the documentation."""
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     session.run("python", "-m", "tests.sim.planted", *(session.posargs or ["--write", "docs/reference/reliability.md"]))
 
 
 @nox.session(default=False)
 def hostile(session: nox.Session) -> None:
     """Attack a node over real sockets. Other clients must get replies within 100 ms, so the machine must be idle."""
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     session.env["CASTY_LONGEST_ASK"] = "0.1"
     session.run("pytest", "-rP", "tests/remote/test_attacks.py", *session.posargs)
 
@@ -285,40 +292,51 @@ def hostile(session: nox.Session) -> None:
 @nox.session(python=newest(), default=False)
 def fuzz(session: nox.Session) -> None:
     """Search for harmful input, five minutes for each target. `nox -s fuzz -- frames --seconds 60` runs one target."""
-    session.install("-e", ".", *group("fuzz"))
+    install(session, "fuzz")
     session.run("python", "-m", "tests.fuzz", *session.posargs)
 
 
 @nox.session
 def wheel(session: nox.Session) -> None:
-    """Build the wheel and test it, in a folder without the sources of the package."""
-    folder = Path(session.create_tmp())
-    shutil.rmtree(folder)
-    session.install("hatchling")
-    session.run("python", "-m", "hatchling", "build", "-t", "wheel", "-d", str(folder / "dist"))
-    [built] = (folder / "dist").glob("*.whl")
-    session.install(str(built), *group("test"))
+    """Build the sdist and, from it, the wheel into dist/. Run the tests of the sdist against the installed wheel."""
+    dist, folder = ROOT / "dist", Path(session.create_tmp()).resolve()
+    for old in (dist, folder):
+        shutil.rmtree(old, ignore_errors=True)
+    session.install(*PINNED, *group("build"))
+    session.run("python", "-m", "build", "--no-isolation", "--outdir", str(dist))  # so that hatchling is pinned, too
+    [sdist], [built] = dist.glob("*.tar.gz"), dist.glob("*.whl")
+    session.run("twine", "check", "--strict", str(sdist), str(built))
+    session.install(*PINNED, str(built), *group("test"))
     session.install("--force-reinstall", "--no-deps", str(built))  # all builds have the same version
-    for name in ("tests", "examples", "docs", "deploy"):
-        shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md"):
-        shutil.copy(ROOT / name, folder)
-    session.chdir(folder)
+    shutil.unpack_archive(sdist, folder)
+    [unpacked] = folder.iterdir()
+    shutil.rmtree(unpacked / "casty_trio")
+    session.chdir(unpacked)
     session.run("python", "-c", "import casty_trio; assert 'site-packages' in casty_trio.__file__, casty_trio.__file__")
     pytest(session, *(session.posargs or USUAL_TESTS))
+
+
+@nox.session(default=False)
+def pin(session: nox.Session) -> None:
+    """Add new dependencies to constraints.txt, and remove unused ones. `nox -s pin -- --upgrade` takes the newest."""
+    session.install("uv")
+    groups = [f"--group={name}" for name in PROJECT["dependency-groups"] if name not in UNPINNED_GROUPS]
+    everywhere = ["--universal", f"--python-version={PYTHONS[0]}"]  # for all platforms and later versions of Python
+    output = ["--quiet", "--no-annotate", "--custom-compile-command=nox -s pin", "--output-file=constraints.txt"]
+    session.run("uv", "pip", "compile", "pyproject.toml", "--all-extras", *groups, *everywhere, *output, *session.posargs)
 
 
 @nox.session
 def bench(session: nox.Session) -> None:
     """Run two rounds of the benchmarks. `nox -s bench -- --help` lists the options for longer runs."""
-    session.install("-e", ".", *group("bench"))
+    install(session, "bench")
     session.run("python", "-m", "tests.bench", *(session.posargs or ["--quick"]))
 
 
 @nox.session(python=newest(), default=False)
 def peers(session: nox.Session) -> None:
     """Compare entities and workflows with casty, Restate and DBOS. `-- --update-docs` writes the documented tables."""
-    session.install("-e", ".", *group("peers"))
+    install(session, "peers")
     npm = ["npm", "install", "--ignore-scripts", "--prefix", session.virtualenv.location]
     session.run_install(*npm, "@restatedev/restate-server@1", external=True, silent=True)
     session.run("python", "-m", "tests.bench", "--rows", "peers*", "--rounds", "3", *session.posargs)

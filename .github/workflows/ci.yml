@@ -1,0 +1,83 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+env:
+  HYPOTHESIS_PROFILE: ci # the same examples in every run
+
+jobs:
+  checks:
+    name: ${{ matrix.session }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { python: "3.11", session: matrix-3.11 }
+          - { python: "3.12", session: matrix-3.12 }
+          - { python: "3.13", session: matrix-3.13 }
+          - { python: "3.14", session: matrix-3.14 }
+          - { python: "3.11", session: tests_lowest }
+          - { python: "3.11", session: lint }
+          - { python: "3.11", session: types }
+          - { python: "3.11", session: docs }
+          - { python: "3.11", session: examples }
+          - { python: "3.11", session: wheel }
+          - { python: "3.11", session: simulate, arguments: --seconds 60 }
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: python -m pip install --constraint constraints.txt nox uv
+      - run: nox --error-on-missing-interpreters -s ${{ matrix.session }} -- ${{ matrix.arguments }}
+
+  image:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: docker build --tag casty-trio .
+      - name: A node becomes ready, and ends at SIGTERM
+        run: |
+          docker run --detach --name node --publish 8558:8558 casty-trio node --system shop --store /data/shop.db
+          curl --fail --retry 30 --retry-delay 1 --retry-all-errors http://127.0.0.1:8558/ready
+          docker stop node
+          test "$(docker wait node)" = 0
+
+  weekly:
+    name: ${{ matrix.session }}
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        session: [tests_newest, long, coverage, mutants]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: python -m pip install --constraint constraints.txt nox uv
+      - run: nox --error-on-missing-interpreters -s ${{ matrix.session }}
