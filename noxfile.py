@@ -32,7 +32,7 @@ PURE = [  # state machines and values; pyproject.toml lists them, too
     "casty_trio/sharding/singleton_placement.py",
 ]
 USUAL_TESTS = ["-m", "not long and not servers"]  # they need nothing but packages from PyPI
-PINNED = ["--constraint", str(ROOT / "constraints.txt")]
+PINNED = ["--constraint", "constraints.txt"]
 UNPINNED_GROUPS = {"bench", "fuzz", "peers"}  # their packages must not hold back the versions of the others
 PROJECT = nox.project.load_toml(ROOT / "pyproject.toml")
 
