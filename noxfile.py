@@ -165,7 +165,7 @@ def docs(session: nox.Session) -> None:
 @nox.session(default=False)
 def pictures(session: nox.Session) -> None:
     """Draw the diagrams and charts in docs/pictures/, from the code and the stored runs of the benchmarks."""
-    session.install("-e", ".", *group("test"))
+    install(session, "test")
     session.run("python", "-m", "tests.pictures")
 
 
