@@ -54,7 +54,7 @@ def test_every_key_is_used_and_tested(section: str, key: str) -> None:
 
 def test_documented_example_contains_all_keys_and_defaults() -> None:
     """L14."""
-    page = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference/settings.md").read_text(encoding="utf-8")
     [example] = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     values = tomllib.loads(example)
     assert list(values) == list(SECTIONS)

@@ -386,7 +386,7 @@ async def test_lagged_marker_follows_the_last_buffered_event() -> None:
 
 
 async def test_event_iterator_buffers_1024_events_by_default() -> None:
-    """As docs/operations.md says ("Arguments with defaults")."""
+    """As docs/reference/settings.md says ("Arguments with defaults")."""
     async with ActorSystem() as system, system.events(DeadLetter) as events:
         for number in range(1025):
             system.dead_letters.tell(number)

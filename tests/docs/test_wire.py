@@ -1,4 +1,4 @@
-"""The tables in docs/develop/wire.md and docs/security.md."""
+"""The tables in docs/develop/wire.md and docs/reference/access.md."""
 
 from pathlib import Path
 
@@ -19,6 +19,6 @@ def test_wire_page_contains_every_kind_of_frame() -> None:
     assert [name for name, value in kinds.items() if f"| `{name}` | {value} |" not in text] == []
 
 
-def test_security_page_contains_every_code_of_a_refusal() -> None:
-    text = (DOCS / "security.md").read_text(encoding="utf-8")
+def test_access_page_contains_every_code_of_a_refusal() -> None:
+    text = (DOCS / "reference/access.md").read_text(encoding="utf-8")
     assert [code for code in REFUSALS if f"`{code}`" not in text] == []

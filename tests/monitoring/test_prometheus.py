@@ -19,7 +19,7 @@ from tests.entities.notebooks import Desk
 
 pytestmark = pytest.mark.anyio
 
-PAGE = Path(__file__).parents[2] / "docs" / "monitoring.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference/metrics.md"
 
 
 async def test_page_lists_all_metrics() -> None:

@@ -1,4 +1,4 @@
-"""Changes of a message class that old and new nodes accept from each other, as docs/operations.md promises."""
+"""Changes of a message class that old and new nodes accept from each other, as compatible-changes.md promises."""
 
 from __future__ import annotations
 
