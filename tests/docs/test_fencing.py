@@ -1,9 +1,8 @@
-"""The program about fencing tokens in docs/sharding.md keeps every confirmed deposit when a node is paused."""
+"""The program in docs/how-to/fence-your-database.md keeps every confirmed deposit when a node is paused."""
 
 from __future__ import annotations
 
 import importlib.util
-import logging
 import sys
 from pathlib import Path
 from typing import Any
@@ -16,23 +15,22 @@ from casty_trio.testing import Simulation, simulate
 from tests.docs.blocks import blocks
 from tests.long_cases import long_after
 
-PAGE = Path(__file__).parents[2] / "docs" / "sharding.md"
+PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "fence-your-database.md"
 NODES = ("n1", "n2", "n3")
 
 
 @pytest.fixture
 def bank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """The program of the page as a module, without its last part, which runs it."""
+    """The program of the page as a module."""
     [code] = [block.code for block in blocks(PAGE) if "fencing_token" in block.code]
     path = tmp_path / "recipe.py"
-    path.write_text(code.partition("async def main()")[0], encoding="utf-8")
+    path.write_text(code, encoding="utf-8")
     spec = importlib.util.spec_from_file_location("recipe", path)
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     monkeypatch.setitem(sys.modules, "recipe", module)  # the package looks up its annotations there
     spec.loader.exec_module(module)
-    logging.disable(logging.NOTSET)  # the program has disabled all logs
     return module
 
 
