@@ -29,7 +29,9 @@ __all__ = [
     "with_baseline",
 ]
 
-Source = Literal["casty_trio", "baseline", "asyncio", "uvloop", "limit", "pykka", "xoscar", "casty", "restate", "dbos"]
+Source = Literal[
+    "casty_trio", "baseline", "asyncio", "uvloop", "limit", "pykka", "xoscar", "casty", "restate", "dbos", "temporal", "ray"
+]
 """``casty_trio`` runs on Trio, and so does ``baseline``, which is another checkout. `LOOPS` run on those event loops."""
 
 Unit = Literal["/s", "KiB", "s", "ms", "B/s"]
@@ -42,6 +44,8 @@ OPTIONAL_PACKAGES: dict[Source, str] = {
     "casty": "casty",
     "restate": "restate-sdk",
     "dbos": "dbos",
+    "temporal": "temporalio",
+    "ray": "ray",
 }
 """The programs of these sources run only if the package is installed."""
 
@@ -130,9 +134,12 @@ CASTY_CALLS = Program("casty", "calls_casty", ("sqlite",))
 CASTY_CALLS_POSTGRES = Program("casty", "calls_casty", ("postgres",))
 RESTATE_CALLS = Program("restate", "calls_restate")
 DBOS_CALLS = Program("dbos", "calls_dbos")
+TEMPORAL_CALLS = Program("temporal", "calls_temporal")
+RAY_CALLS = Program("ray", "calls_ray")
 OURS_WORKFLOWS = Program("casty_trio", "workflows", ("postgres",))
 RESTATE_WORKFLOWS = Program("restate", "calls_restate", ("workflows",))
 DBOS_WORKFLOWS = Program("dbos", "calls_dbos", ("workflows",))
+TEMPORAL_WORKFLOWS = Program("temporal", "calls_temporal", ("workflows",))
 
 # Programs that are compared run one after the other, so that a slow minute of the machine affects both.
 PROGRAMS = (
@@ -179,9 +186,12 @@ PROGRAMS = (
     RESTATE_CALLS,
     OURS_CALLS,
     CASTY_CALLS,
+    TEMPORAL_CALLS,
+    RAY_CALLS,
     DBOS_WORKFLOWS,
     OURS_WORKFLOWS,
     RESTATE_WORKFLOWS,
+    TEMPORAL_WORKFLOWS,
     OURS_MONITORED_CALLS,
 )
 
@@ -383,7 +393,7 @@ DURABLE_ROWS = (
 
 def call_rows(store: str, ours: Program, *peers: Program) -> list[Row]:
     """Calls of a method from a client. The limit is a hand-written durable behaviour on the same node."""
-    with_keys = [peer for peer in peers if peer.source != "casty"]
+    with_keys = [peer for peer in peers if peer.source not in ("casty", "ray")]
     loads: list[tuple[str, str, float | None, Sequence[Program]]] = [
         ("call", "one caller", METHOD_GOAL, peers),
         ("call_64", "64 callers on 64 entities", METHOD_GOAL, peers),
@@ -402,10 +412,12 @@ def call_rows(store: str, ours: Program, *peers: Program) -> list[Row]:
 
 
 CALL_ROWS = (
-    *call_rows("PostgreSQL", OURS_CALLS_POSTGRES, CASTY_CALLS_POSTGRES, RESTATE_CALLS, DBOS_CALLS),
-    *call_rows("SQLite", OURS_CALLS, CASTY_CALLS, RESTATE_CALLS),
+    *call_rows(
+        "PostgreSQL", OURS_CALLS_POSTGRES, CASTY_CALLS_POSTGRES, RESTATE_CALLS, DBOS_CALLS, TEMPORAL_CALLS, RAY_CALLS
+    ),
+    *call_rows("SQLite", OURS_CALLS, CASTY_CALLS, RESTATE_CALLS, TEMPORAL_CALLS, RAY_CALLS),
 )
-"""Calls that change a stored counter, on each framework. Restate has a store of its own, and casty has no keys."""
+"""Calls that change a counter. Restate and Temporal have their own stores, and Ray has none. casty and Ray have no keys."""
 
 WORKFLOW_ROWS = tuple(
     row(
@@ -415,10 +427,11 @@ WORKFLOW_ROWS = tuple(
         casty_trio=(OURS_WORKFLOWS, f"{load}_per_s"),
         restate=(RESTATE_WORKFLOWS, f"{load}_per_s"),
         dbos=(DBOS_WORKFLOWS, f"{load}_per_s"),
+        temporal=(TEMPORAL_WORKFLOWS, f"{load}_per_s"),
     )
     for load, title in (("workflow", "workflows, one caller"), ("workflow_64", "workflows, 64 callers"))
 )
-"""Workflows of three steps, from the start to the result, on PostgreSQL. Restate has a store of its own."""
+"""Workflows of three steps, from the start to the result, on PostgreSQL. Restate and Temporal have their own stores."""
 
 MONITORING_ROWS = tuple(
     row(

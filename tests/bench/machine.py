@@ -10,7 +10,10 @@ import sys
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
-PACKAGES = ("casty-trio", "trio", "anyio", "msgspec", "uvloop", "pykka", "xoscar", "casty", "restate-sdk", "dbos")
+PACKAGES = (
+    *("casty-trio", "trio", "anyio", "msgspec", "uvloop"),
+    *("pykka", "xoscar", "casty", "restate-sdk", "dbos", "temporalio", "ray"),
+)
 
 
 def processor() -> str:

@@ -43,12 +43,18 @@ WORKFLOWS_BEGIN = "<!-- figures of workflows: written by python -m tests.bench -
 WORKFLOWS_END = "<!-- end of figures of workflows -->"
 MONITORING_BEGIN = "<!-- figures of monitoring: written by python -m tests.bench --update-docs, not by hand -->"
 MONITORING_END = "<!-- end of figures of monitoring -->"
-PEERS: dict[Source, str] = {"casty": "casty", "restate": "Restate", "dbos": "DBOS"}
+PEERS: dict[Source, str] = {
+    "casty": "casty",
+    "restate": "Restate",
+    "dbos": "DBOS",
+    "temporal": "Temporal",
+    "ray": "Ray, not durable",
+}
 HEADINGS = (
     *("", "casty_trio", "limit", "of the limit", "promised", "to pykka", "to xoscar", "to casty"),
     *("asyncio", "of Trio", "uvloop", "of Trio", "baseline", "of the baseline"),
     *PEERS.values(),
-    *("to Restate", "to DBOS"),
+    *("to Restate", "to DBOS", "to Temporal"),
 )
 NOTHING = "-"
 
@@ -58,8 +64,8 @@ COLUMNS: dict[Part, tuple[int, ...]] = {
     "cluster": (0, 1),
     "crowd": (0, 1),
     "durable": (0, 1, 2, 3, 7),
-    "calls": (0, 1, 2, 3, 4, 14, 15, 16),
-    "workflows": (0, 1, 15, 17, 16, 18),
+    "calls": (0, 1, 2, 3, 4, 14, 15, 16, 17, 18),
+    "workflows": (0, 1, 15, 19, 16, 20, 17, 21),
     "monitoring": (0, 1, 2, 3, 4),
 }
 """The columns of the table of each part."""
@@ -132,6 +138,7 @@ def cells(row: RowResult) -> tuple[str, ...]:
         *(with_spread(row.spread(peer), row.unit) for peer in PEERS),
         to_peer(row, "restate"),
         to_peer(row, "dbos"),
+        to_peer(row, "temporal"),
     )
 
 

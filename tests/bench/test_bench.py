@@ -101,8 +101,8 @@ def test_table_of_event_loops_has_the_ratios_to_trio(results: Results) -> None:
 def test_table_of_calls_has_the_rates_of_the_other_frameworks(results: Results) -> None:
     row = RowResult("peers_call_sqlite", "call", "/s", 0.8, {"casty_trio": [2_000.0], "dbos": [70.4]}, {})
     table = as_markdown(dataclasses.replace(results, rows=[row]), "calls")
-    assert "| casty | Restate | DBOS |" in table
-    assert table.endswith("| at least 0.80 | - | - | 70/s (70..70) |")
+    assert "| casty | Restate | DBOS | Temporal | Ray, not durable |" in table
+    assert table.endswith("| at least 0.80 | - | - | 70/s (70..70) | - | - |")
 
 
 def test_table_of_workflows_has_the_ratios_to_the_other_frameworks(results: Results) -> None:
