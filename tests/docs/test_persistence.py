@@ -1,4 +1,4 @@
-"""Durable programs in the README and in docs/persistence.md, with restarts and killed nodes (D3)."""
+"""Durable programs in the README and in docs/how-to/choose-a-store.md, with restarts and killed nodes (D3)."""
 
 from __future__ import annotations
 
@@ -33,26 +33,26 @@ def test_cart_of_the_readme_keeps_its_state_after_a_restart(tmp_path: Path) -> N
 @pytest.mark.parametrize("store", ["SqliteStore", "PostgresStore"])
 def test_cart_keeps_confirmed_items_when_nodes_are_killed(store: str, tmp_path: Path) -> None:
     """D3, with three nodes."""
-    found = [block.code for block in blocks(ROOT / "docs/persistence.md")]
-    [code] = [code for code in found if "ClusteredActorSystem(" in code and "AddItem" in code]
+    found = [block.code for block in blocks(ROOT / "docs/how-to/choose-a-store.md")]
+    [code] = [code for code in found if "class Cart(" in code]
     [client] = [code for code in found if "from shop import" in code]
     location = "shop.db" if store == "SqliteStore" else new_database()
-    code, client = code.replace("shop.db", location), client.replace("shop.db", location)
+    client = client.replace("shop.db", location)
+    program, cluster = [sys.executable, "-m", "casty_trio"], ["--system", "shop", "--store", location]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
 
     def start() -> subprocess.Popen[bytes]:
-        return subprocess.Popen([sys.executable, "shop.py"], cwd=tmp_path, env=environment)
+        return subprocess.Popen([*program, "node", "shop:Cart", *cluster], cwd=tmp_path, env=environment)
 
-    def command(name: str, *arguments: str) -> str:
-        line = [sys.executable, "-m", "casty_trio", name, *arguments, "--json", "--system", "shop"]
-        line += ["--store", location, "--timeout", "60"]
+    def command(*arguments: str) -> str:
+        line = [*program, *arguments, *cluster, "--timeout", "60"]
         return subprocess.run(line, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, check=True, text=True).stdout
 
     def wait_for_three() -> None:
         statuses: list[str] = []
         while statuses != ["up"] * 3:
             time.sleep(1)
-            statuses = [member["status"] for member in json.loads(command("members"))["members"]]
+            statuses = [member["status"] for member in json.loads(command("members", "--json"))["members"]]
 
     with ExitStack() as stack:
         (tmp_path / "shop.py").write_text(code, encoding="utf-8")
@@ -71,8 +71,8 @@ def test_cart_keeps_confirmed_items_when_nodes_are_killed(store: str, tmp_path: 
             wait_for_three()
             nodes[number].kill()
             nodes[number].wait()
-            cart = command("ask", "cart/ann", "shop:AddItem", f'{{"item": "{number}"}}')
-            assert json.loads(cart) == {"items": [str(each) for each in range(number + 1)]}
+            cart = command("call", "Cart/ann", "add", f'{{"item": "{number}"}}')
+            assert json.loads(cart) == [str(each) for each in range(number + 1)]
             nodes[number] = start()
         customer.kill()
         *printed, _ = customer.stdout.read().split("\n")  # the last line may be incomplete

@@ -14,7 +14,8 @@ from tests.web.server import PATIENCE, ROOT, STARTED, uvicorn
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
-[CART] = [each.code for each in blocks(ROOT / "docs" / "entities.md") if "FastAPI(" in each.code and not each.is_fragment]
+PAGE = ROOT / "docs" / "how-to" / "web-server.md"
+[CART] = [each.code for each in blocks(PAGE) if "FastAPI(" in each.code and not each.is_fragment]
 
 
 @pytest.fixture
