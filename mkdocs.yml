@@ -39,7 +39,8 @@ validation: # a link that leads nowhere fails the build
 theme:
   name: material
   font: false # pages load nothing from elsewhere
-  icon: { logo: material/graph }
+  logo: pictures/logo.svg
+  favicon: pictures/logo.svg
   features:
     - content.code.copy
     - content.tabs.link # a choice such as "asyncio" holds for all pages

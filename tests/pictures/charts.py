@@ -9,11 +9,13 @@ from tests.pictures.drawing import WIDTH, Box, Drawing
 NAMES = {"restate": "Restate", "dbos": "DBOS", "ray": "Ray", "temporal": "Temporal"}
 NOT_DURABLE = {"ray"}
 HIDDEN = {"limit", "baseline"}  # they are no frameworks
-STORES = "casty_trio uses PostgreSQL."
+STORES = "casty_trio uses PostgreSQL, and Temporal its development server."
 TOP, STEP, LEFT = 122, 34, 150
 
 
 def rate(value: float) -> str:
+    """At most three significant digits, as in the tables."""
+    value = float(f"{value:.3g}") if value >= 1000 else value
     return f"{value / 1000:.0f} k" if value >= 10_000 else f"{value:_.0f}".replace("_", " ")
 
 
@@ -38,7 +40,7 @@ def chart(part: Part, title: str, setup: str, panels: Mapping[str, str], names: 
     run = stored_runs(part)[0]
     rows = {row.name: row for row in run.rows if row.name in panels}
     sources = [source for source in SOURCES if source not in HIDDEN and any(row.spread(source) for row in rows.values())]
-    drawing = Drawing(title, TOP + len(sources) * STEP + 52)
+    drawing = Drawing(title, TOP + len(sources) * STEP + 70)
     drawing.text((24, 34), title, "title", "start")
     for index, source in enumerate(sources):
         y, name = TOP + index * STEP, names.get(source, source)
@@ -51,7 +53,7 @@ def chart(part: Part, title: str, setup: str, panels: Mapping[str, str], names: 
         draw_bars(drawing, rows[name], sources, LEFT + index * width, width)
     machine = f"{run.machine['cores']} cores for all processes, Python {run.machine['python']}, {run.when[:10]}."
     legend = f"More is better. Bars are medians of {run.rounds} rounds, lines their range. Each column has its own scale."
-    drawing.remark((24, drawing.height - 36), f"{legend}\n{setup} {machine}", anchor="start")
+    drawing.remark((24, drawing.height - 45), f"{legend}\n{setup}\n{machine}", anchor="start")
     return drawing
 
 
