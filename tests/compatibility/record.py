@@ -1,0 +1,146 @@
+"""Records the frames and the stores of this version, which all later versions have to read. Run it once for each release:
+
+    python -m tests.compatibility.record
+
+Never change the recording of a published release. A new folder in ``recordings`` gets these files:
+
+- ``handshake.txt``: the handshake of two nodes with a secret;
+- ``frames.txt``: the samples in `frames`;
+- ``calls.txt``: the connection of a client that calls an entity;
+- ``sqlite.sql`` and ``postgres.sql``: the store of a node that has run `fill`.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+import subprocess
+import tempfile
+import time
+from contextlib import closing
+from datetime import UTC, datetime
+from importlib.metadata import version
+from pathlib import Path
+
+import anyio
+import pytest
+
+from casty_trio import ClusterClient, ClusteredActorSystem, MemoryStore
+from casty_trio.env import RealEnv
+from casty_trio.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, Frame, FrameReader, kind_name
+from casty_trio.transport.session import Session
+from tests.compatibility.frames import LIMITS, SAMPLES, Line, as_text, two_nodes, whole_frame
+from tests.compatibility.shop import RECORDINGS, Account, Bonus, Checkout, add, call_account, ledger, total
+from tests.persistence.postgres import new_database, query, shared_server
+
+SHORTEN = "DELETE FROM casty_entity WHERE kind = '/shared data' AND state IS NULL AND id > '002'"
+"""Shared data has hundreds of empty rows. Three are enough, so that a reviewer can read the dumps."""
+
+
+def record_handshake() -> list[Line]:
+    sender, receiver = two_nodes()
+    lines: list[Line] = []
+    while frame := sender.data_to_send():
+        lines.append((kind_name(frame[4]), frame))
+        receiver.receive_data(frame)
+        sender, receiver = receiver, sender
+    return lines
+
+
+async def record_calls() -> list[Line]:
+    """Return the frames between a client and a node. Each name has the receiver and the kind, such as "to node ENTITY"."""
+    lines: list[Line] = []
+    readers: dict[Session, FrameReader] = {}
+    receive_data = Session.receive_data
+
+    def listen_in(session: Session, data: bytes) -> list[Frame]:
+        reader = readers.setdefault(session, FrameReader(LIMITS.max_frame, 0, HANDSHAKE_KINDS | RUNNING_KINDS))
+        for kind, body in [*reader.feed(data), *reader.feed(b"")]:  # a reader pauses after a frame of the handshake
+            lines.append((f"to {session.identity.role} {kind_name(kind)}", whole_frame(kind, bytes(body))))
+        return receive_data(session, data)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Session, "receive_data", listen_in)
+        async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one", store=MemoryStore()) as system:
+            system.serve(Account)
+            await system.entity(Account, "ann").read()  # so that the client finds the shard
+            async with ClusterClient([system.self_node.address], "shop") as client:
+                await call_account(client)
+    return lines
+
+
+class PastEnv(RealEnv):
+    """An environment whose wall clock begins in June 2020."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.seconds_ago = round(time.time() - datetime(2020, 6, 1, tzinfo=UTC).timestamp())
+
+    def wall_time(self) -> float:
+        return super().wall_time() - self.seconds_ago
+
+
+async def fill(store: str, env: PastEnv) -> None:
+    async with ClusteredActorSystem("shop", node_id="one", store=store, env=env) as system:
+        system.serve(Account)
+        system.serve(Bonus, "recorder")
+        system.serve(Checkout, "recorder")
+        await system.entity(Account, "ann").deposit(100)
+        await system.entity(Account, "ann", idempotency_key="payment-1").deposit(20)
+        await system.entity(Account, "bob").deposit_later()
+        await system.entity(Account, "ann").send_bonus("cy")
+        await add(system, total(), 40)
+        await add(system, ledger(), 50)
+        await system.data.flag("sale").switch(True)
+        await system.data.counter("visits").add(3)
+        await system.data.register("motto", str).set("tea for all")
+        await system.data.set("banned", str).add("eve")
+        await system.data.map("scores").counter("ann").add(4)
+        for kind in ("ended", "paused", "sleeping", "waiting"):
+            await system.workflow(Checkout, kind).start(kind)
+        await anyio.sleep(10)  # workflows that only wait leave the memory
+
+
+def record_sqlite() -> str:
+    env = PastEnv()
+    with tempfile.TemporaryDirectory() as folder:
+        path = str(Path(folder) / "shop.db")
+        anyio.run(fill, path, env, backend="trio")
+        with closing(sqlite3.connect(path)) as database:
+            # The times of messages come from the clock of the database.
+            database.execute(
+                "UPDATE casty_message SET due = due - :ago, first_due = first_due - :ago", {"ago": env.seconds_ago}
+            )
+            database.execute(SHORTEN)
+            return "".join(f"{statement}\n" for statement in database.iterdump())
+
+
+def record_postgres() -> str:
+    env, database = PastEnv(), new_database()
+    anyio.run(fill, database, env, backend="trio")
+    ago = f"interval '{env.seconds_ago} seconds'"
+    query(database, f"UPDATE casty_message SET due = due - {ago}, first_due = first_due - {ago}")
+    query(database, SHORTEN)
+    command = [f"{shared_server().bin_path}/pg_dump", "--inserts", "--no-owner", "--no-privileges", database]
+    dump = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    return re.sub(r"(?m)^(--.*|\\.*|SET .*|)\n", "", dump)  # comments, and commands that depend on the version of the server
+
+
+def main() -> None:
+    folder = RECORDINGS / version("casty-trio")
+    if folder.exists():
+        raise SystemExit(f"{folder} exists: raise the version in pyproject.toml, and install the package again")
+    files = {
+        "handshake.txt": as_text(record_handshake()),
+        "frames.txt": as_text((name, sample.encode()) for name, sample in SAMPLES.items()),
+        "calls.txt": as_text(anyio.run(record_calls, backend="trio")),
+        "sqlite.sql": record_sqlite(),
+        "postgres.sql": record_postgres(),
+    }
+    folder.mkdir(parents=True)
+    for name, text in files.items():
+        (folder / name).write_text(text, encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,152 @@
+"""The program whose frames and stores are recorded. Add to it, but keep the names and fields that recordings contain."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import timedelta
+from pathlib import Path
+
+import anyio
+
+from casty_trio import (
+    ActorContext,
+    ActorRef,
+    ApplicationError,
+    Behavior,
+    Behaviors,
+    ClusterClient,
+    ClusteredActorSystem,
+    Entity,
+    Workflow,
+    message,
+    step,
+)
+
+RECORDINGS = Path(__file__).parent / "recordings"
+RELEASES = sorted(folder.name for folder in RECORDINGS.glob("[0-9]*"))
+
+FAR = timedelta(days=500 * 365)
+"""Stores are recorded as if it were 2020. So on any date, a short time has passed, and this one has not."""
+
+
+@dataclass
+class Balance:
+    amount: int = 0
+    status: str = "new"
+    notes: list[str] = field(default_factory=list)
+
+
+@message("shop.Deposited")
+@dataclass(frozen=True)
+class Deposited:
+    amount: int
+
+
+@message("shop.NotEnoughMoney")
+class NotEnoughMoneyError(ApplicationError):
+    pass
+
+
+class Account(Entity[Balance], index=["status"], num_shards=2):
+    async def deposit(self, amount: int) -> int:
+        self.state.amount += amount
+        self.state.status = "open"
+        self.ctx.emit(Deposited(amount))
+        return self.state.amount
+
+    async def withdraw(self, amount: int) -> None:
+        if amount > self.state.amount:
+            raise NotEnoughMoneyError(self.state.amount)
+        self.state.amount -= amount
+
+    async def read(self) -> Balance:
+        return self.state
+
+    async def deposit_later(self) -> None:
+        self.ctx.schedule("soon", timedelta(days=1), self.deposit, 7)
+        self.ctx.schedule("far", FAR, self.deposit, 1000)
+
+    async def send_bonus(self, to: str) -> None:
+        self.ctx.tell(self.ctx.entity(Bonus, to).grant, 3)
+
+
+class Bonus(Entity[Balance], num_shards=2):
+    def __init__(self, run_name: str) -> None:
+        self.run_name = run_name
+
+    async def grant(self, amount: int) -> None:
+        if self.run_name == "recorder":
+            await anyio.sleep_forever()  # so that the message stays in the store
+        self.ctx.emit(Deposited(amount))
+
+
+@message("shop.Approval")
+@dataclass(frozen=True)
+class Approval:
+    by: str
+
+
+class Checkout(Workflow[str, str], retention=FAR, num_shards=2):
+    """Its result shows which run of the program has executed each step."""
+
+    def __init__(self, run_name: str) -> None:
+        self.run_name = run_name
+
+    @step
+    async def work(self, task: str) -> str:
+        return f"{task} by the {self.run_name}"
+
+    async def run(self, kind: str) -> str:
+        done = [await self.work("reserved"), f"balance {await self.ctx.entity(Account, self.ctx.id).deposit(5)}"]
+        done.append(f"in {self.ctx.now().year}")
+        if kind == "waiting":
+            approval = await self.ctx.receive(Approval, timeout=FAR)
+            done.append(f"approved by {approval and approval.by}")
+        elif kind == "sleeping":
+            await self.ctx.sleep(timedelta(days=1))
+        elif kind == "paused" and self.run_name == "recorder":
+            raise RuntimeError("a bug")
+        return ", ".join([*done, await self.work("shipped")])
+
+
+@message("shop.Add")
+@dataclass(frozen=True)
+class Add:
+    amount: int
+    reply_to: ActorRef[int]
+
+
+def total() -> Behavior[Add]:
+    def on_command(ctx: ActorContext[Add], state: int, command: Add) -> int:
+        command.reply_to.tell(state + command.amount)
+        return state + command.amount
+
+    return Behaviors.durable_state(initial_state=0, on_command=on_command, entity_id="total")
+
+
+def ledger() -> Behavior[Add]:
+    def on_command(ctx: ActorContext[Add], state: int, command: Add) -> Behavior[Add]:
+        command.reply_to.tell(state + command.amount)
+        return Behaviors.persisted([Deposited(command.amount)])
+
+    def on_event(state: int, event: Deposited) -> int:
+        return state + event.amount
+
+    return Behaviors.event_sourced(initial_state=0, on_command=on_command, on_event=on_event, entity_id="ledger")
+
+
+async def add(system: ClusteredActorSystem, behavior: Behavior[Add], amount: int) -> int:
+    """Start a durable actor, and return its sum after an addition."""
+    return await system.ask(system.spawn(behavior), lambda reply_to: Add(amount, reply_to))
+
+
+async def call_account(client: ClusterClient) -> None:
+    """Make calls with a number, a dataclass and an error as replies, and repeat one with an idempotency key."""
+    ann, keyed = client.entity(Account, "ann"), client.entity(Account, "ann", idempotency_key="payment-1")
+    assert [await ann.deposit(100), await keyed.deposit(20), await keyed.deposit(20)] == [100, 120, 120]
+    assert await ann.read() == Balance(120, "open")
+    try:
+        await ann.withdraw(500)
+    except NotEnoughMoneyError:
+        return
+    raise AssertionError("the error has not arrived")

@@ -1,0 +1,80 @@
+"""This version reads the frames that each release has sent, and its own frames are the same."""
+
+from __future__ import annotations
+
+import anyio
+import pytest
+from anyio.streams.buffered import BufferedByteReceiveStream
+
+from casty_trio import ClusteredActorSystem, MemoryStore
+from casty_trio.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, FrameKind, FrameReader, kind_name
+from casty_trio.transport.messages import unpack_entity
+from casty_trio.transport.session import SessionState
+from tests.compatibility.frames import LIMITS, SAMPLES, Line, body_of, read_lines, two_nodes
+from tests.compatibility.record import record_calls
+from tests.compatibility.shop import RELEASES, Account
+
+each_release = pytest.mark.parametrize("release", RELEASES)
+
+
+def named(name: str, lines: list[Line]) -> list[bytes]:
+    frames = [frame for each, frame in lines if each == name]
+    assert frames
+    return frames
+
+
+def test_newest_recording_has_every_kind_of_frame() -> None:
+    lines = read_lines(RELEASES[-1], "handshake.txt") + read_lines(RELEASES[-1], "frames.txt")
+    assert {name.split()[0] for name, _ in lines} == set(map(kind_name, HANDSHAKE_KINDS | RUNNING_KINDS))
+
+
+@each_release
+def test_both_ends_complete_the_recorded_handshake(release: str) -> None:
+    frames, (dialer, acceptor) = dict(read_lines(release, "handshake.txt")), two_nodes()
+    for session, kind in [(acceptor, "HELLO"), (dialer, "WELCOME"), (acceptor, "CONFIRM"), (dialer, "READY")]:
+        session.receive_data(frames[kind])
+    assert (dialer.state, acceptor.state) == (SessionState.READY, SessionState.READY)
+
+
+@each_release
+def test_recorded_frames_have_the_same_meaning(release: str) -> None:
+    for name, frame in read_lines(release, "frames.txt"):
+        [(kind, body)] = FrameReader(LIMITS.max_frame, 0, HANDSHAKE_KINDS | RUNNING_KINDS).feed(frame)
+        sample = SAMPLES[name]
+        assert (kind, sample.decode(bytes(body))) == (sample.kind, sample.value), name
+
+
+async def next_frame(stream: BufferedByteReceiveStream, kind: int) -> bytes:
+    """Return the next frame of this kind."""
+    while True:
+        length = await stream.receive_exactly(4)
+        rest = await stream.receive_exactly(int.from_bytes(length))
+        assert rest[0] not in (FrameKind.REFUSE, FrameKind.NACK, FrameKind.GOODBYE), rest
+        if rest[0] == kind:
+            return length + rest
+
+
+@each_release
+async def test_node_gives_a_recorded_client_the_recorded_replies(release: str) -> None:
+    lines, replies = read_lines(release, "calls.txt"), list[bytes]()
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one", store=MemoryStore()) as system:
+        system.serve(Account)
+        async with await anyio.connect_tcp(*system.self_node.address) as stream:
+            received = BufferedByteReceiveStream(stream)
+            for name, answer in [("to node HELLO", FrameKind.WELCOME), ("to node CONFIRM", FrameKind.READY)]:
+                await stream.send(named(name, lines)[0])
+                await next_frame(received, answer)
+            for call in named("to node ENTITY", lines):
+                await stream.send(call)
+                replies.append(await next_frame(received, FrameKind.REPLY))
+    assert replies == named("to client REPLY", lines)
+
+
+@each_release
+async def test_client_sends_the_recorded_calls(release: str) -> None:
+    def calls(lines: list[Line]) -> list[object]:
+        frames = [unpack_entity(body_of(frame)) for frame in named("to node ENTITY", lines)]
+        # The reply ref in the body contains the number of the ask, which is random.
+        return [(each.entity_id, each.name, bytes(each.body).replace(each.ask.to_bytes(8), b"")) for each in frames]
+
+    assert calls(await record_calls()) == calls(read_lines(release, "calls.txt"))

@@ -1,0 +1,90 @@
+"""This version continues with the store of each release. `record.fill` has written it."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from casty_trio import ClusteredActorSystem
+from tests.compatibility.shop import (
+    RECORDINGS,
+    RELEASES,
+    Account,
+    Approval,
+    Balance,
+    Bonus,
+    Checkout,
+    Deposited,
+    add,
+    ledger,
+    total,
+)
+from tests.persistence.postgres import new_database, query
+
+BEFORE = "reserved by the recorder, balance 5, in 2020"
+"""The part of each result that comes from the recorded journal."""
+
+
+@pytest.fixture(params=RELEASES)
+def recording(request: pytest.FixtureRequest) -> Path:
+    return RECORDINGS / str(request.param)
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+def store(request: pytest.FixtureRequest, recording: Path, tmp_path: Path) -> str:
+    dump = (recording / f"{request.param}.sql").read_text(encoding="utf-8")
+    if request.param == "postgres":
+        query(location := new_database(), dump)
+    else:
+        with closing(sqlite3.connect(location := str(tmp_path / "shop.db"))) as database:
+            database.executescript(dump)
+    return location
+
+
+@pytest.fixture
+async def system(store: str) -> AsyncIterator[ClusteredActorSystem]:
+    async with ClusteredActorSystem("shop", store=store) as system:
+        system.serve(Account)
+        system.serve(Bonus, "test")
+        yield system
+
+
+async def test_states_events_index_and_keyed_replies_continue(system: ClusteredActorSystem) -> None:
+    ann = system.entity(Account, "ann")
+    assert [each async for each in system.find(Account, prefix="a", status="open")] == [("ann", Balance(120, "open"))]
+    assert await ann.deposit(1) == 121
+    assert await system.entity(Account, "ann", idempotency_key="payment-1").deposit(20) == 120
+    assert [event.amount async for _, event in system.history(ann, Deposited)] == [100, 20, 1]
+    assert (await add(system, total(), 2), await add(system, ledger(), 2)) == (42, 52)
+
+
+async def test_stored_message_and_due_timer_take_effect(system: ClusteredActorSystem) -> None:
+    bob = system.entity(Account, "bob")
+    assert (await anext(system.follow(system.entity(Bonus, "cy"), Deposited)))[1] == Deposited(3)
+    assert (await anext(system.follow(bob, Deposited)))[1] == Deposited(7)
+    assert await bob.deposit(0) == 7  # the other timer is not due
+
+
+async def test_shared_data_has_its_values(system: ClusteredActorSystem) -> None:
+    data = system.data
+    assert await data.flag("sale").read() is True
+    assert await data.counter("visits").read() == 3
+    assert await data.register("motto", str).read() == "tea for all"
+    assert await data.set("banned", str).read() == {"eve"}
+    assert await data.map("scores").counter("ann").read() == 4
+
+
+async def test_workflows_continue_without_repeating_their_steps(system: ClusteredActorSystem) -> None:
+    system.serve(Checkout, "test")
+    ended, paused, sleeping, waiting = (
+        system.workflow(Checkout, each) for each in ("ended", "paused", "sleeping", "waiting")
+    )
+    await paused.resume()
+    await waiting.send(Approval(by="bob"))
+    assert await ended.result() == f"{BEFORE}, shipped by the recorder"
+    assert await paused.result() == await sleeping.result() == f"{BEFORE}, shipped by the test"
+    assert await waiting.result() == f"{BEFORE}, approved by bob, shipped by the test"
