@@ -45,7 +45,7 @@ def test_commands_of_the_tutorial_print_the_documented_output(tmp_path: Path) ->
     nodes: list[subprocess.Popen[str]] = []
     with ExitStack() as stack:
         for language, title, text in BLOCK.findall((ROOT / "docs/tutorial.md").read_text(encoding="utf-8")):
-            if language == "python":
+            if language in ("python", "ini"):
                 name, _, continued = title.partition(" ")
                 with (tmp_path / name).open("a" if continued else "w", encoding="utf-8") as file:
                     file.write(text)
