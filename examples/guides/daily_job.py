@@ -11,7 +11,7 @@ import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
 
-INTERVAL = 0.5
+INTERVAL = 1.0
 """Seconds between two runs. For a job that runs every day, calculate the seconds until the next run."""
 
 PATIENCE = 5.0
@@ -35,14 +35,14 @@ class Done:
 
 JobMessage = Start | Run | Done
 
-finished = anyio.Event()  # this program ends after the fourth run
+has_run = {2: anyio.Event(), 4: anyio.Event()}  # this program stops its node after these runs
 
 
 async def write_report(name: str, run: int) -> None:
     """The job. If its node crashes, it may run twice."""
     print(f"{name}: run {run}")
-    if run == 4:
-        finished.set()
+    if run in has_run:
+        has_run[run].set()
 
 
 def job(name: str) -> Behavior[JobMessage]:
@@ -58,21 +58,18 @@ def job(name: str) -> Behavior[JobMessage]:
     return Behaviors.durable_state(initial_state=None, on_command=on_command)
 
 
-async def run_node(folder: Path, until: anyio.Event | None = None) -> None:
+async def run_node(folder: Path, last_run: int) -> None:
     async with ClusteredActorSystem("shop", store=folder / "state.db") as system:
         system.spawn(Behaviors.sharded(job, num_shards=1), "job")
         report: ActorRef[JobMessage] = system.entity_ref("job", "sales report")
         report.tell(Start())
-        if until is None:
-            await anyio.sleep(2.5 * INTERVAL)
-        else:
-            await until.wait()
+        await has_run[last_run].wait()
 
 
 async def main(folder: Path) -> None:
-    await run_node(folder)
+    await run_node(folder, 2)
     print("── After a restart ──")
-    await run_node(folder, finished)
+    await run_node(folder, 4)
 
 
 if __name__ == "__main__":
