@@ -401,6 +401,8 @@ class ShardCoordinator:
                 self._answered.discard(sender)
                 self._request_report(sender)  # it confirms the rejection
             return
+        if self.is_abandoned and self.rejection is None:  # its reports are old: another configuration may be in use by now
+            self._restart(max(self.term, message.term)[0])
         self._registrations[sender] = message.in_use
         if self.rejection is not None:
             self._send(sender, self.rejection)
@@ -416,7 +418,7 @@ class ShardCoordinator:
             self._send(uid, self.rejection)
 
     def _restart(self, number: int) -> None:
-        """A member has reported to a higher term: start again above it."""
+        """Ask all members again, in a term above this number."""
         self._begin_term(number + 1)
         for uid in self._members:
             self._request_report(uid)

@@ -1,4 +1,4 @@
-"""What a workflow stores: a small state, and one `Entry` for each finished operation of ``run``.
+"""The stored data of a workflow: a small state, and one `Entry` for each finished operation of ``run``.
 
 An operation has a *key* that consists of its branch, its name and a count, such as ``gather#1/0/charge#2``. Later
 attempts of a step add their number: ``charge#1@2``.

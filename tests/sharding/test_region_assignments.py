@@ -364,6 +364,17 @@ def test_coordinator_waits_for_a_member_that_registers_another_configuration() -
     assert coordinator.active
 
 
+def test_abandoned_coordinator_asks_all_members_again_before_it_assigns_shards() -> None:
+    """S1, S5: since their reports, they may have begun to use another configuration."""
+    coordinator = incomplete_coordinator("y")
+    coordinator.receive(0.0, 2, RegionReport(TERM))
+    coordinator.receive(1.0, 1, RegionReport(TERM, 2, ended=True))
+    assert coordinator.is_abandoned
+    coordinator.receive(2.0, 1, RegisterRegion((0, 0), 2, "y"))
+    assert not coordinator.active
+    assert rejected_uids(coordinator.receive(2.0, 2, RegisterRegion((0, 0), 3, "x", in_use=True))) == [1]
+
+
 def test_region_that_registers_again_hosts_nothing() -> None:
     """S3: it has lost its term, so its earlier shards have stopped."""
     coordinator = active_coordinator()
