@@ -378,6 +378,7 @@ def test_abandoned_coordinator_asks_all_members_again_before_it_assigns_shards()
 def test_region_that_registers_again_hosts_nothing() -> None:
     """S3: it has lost its term, so its earlier shards have stopped."""
     coordinator = active_coordinator()
+    coordinator.receive(0.0, 1, RegionReport(TERM, 1, 0, routes=True))  # a proxy keeps the type in use
     coordinator.receive(1.0, 2, AssignmentsAck(TERM, 4, (0, 1)))
     assert {assignment.phase for assignment in coordinator.assignments.values()} == {AssignmentPhase.HOSTED}
     coordinator.receive(2.0, 2, RegisterRegion((0, 0), 2))
