@@ -107,3 +107,10 @@ def check_asyncio(request: pytest.FixtureRequest) -> None:
 async def nothing_left() -> AsyncIterator[None]:
     async with nothing_left_on_asyncio():
         yield
+
+
+def pytest_sessionfinish() -> None:
+    """Save the coverage now. xdist kills a worker that needs more than ten seconds for its exit, and with it its data."""
+    module = sys.modules.get("coverage")
+    if module is not None and (measurement := module.Coverage.current()) is not None:
+        measurement.save()
