@@ -48,3 +48,8 @@ def test_alias_works_as_field_and_as_message(alias: str, values: list[Any]) -> N
     for value in values:
         assert round_trip(codec, holder(value)) == holder(value)
         assert round_trip(codec, value) == value
+
+
+def test_alias_that_contains_itself_has_its_own_fingerprint() -> None:
+    first, same, other = (Codec().fingerprint([aliases()[name]]) for name in ("Nested", "Nested", "Json"))
+    assert first == same != other

@@ -16,9 +16,11 @@ import pytest
 
 from casty_trio.errors import DecodeError, EncodeError, UnknownTypeNameError, UnsupportedTypeError
 from casty_trio.model.entity import ShardEnvelope
+from casty_trio.model.keyed_message import AskKey, KeyedMessage
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization import type_names
 from casty_trio.serialization.codec import Codec
+from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.serialization.type_names import message, wire_name
 from tests.serialization.converter import Wrapped, delegating_converter
 from tests.serialization.generated_messages import FakeRef, read_ref, round_trip, write_ref
@@ -557,3 +559,28 @@ def test_message_is_refused_if_its_class_cannot_be_registered_here() -> None:
     name, body = Codec().encode(Above(5), write_ref)
     with pytest.raises(DecodeError, match=r"^test\.Above: RuntimeError: there is no schema$"):
         Codec(converter=custom).decode(name, body, read_ref)
+
+
+def test_unsupported_class_inside_a_dict_is_reported_as_unsupported() -> None:
+    with pytest.raises(UnsupportedTypeError, match=r"Holder\.bad"):
+        Codec().encode({"part": Holder(None, [])}, write_ref)
+
+
+def test_keyboard_interrupt_during_decoding_is_not_a_decode_error() -> None:
+    @dataclass
+    class Interrupted:
+        def __post_init__(self) -> None:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        Codec([Interrupted]).decode(wire_name(Interrupted), msgspec.msgpack.encode({}), read_ref)
+
+
+def test_idempotency_key_with_a_lone_surrogate_is_an_encode_error() -> None:
+    with pytest.raises(EncodeError, match="the idempotency key cannot be encoded"):
+        Codec().encode(KeyedMessage(AskKey("\ud800", b""), 1), write_ref)
+
+
+def test_repr_of_an_encoded_message_has_its_type_but_not_its_body() -> None:
+    encoded = EncodedMessage("shop.Login", msgspec.msgpack.encode("secret"), read_ref, Codec().decode)
+    assert repr(encoded) == "<encoded shop.Login>"

@@ -19,6 +19,8 @@ import pytest
 
 from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
 from casty_trio.errors import EncodeError
+from casty_trio.serialization.value_checks import check_copy
+from tests.serialization.generated_messages import FakeRef
 from tests.serialization.stored import reloaded
 
 SECRET = "hunter2"
@@ -142,3 +144,19 @@ async def test_event_that_would_change_at_each_replay_is_not_confirmed() -> None
     async with ActorSystem(store=MemoryStore()) as system:
         with pytest.raises(ActorFailedError, match=r"Doubled\.amount would not be the same"):
             await system.ask(system.spawn(behavior), lambda reply_to: reply_to)
+
+
+def test_copy_of_a_ref_may_be_any_ref_but_nothing_else() -> None:
+    check_copy([FakeRef("/a")], [FakeRef("/b")], trust_equality=False)
+    with pytest.raises(EncodeError, match="would not be the same"):
+        check_copy([FakeRef("/a")], ["/a"], trust_equality=False)
+
+
+def test_sets_inside_keys_that_equal_only_themselves_are_compared() -> None:
+    @dataclass(eq=False)
+    class Key:
+        tags: frozenset[str]
+
+    check_copy({Key(frozenset("ab"))}, {Key(frozenset("ba"))}, trust_equality=False)
+    with pytest.raises(EncodeError, match=r"Key\.tags would not be the same"):
+        check_copy({Key(frozenset("ab"))}, {Key(frozenset("ac"))}, trust_equality=False)

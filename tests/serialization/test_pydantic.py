@@ -404,3 +404,16 @@ def test_package_does_not_import_pydantic() -> None:
         "import sys, casty_trio.cli.commands as c; c.ClusterClient([('a', 1)], 'b'); assert 'pydantic' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_post_init_of_a_pydantic_dataclass_restores_attributes_but_does_not_change_fields_again() -> None:
+    @pydantic.dataclasses.dataclass
+    class Doubling:
+        amount: int
+
+        def __post_init__(self) -> None:
+            self.amount *= 2
+            self.is_ready = True
+
+    copy = reloaded(Doubling(1))
+    assert (copy.amount, copy.is_ready) == (2, True)
