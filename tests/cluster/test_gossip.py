@@ -31,6 +31,7 @@ from casty_trio.cluster.messages import (
     SurveyAnswer,
 )
 from casty_trio.model.member import Member, MemberStatus
+from casty_trio.model.member_table import MemberRow, MemberTable
 from casty_trio.settings import ClusterSettings
 from tests.cluster.gossip_model import GossipCluster, Node, address
 
@@ -635,3 +636,27 @@ def test_c2_quorum_waits_for_nodes_that_the_first_look_up_has_missed(first_look_
         return any(isinstance(effect, SendToAddress) and isinstance(effect.message, FoundingClaim) for effect in sent)
 
     assert [claims_at(first_look_up + seconds) for seconds in (0.1, 2.9, 3.0)] == [False, False, True]
+
+
+def test_joins_that_wait_for_the_table_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(membership_view, "MAX_MEMBERS", 2)
+    node = Gossip(Member(1, *address(1), "node-1"), [], [], ClusterSettings(), GossipCluster(1).rng, 0.0, has_store=True)
+    table = MemberTable(1, 5, rows=(MemberRow(1, *address(1), "node-1", joined=1),))
+    node.set_table(0.0, table, 0.0, ())
+    for uid in (2, 3, 4):
+        assert node.receive(1.0, Sender(uid, address(uid)), Join(Member(uid, *address(uid), f"node-{uid}"))) == []
+    answers = [effect for effect in node.set_table(2.0, table, 2.0, (1,)) if isinstance(effect, SendToAddress)]
+    assert [answer.address for answer in answers if isinstance(answer.message, JoinRefused)] == [address(2), address(3)]
+
+
+def test_node_ends_when_a_larger_side_that_it_has_downed_has_downed_it_too() -> None:
+    """Both sides count node 3 as their member."""
+    members = tuple(Member(uid, *address(uid), f"node-{uid}", (), MemberStatus.UP, uid) for uid in (1, 2, 3, 4))
+    whole = MembershipView(5, members)
+    node = Gossip(Member(1, *address(1), "node-1"), [address(3)], [], ClusterSettings(), GossipCluster(1).rng, 0.0)
+    ours = whole.with_status(2, MemberStatus.DOWN).with_status(4, MemberStatus.DOWN)
+    node.receive(0.0, Sender(3, address(3)), GossipView(ours))
+    effects = node.receive(1.0, Sender(2, address(2)), GossipView(whole.with_status(1, MemberStatus.DOWN)))
+    [ended] = [effect for effect in effects if isinstance(effect, MembershipEnded)]
+    assert not ended.left
+    assert "the larger part of the cluster continues without it" in ended.why

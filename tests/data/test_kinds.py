@@ -12,8 +12,9 @@ import trio
 
 from casty_trio import ClusterClient, UsageError
 from casty_trio.data import kinds, storage
+from casty_trio.data.journal import Shape
 from casty_trio.errors import RequestRefusedError
-from casty_trio.model.shared_data import SharedData, SharedValue, ValueChange
+from casty_trio.model.shared_data import SharedData, SharedValue, ValueChange, ValueName
 from tests.cluster.simulated_clusters import NAME, PORT, Cluster
 from tests.data.programs import Unknown, on_one_node, on_three_nodes, with_client, with_clusters
 from tests.internals import services_of
@@ -243,3 +244,12 @@ def test_node_remembers_the_kinds_of_a_limited_number_of_empty_values(monkeypatc
         await data.counter("a").add()
 
     on_one_node(scenario)
+
+
+def test_name_that_nodes_have_written_with_two_kinds_accepts_only_these() -> None:
+    shapes = [Shape("counter", "", False), Shape("flag", "", False)]
+    checker = kinds.KindChecker(lambda _key, _field: shapes, lambda _name: None)
+    checker.declare(ValueName("x", "", "counter"))
+    checker.check(ValueChange("x", "", "flag", "add"), by_client=False)
+    with pytest.raises(UsageError, match="the name belongs to a counter"):
+        checker.check(ValueChange("x", "", "map", "delete"), by_client=False)

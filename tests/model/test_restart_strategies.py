@@ -1,11 +1,11 @@
-"""Delays of a `Backoff` (L8)."""
+"""Delays of a `Backoff` (L8), and the defaults of a strategy."""
 
 import random
 
 import pytest
 from hypothesis import given, strategies as st
 
-from casty_trio import Backoff
+from casty_trio import Backoff, SupervisionStrategy
 
 SECONDS = st.floats(0.001, 1_000.0)
 
@@ -25,3 +25,7 @@ def test_delay_stays_within_the_jitter_around_its_limits(restarts: int, jitter: 
     """L8: also after a billion restarts, without an overflow."""
     delay = Backoff(0.1, 3.0, 2, jitter).delay(restarts, random.Random(seed))
     assert 0.1 * (1 - jitter) <= delay <= 3.0 * (1 + jitter)
+
+
+def test_strategy_affects_only_the_failed_actor_by_default() -> None:
+    assert list(SupervisionStrategy().affected(1, 3)) == [1]

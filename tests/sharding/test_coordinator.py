@@ -322,3 +322,19 @@ def test_type_with_an_impossible_number_of_shards_is_malformed(
     """W2: the connection of a faulty member ends, and not the node."""
     with pytest.raises(ProtocolError, match="malformed"):
         unpack(ShardTypeMessage, pack(ShardTypeMessage("cart", kind(TERM, num_shards))))
+
+
+def test_prepared_shard_stays_with_its_owner_when_no_host_is_left() -> None:
+    """S2: the owner reports that the entities are at rest before the next tick could end the move."""
+    coordinator = coordinator_with_move(ready=False)
+    coordinator.receive(2.0, 2, RegionReport(TERM, 2, 0, True, False, ((0, EPOCH),)))
+    assert phases(coordinator)[1] == (AssignmentPhase.PREPARING, 3, 2)
+    report_ready(coordinator, 2.0, 1)
+    assert phases(coordinator)[1] == (AssignmentPhase.HOSTED, 3, 0)
+
+
+def test_acknowledgement_of_a_member_without_a_region_confirms_nothing() -> None:
+    coordinator = active_coordinator(idle_report(), idle_report())
+    before = phases(coordinator)
+    assert coordinator.receive(0.0, 1, AssignmentsAck(TERM, 9, (0, 1))) == []
+    assert phases(coordinator) == before

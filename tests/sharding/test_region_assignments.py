@@ -529,3 +529,23 @@ def test_returning_shard_names_its_removed_target() -> None:
         2,
         3,
     )
+
+
+def test_region_skips_the_assignment_of_a_shard_that_its_type_does_not_have() -> None:
+    region = make_region()
+    beyond, last = Assignment(2, 1, AssignmentPhase.STARTING, 0, 2), Assignment(1, 2, AssignmentPhase.STARTING, 0, 2)
+    region.receive(1.0, 1, assignments(2, beyond, last))
+    assert dict(region.owned) == {1: (*TERM, 2)}
+
+
+def test_shard_that_drains_is_not_drained_again_for_a_later_move() -> None:
+    """S2: it goes to the new target."""
+    region = make_region()
+    region.receive(1.0, 1, assignments(1, Assignment(0, 1, AssignmentPhase.STARTING, 0, 2)))
+    effects: list[object] = []
+    for number, target in ((2, 3), (3, 1)):
+        effects += region.receive(1.0, 1, assignments(number, Assignment(0, number, AssignmentPhase.MOVING, 2, target)))
+        for sender in (1, 3):
+            effects += region.receive(1.0, sender, FlushMarker("", 0, (*TERM, number)))
+    assert effects.count(DrainShard(0)) == 1
+    assert SendRemaining(0, 1, (*TERM, 3)) in region.on_drained(1.0, 0)

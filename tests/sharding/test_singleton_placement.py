@@ -480,3 +480,15 @@ def test_malformed_messages_are_rejected(body: bytes) -> None:
     """W2: the error ends the connection."""
     with pytest.raises(ProtocolError, match="message about singletons"):
         singleton_placement.unpack(body)
+
+
+def test_node_that_does_not_host_has_nothing_to_give_up() -> None:
+    machine = claimant()
+    assert machine.give_up(0.5) == []
+    assert machine.phase is SingletonPhase.CLAIMING
+
+
+def test_host_ignores_a_message_of_another_protocol() -> None:
+    machine = host(2)
+    assert machine.receive(1.0, 2, object()) == []  # type: ignore[arg-type] # no message of a singleton
+    assert machine.phase is SingletonPhase.HOSTING
