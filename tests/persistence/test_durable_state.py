@@ -586,7 +586,7 @@ class Shape(ABC):
     def area(self) -> float: ...
 
 
-async def test_state_class_may_be_defined_after_the_start_of_other_actors() -> None:
+async def test_state_class_may_be_defined_after_the_start_of_other_actors(loop_name: str) -> None:
     def drawing(entity_id: str) -> Behavior[Any]:
         def on_command(ctx: Any, state: Shape | None, message: tuple[Shape, ActorRef[str]]) -> Shape:
             shape, reply_to = message
@@ -596,7 +596,7 @@ async def test_state_class_may_be_defined_after_the_start_of_other_actors() -> N
         return Behaviors.durable_state(initial_state=None, on_command=on_command, entity_id=entity_id)
 
     async with ActorSystem(store=MemoryStore()) as system:
-        for name in ("Circle", "Square"):
+        for name in (f"Circle_{loop_name}", f"Square_{loop_name}"):  # the classes of the other run may still exist
             cls: Any = make_dataclass(name, [("size", float)], bases=(Shape,), namespace={"area": lambda self: 1.0})
             ref = system.spawn(drawing(name))
             assert await system.ask(ref, lambda reply_to, cls=cls: (cls(1.0), reply_to)) == name

@@ -14,6 +14,6 @@ def unnamed_version(**fields: Any) -> type[Any]:
     return make_dataclass("Add", definitions, frozen=True)
 
 
-def version(name: str = "shop.Add", **fields: Any) -> type[Any]:
+def version(name: str = "versions.Add", **fields: Any) -> type[Any]:
     """One version of a message class; a tuple is a type and a default."""
     return message(name)(unnamed_version(**fields))
