@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import anyio
 
-from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, Entity
+from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, Entity, Workflow
 
 
 @dataclass
@@ -22,6 +22,13 @@ class Till(Entity[Count], num_shards=12, timeout=600):
     async def hang(self, file: str) -> None:
         while await anyio.Path(file).exists():  # noqa: ASYNC110 - another process deletes it
             await anyio.sleep(0.1)
+
+
+class Refund(Workflow[None, None], num_shards=1):
+    """A node has the metrics of workflows only if it serves some."""
+
+    async def run(self, _: None) -> None:
+        pass
 
 
 @dataclass(frozen=True)
@@ -44,4 +51,5 @@ def mailer(entity_id: str) -> Behavior[Mail]:
 
 def start(system: ClusteredActorSystem) -> None:
     system.serve(Till)
+    system.serve(Refund)
     system.spawn(Behaviors.sharded(mailer, num_shards=12), "mailer")
