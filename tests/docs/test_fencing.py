@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ NODES = ("n1", "n2", "n3")
 
 
 @pytest.fixture
-def bank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+def bank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """The program of the page as a module."""
     [code] = [block.code for block in blocks(PAGE) if "fencing_token" in block.code]
     path = tmp_path / "recipe.py"
@@ -31,7 +32,8 @@ def bank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     module = importlib.util.module_from_spec(spec)
     monkeypatch.setitem(sys.modules, "recipe", module)  # the package looks up its annotations there
     spec.loader.exec_module(module)
-    return module
+    yield module
+    module.database.close()
 
 
 @pytest.mark.parametrize("seed", long_after(1, range(2)))

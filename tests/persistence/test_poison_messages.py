@@ -74,6 +74,7 @@ class ProcessStore(MemoryStore):
 
     def __init__(self, shared: MemoryStore, records: list[MessageId]) -> None:
         self._database, self._identity, self._records = shared._database, shared._identity, records
+        self._shared = shared  # it closes the database when nothing refers to it
         self.has_crashed = False
 
     async def _run(self, work: Callable[[Any], T]) -> T:
