@@ -61,7 +61,7 @@ def outcome_of(error: Exception) -> str:
 
 
 def name_pattern(name: str) -> str:
-    """Replace the generated parts of an actor name by a star, for the labels of metrics.
+    """Replace the generated parts of an actor name by ``*``, for the labels of metrics.
 
     Examples:
         >>> [name_pattern(name) for name in ("mail-sender", "worker-7", "worker7", "user-f3a9-bc", "$12")]

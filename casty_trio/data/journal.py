@@ -16,7 +16,7 @@ from casty_trio.serialization.protocol_messages import encode_message
 from casty_trio.serialization.state_codec import stored_name
 
 SMALL: Final = 8
-"""A value with at most so many entries needs no `Journal`: readers get all of it after each change."""
+"""A value with at most so many entries needs no `ValueJournal`: readers get all of it after each change."""
 
 ID_SIZE: Final = 20
 """The largest size of an encoded `EntryId` in bytes."""
@@ -42,7 +42,7 @@ def shape_of(entry: Entry, field: str) -> Shape:
     return Shape(kind, stored_name(entry.payload) if kind in ("set", "register") else "", entry.by_client)
 
 
-class Journal:
+class ValueJournal:
     """Records the changes of a large value. It keeps as many as the value has entries: more would cost more than the value.
 
     Parameters:
@@ -97,7 +97,7 @@ def _hash(entry_id: EntryId) -> int:
     return int.from_bytes(blake2b(encode_message(entry_id), digest_size=8).digest())
 
 
-def delta_since(known: Position | None, entries: Entries, journal: Journal | None, most: float) -> Delta:
+def delta_since(known: Position | None, entries: Entries, journal: ValueJournal | None, most: float) -> Delta:
     """The changes that a reader lacks, or the whole value if they are not known.
 
     Parameters:

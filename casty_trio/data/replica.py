@@ -29,7 +29,7 @@ from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 
-from casty_trio.data.journal import SMALL, Journal, Shape, delta_since, digest_of, shape_of, size_of
+from casty_trio.data.journal import SMALL, Shape, ValueJournal, delta_since, digest_of, shape_of, size_of
 from casty_trio.errors import UsageError
 from casty_trio.model.shared_data import Delta, Entries, Entry, EntryId, Position, ValueChange
 from casty_trio.model.shared_views import sum_of
@@ -195,7 +195,7 @@ class Replica:
         self._all: dict[EntryId, Entry] = {}
         self._entries: dict[Place, dict[EntryId, Entry]] = {}  # a whole map also has the entries of the values in it
         self._indexes: dict[Place, ItemIndex] = {}  # of large sets
-        self._journals: dict[Place, Journal] = {}  # of all values that are not small
+        self._journals: dict[Place, ValueJournal] = {}  # of all values that are not small
         self._removed: set[EntryId] = set()  # see `removed`
         self._changed_values: set[Place] = set()  # since the last report
         self._history: deque[Edit] = deque()
@@ -330,7 +330,7 @@ class Replica:
             if place in self._journals:
                 self._journals[place].record(entry_id, entry)
             elif len(entries) > SMALL:
-                self._journals[place] = Journal(entries, place[1])
+                self._journals[place] = ValueJournal(entries, place[1])
 
     def _remove(self, entry_id: EntryId) -> None:
         entry = self._all.pop(entry_id, None)

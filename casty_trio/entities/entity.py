@@ -12,8 +12,9 @@ import msgspec
 from msgspec.structs import replace
 
 from casty_trio.entities.transaction import transaction_of
-from casty_trio.errors import SettingsError, UsageError
+from casty_trio.errors import UsageError
 from casty_trio.model.address import check_name
+from casty_trio.model.class_options import inherit_options
 from casty_trio.model.context import Mailbox
 from casty_trio.model.entity import Passivation
 from casty_trio.validation import MOST_SHARDS, check_count, check_instance, check_role, check_seconds, check_text, refuse
@@ -104,17 +105,13 @@ class Entity(Generic[S]):
 
     def __init_subclass__(cls, **keywords: Unpack[EntityKeywords]) -> None:
         super().__init_subclass__()
-        given: dict[str, Any] = {"name": "", **keywords}
-        known = EntityOptions.__struct_fields__
-        for keyword in given.keys() - known:
-            raise SettingsError(f"{cls.__name__} has the unknown option {keyword}=: the options are {', '.join(known)}")
+        given: dict[str, Any] = {**keywords}
         if "index" in given:
             fields: object = given["index"]
             if isinstance(fields, str) or not isinstance(fields, Iterable):
                 refuse("index", fields, "a list of field names")
             given["index"] = tuple(given["index"])
-        inherited = next((_options[base] for base in cls.__mro__ if base in _options), EntityOptions())
-        options = replace(inherited, **given)
+        options = inherit_options(cls, given, _options, EntityOptions())
         options.check()
         _options[cls] = replace(options, name=options.name or cls.__name__)
 

@@ -36,11 +36,13 @@ Decider = Callable[[Exception], Directive]
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """Delays between restarts. Messages wait in the mailbox during a delay.
+    """Growing delays between the restarts of an actor, or between the attempts of a step.
+
+    The messages of an actor wait in its mailbox during a delay.
 
     Attributes:
-        initial: delay before the first restart, in seconds. It applies again when the actor has run for ``maximum`` seconds
-            since its last restart, or for ``within`` seconds (see `SupervisionStrategy`) if that is shorter.
+        initial: the first delay, in seconds. It applies again when an actor has run for ``maximum`` seconds since its last
+            restart, or for ``within`` seconds (see `SupervisionStrategy`) if that is shorter.
         maximum: longest delay, in seconds, before jitter.
         factor: each delay is this many times as long as the one before.
         jitter: random deviation as a share of the delay, from 0 to less than 1; 0.2 is 20 % in both directions.

@@ -72,7 +72,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
     """Identifies a reader's copy of a value.
 
     Attributes:
-        digest: identifies the entries of the value; see `Journal`.
+        digest: identifies the entries of the value; see `ValueJournal`.
         last: if the reader has only the entries up to some id, this id.
     """
 

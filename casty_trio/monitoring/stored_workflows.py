@@ -17,7 +17,7 @@ from casty_trio.persistence.store import StateStore, is_storable
 from casty_trio.serialization.state_codec import encode, stored_name
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.workflows.host import WorkflowHost
-from casty_trio.workflows.records import START, Entry, Operation, WorkflowState
+from casty_trio.workflows.records import START, JournalEntry, Operation, WorkflowState
 
 MOST_ENTRIES: Final = 50
 MOST_OPEN: Final = 20
@@ -37,7 +37,7 @@ class StoredWorkflows:
         """The state of a started workflow; None for any other state."""
         if stored is None or stored_name(stored) != wire_name(WorkflowState):
             return None
-        self._gateway.codec.declare(WorkflowState, Entry)
+        self._gateway.codec.declare(WorkflowState, JournalEntry)
         state: WorkflowState = self._gateway.codec.decode(stored)
         return state if state.run_id else None
 
@@ -60,7 +60,9 @@ class StoredWorkflows:
     async def detail(self, kind: str, workflow_id: str, state: WorkflowState) -> WorkflowDetail:
         """All that is stored about one workflow. Only its node has the running steps."""
         decode = self._gateway.codec.decode
-        last: list[Entry] = [decode(each.event) for each in await self._store.last_events(kind, workflow_id, MOST_ENTRIES)]
+        last: list[JournalEntry] = [
+            decode(each.event) for each in await self._store.last_events(kind, workflow_id, MOST_ENTRIES)
+        ]
         first = last[-1:]
         if first and first[0].operation.key != START:
             first = [decode(each) for _, each in (await self._store.history(kind, workflow_id, 0, 1, 1)).events]
@@ -86,7 +88,7 @@ def open_operation(operation: Operation, until: float | None = None) -> Operatio
     return OperationDetail(shortened(operation.key), operation.kind, name, operation.began, attempt, until)
 
 
-def _entry_detail(entry: Entry) -> OperationDetail:
+def _entry_detail(entry: JournalEntry) -> OperationDetail:
     kind, value = entry.operation.kind, None
     if entry.value and kind != "start":
         value = (bounded_value if kind == "receive" else _value)(entry.value, LONGEST_MESSAGE)

@@ -25,7 +25,7 @@ from casty_trio.testing.simulation import SimulatedHost
 from casty_trio.testing.system import OfflineEnv, TestSystem
 from casty_trio.workflows.host import REVIEW
 from casty_trio.workflows.journal import Request
-from casty_trio.workflows.records import Entry, WorkflowState
+from casty_trio.workflows.records import JournalEntry, WorkflowState
 from casty_trio.workflows.replay import current_branch, current_step
 
 NEXT_TIMER: Final = f"SELECT min(due) FROM casty_message WHERE failures < {MOST_FAILURES} AND due > now()"
@@ -153,7 +153,7 @@ class CrashingNode(TestSystem):
 
     def _has_unstored_failure(self) -> bool:
         """A crash now would save the step one back-off, and so change all later times. The step runs again anyway."""
-        return any(isinstance(each.result, Entry) and each.result.outcome == "retry" for each in self._requests())
+        return any(isinstance(each.result, JournalEntry) and each.result.outcome == "retry" for each in self._requests())
 
     def _requests(self) -> list[Request]:
         return [each for replay in self._cluster.workflows.replays for each in replay.journal.requests.values()]
@@ -169,7 +169,7 @@ class CrashingNode(TestSystem):
         if commit.claim.kind not in self._cluster.workflows.served:
             return name
         entries = [self._entities.codec.decode(event) for event in commit.events]
-        parts = [entry.operation.name for entry in entries if isinstance(entry, Entry)]
+        parts = [entry.operation.name for entry in entries if isinstance(entry, JournalEntry)]
         if commit.state is not None:
             state = self._decode_state(commit.state)
             parts += (

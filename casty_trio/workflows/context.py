@@ -22,7 +22,7 @@ from casty_trio.validation import check_awaitable
 from casty_trio.workflows.journal import Request
 from casty_trio.workflows.replay import Replay, current_step
 from casty_trio.workflows.steps import StepCall
-from casty_trio.workflows.workflow import Step
+from casty_trio.workflows.workflow import StepMethod
 
 A = TypeVar("A")
 E = TypeVar("E", bound=Entity[Any])
@@ -212,7 +212,7 @@ class WorkflowContext:
         """A negative `timedelta` is no mistake: ``deadline - self.ctx.now()`` becomes one after an outage."""
         return seconds_until(what, max(time, timedelta()) if isinstance(time, timedelta) else time, self._env.wall_time())
 
-    def _call_step(self, step: Step, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
+    def _call_step(self, step: StepMethod, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         replay = self._replay
         title = replay.type.steps[step].title
         replay.branch(title)

@@ -19,7 +19,7 @@ from casty_trio.errors import (
 )
 from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo
 from casty_trio.workflows.host import WorkflowHost
-from casty_trio.workflows.records import Entry, WorkflowState, decode_error
+from casty_trio.workflows.records import JournalEntry, WorkflowState, decode_error
 from casty_trio.workflows.results import ReadWorkflow, WorkflowReply, unknown_workflow
 from casty_trio.workflows.workflow import options_of
 from casty_trio.workflows.workflow_type import WorkflowType, check_size
@@ -43,7 +43,7 @@ def hosted_type(gateway: EntityGateway, cls: Any) -> HostedType:
     """
     options = options_of(cls)
     if cls not in gateway.wrapped_types:
-        gateway.codec.declare(WorkflowState, Entry, ReadWorkflow, WorkflowReply)
+        gateway.codec.declare(WorkflowState, JournalEntry, ReadWorkflow, WorkflowReply)
         keywords = {"name": options.name, "num_shards": options.num_shards, "role": options.role}
         host = new_class(cls.__name__, (WorkflowHost,), keywords, lambda members: members.update(__module__=cls.__module__))
         gateway.wrapped_types[cls] = HostedType(WorkflowType(cls, gateway.codec), host)

@@ -35,9 +35,9 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.model.workflow import WorkflowInfo
 from casty_trio.workflows.calls import WorkflowCalls
 from casty_trio.workflows.context import WorkflowContext
-from casty_trio.workflows.journal import Journal, Pause
+from casty_trio.workflows.journal import Journal, PauseReason
 from casty_trio.workflows.ledger import Ledger
-from casty_trio.workflows.records import START, Entry, Operation, Watcher, WorkflowState, cancelled, short_text
+from casty_trio.workflows.records import START, JournalEntry, Operation, ResultWatcher, WorkflowState, cancelled, short_text
 from casty_trio.workflows.replay import End, Replay
 from casty_trio.workflows.results import WorkflowResults, unknown_workflow
 from casty_trio.workflows.set_aside import SetAsideCalls
@@ -98,7 +98,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         assert task is not None  # the actor calls the constructor
         self._served = served
         self._cell = cast("ActorCell[Any]", task.cell)
-        self._journal = Journal(self._cell, partial(self.ctx.history, Entry))
+        self._journal = Journal(self._cell, partial(self.ctx.history, JournalEntry))
         self._replay: Replay | None = None
         self._idle_reviews = 0
 
@@ -118,7 +118,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             hold(self._served.meter.count, "started")
         ledger = self._begin()
         if is_new:
-            ledger.record(Entry(Operation(START, "start", START, now), now, value=argument))
+            ledger.record(JournalEntry(Operation(START, "start", START, now), now, value=argument))
         self._commit(ledger)
         return is_new
 
@@ -158,7 +158,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
 
     async def watch(self, type_name: str, workflow_id: str, call_id: str) -> None:
         """Reply to another workflow with the outcome, now or at the end."""
-        watcher, errors = Watcher(type_name, workflow_id, call_id), self._served.gateway.errors
+        watcher, errors = ResultWatcher(type_name, workflow_id, call_id), self._served.gateway.errors
         try:
             ledger = self._begin()
         except UnknownWorkflowError as error:
@@ -198,7 +198,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             case refused:
                 assert isinstance(refused, Refused)
                 ledger.drop_wait(wait)  # the method has not run, so the next replay sends the call again
-                self._pause(Pause(f"its call of {wait.operation.name} was refused: {refused.reason}"))
+                self._pause(PauseReason(f"its call of {wait.operation.name} was refused: {refused.reason}"))
         self._commit(ledger)
 
     async def on_timer(self, key: str) -> None:
@@ -257,7 +257,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             state.replays += 1
             if state.replays > MOST_REPLAYS:
                 reason = f"its node has ended {MOST_REPLAYS} times without its progress: check its step, and call resume()"
-                self._pause(Pause(reason), is_retried=False)
+                self._pause(PauseReason(reason), is_retried=False)
         if is_review or (state.is_awake and (journal.is_leaving or not was_awake)):
             self._schedule_review()
         hold(self._on_stored, state, list(ledger.entries.values()), may_replay)
@@ -267,7 +267,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         if self.state.status != "running":
             return
         ending = None if self._replay is None else self._replay.ending
-        mistakes = [each.result for each in self._journal.requests.values() if isinstance(each.result, Pause)]
+        mistakes = [each.result for each in self._journal.requests.values() if isinstance(each.result, PauseReason)]
         if isinstance(ending, End):
             self._end(ledger, ending)
         elif ending is not None or mistakes:
@@ -290,7 +290,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         else:
             self.ctx.unschedule(REVIEW)
 
-    def _on_stored(self, state: WorkflowState, entries: list[Entry], may_replay: bool) -> None:
+    def _on_stored(self, state: WorkflowState, entries: list[JournalEntry], may_replay: bool) -> None:
         journal = self._journal
         if self._replay is not None and not state.is_awake:
             self._replay.close()
@@ -308,7 +308,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
 
     # --- Changes of the status ----------------------------------------------------------------------------------------
 
-    def _pause(self, pause: Pause, *, is_retried: bool = True) -> None:
+    def _pause(self, pause: PauseReason, *, is_retried: bool = True) -> None:
         state = self.state
         state.status, state.changed, state.is_awake = "paused", self._journal.now(), False
         state.reason = short_text(pause.reason)
@@ -317,7 +317,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         hold(self._log_pause, pause)
         hold(self._served.meter.count, "paused")
 
-    def _log_pause(self, pause: Pause) -> None:
+    def _log_pause(self, pause: PauseReason) -> None:
         failure = WorkflowPausedError(f"the workflow is paused, because {pause.reason}")
         failure.__cause__ = pause.error
         notify_failure_observers(self._cell.ref, failure)
@@ -339,7 +339,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             name, waited = wait.operation.name, self._journal.now() - wait.operation.began
             if waited >= SOON and await self._served.set_aside.contains(state.call_id(wait.operation.key)):
                 wait.is_set_aside = True
-                self._pause(Pause(f"its call of {name} was set aside: correct the failure that the entity has logged"))
+                self._pause(PauseReason(f"its call of {name} was set aside: correct the failure that the entity has logged"))
                 return
             if waited >= LONG_CALL and self._cell.runtime.repeat_log.allows(topic):
                 self.ctx.log.warning(
@@ -375,7 +375,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         hold(self._served.meter.count, end.status)
         self._schedule_review()
 
-    def _reply(self, watcher: Watcher, outcome: Returned | Raised) -> None:
+    def _reply(self, watcher: ResultWatcher, outcome: Returned | Raised) -> None:
         message = stored_reply(watcher.call_id, self._served.gateway.codec.encode(outcome, check=False))
         with untraced():
             self._served.entity_ref(watcher.type_name, watcher.workflow_id).tell(message)

@@ -22,12 +22,12 @@ from casty_trio.event_loop import StopScope
 from casty_trio.model.ref import ActorRef
 from casty_trio.persistence.event_classes import EventClasses
 from casty_trio.workflows.observation import count_attempt
-from casty_trio.workflows.records import Entry, Operation, Outcome, WorkflowState
+from casty_trio.workflows.records import JournalEntry, Operation, Outcome, WorkflowState
 
 ADVANCE: Final = PipedResult(Call("advance", {}, id="advance"))
 
 
-class Pause(msgspec.Struct, frozen=True):
+class PauseReason(msgspec.Struct, frozen=True):
     """The reason why a workflow cannot continue, and the exception for the log."""
 
     reason: str
@@ -54,10 +54,10 @@ class Request(msgspec.Struct, eq=False):
     delay: float = math.inf
     classes: EventClasses | None = None
     call: tuple[ActorRef[Any], Call] | None = None
-    attempt: Callable[[], Awaitable[Entry | Pause]] | None = None
+    attempt: Callable[[], Awaitable[JournalEntry | PauseReason]] | None = None
     is_shielded: bool = False
     scope: StopScope | None = None
-    result: Entry | Pause | None = None
+    result: JournalEntry | PauseReason | None = None
     stored: anyio.Event = msgspec.field(default_factory=anyio.Event)
 
     def is_cancelled(self, state: WorkflowState) -> bool:
@@ -80,10 +80,10 @@ class Journal:
         requests: by key, in the order in which they were added.
     """
 
-    def __init__(self, cell: ActorCell[Any], read: Callable[[], AsyncIterator[tuple[int, Entry]]]) -> None:
+    def __init__(self, cell: ActorCell[Any], read: Callable[[], AsyncIterator[tuple[int, JournalEntry]]]) -> None:
         self.cell: ActorCell[Any] = cell
         self.state: WorkflowState = WorkflowState()
-        self.entries: dict[str, Entry] = {}
+        self.entries: dict[str, JournalEntry] = {}
         self.requests: dict[str, Request] = {}
         self._read = read
         self._is_notified = False
@@ -103,9 +103,11 @@ class Journal:
         """The seconds since 1970."""
         return self.cell.runtime.env.wall_time()
 
-    def entry_for(self, operation: Operation, outcome: Outcome, value: bytes = b"", error: Raised | None = None) -> Entry:
+    def entry_for(
+        self, operation: Operation, outcome: Outcome, value: bytes = b"", error: Raised | None = None
+    ) -> JournalEntry:
         """The entry for an operation that ends now."""
-        return Entry(operation, self.now(), outcome, value, error)
+        return JournalEntry(operation, self.now(), outcome, value, error)
 
     # --- For the tasks ------------------------------------------------------------------------------------------------
 
@@ -134,7 +136,7 @@ class Journal:
         """The entity has got the message of `notify`."""
         self._is_notified = False
 
-    def on_stored(self, state: WorkflowState, entries: Iterable[Entry]) -> None:
+    def on_stored(self, state: WorkflowState, entries: Iterable[JournalEntry]) -> None:
         """A commit has ended. Wake the tasks that wait for its entries, and begin or cancel steps."""
         self.state = state
         for entry in entries:
@@ -145,7 +147,7 @@ class Journal:
             if request.scope is not None:
                 if state.has_ended or request.is_cancelled(state):
                     request.scope.cancel()
-            elif state.has_ended or (not state.is_awake and not isinstance(request.result, Entry)):
+            elif state.has_ended or (not state.is_awake and not isinstance(request.result, JournalEntry)):
                 del self.requests[request.operation.key]
             elif request.attempt is not None and request.result is None:
                 self._begin_step(request)

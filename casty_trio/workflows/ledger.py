@@ -13,7 +13,7 @@ from casty_trio.errors import WorkflowInboxFullError
 from casty_trio.serialization.state_codec import decode_row
 from casty_trio.workflows.journal import Journal, Request
 from casty_trio.workflows.observation import trace_of_start
-from casty_trio.workflows.records import MOST_BYTES, Entry, Outcome, Wait, WorkflowState
+from casty_trio.workflows.records import MOST_BYTES, JournalEntry, Outcome, Wait, WorkflowState
 
 MOST_MESSAGES: Final = 1_000
 """Messages that wait in the inbox of one workflow. They are a part of its state, so each commit writes them."""
@@ -36,12 +36,12 @@ class Ledger:
         self, state: WorkflowState, ctx: EntityContext, journal: Journal, set_timer: Callable[[str, float], None]
     ) -> None:
         self.state: WorkflowState = state
-        self.entries: dict[str, Entry] = {}
+        self.entries: dict[str, JournalEntry] = {}
         self._ctx = ctx
         self._journal = journal
         self._set_timer = set_timer
 
-    def record(self, entry: Entry) -> None:
+    def record(self, entry: JournalEntry) -> None:
         """Append an entry to the journal."""
         self._ctx.emit(entry)
         self.entries[entry.operation.key] = entry
@@ -74,7 +74,7 @@ class Ledger:
     def record_results(self) -> None:
         """Record the steps and values that are ready."""
         for request in self._journal.requests.values():
-            if isinstance(request.result, Entry):
+            if isinstance(request.result, JournalEntry):
                 self.record(request.result)
 
     def serve_requests(self) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 from casty_trio.actors.cell import ActorCell
 from casty_trio.errors import StepFailedError
 from casty_trio.serialization.type_names import wire_name
-from casty_trio.workflows.records import Entry, WorkflowState
+from casty_trio.workflows.records import JournalEntry, WorkflowState
 
 
 def trace_of_start(cell: ActorCell[Any], state: WorkflowState) -> AbstractContextManager[None]:
@@ -40,7 +40,7 @@ def step_span(cell: ActorCell[Any], state: WorkflowState, step: str, attempt: in
 
 def count_attempt(cell: ActorCell[Any], step: str, result: object, seconds: float) -> None:
     """Count an attempt by its `Request.result`."""
-    if not isinstance(result, Entry):
+    if not isinstance(result, JournalEntry):
         outcome = "cancelled" if result is None else "failed"
     elif result.error is None:
         outcome = "ok"

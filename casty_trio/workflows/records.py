@@ -1,4 +1,4 @@
-"""The stored data of a workflow: a small state, and one `Entry` for each finished operation of ``run``.
+"""The stored data of a workflow: a small state, and one `JournalEntry` for each finished operation of ``run``.
 
 An operation has a *key* that consists of its branch, its name and a count, such as ``gather#1/0/charge#2``. Later
 attempts of a step add their number: ``charge#1@2``.
@@ -52,7 +52,7 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 @message("casty_trio.WorkflowEntry")
-class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
+class JournalEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     """The end of an operation: one event of the workflow's entity.
 
     Attributes:
@@ -83,7 +83,7 @@ class Wait(msgspec.Struct, omit_defaults=True):
     is_set_aside: bool = False
 
 
-class Watcher(msgspec.Struct, frozen=True):
+class ResultWatcher(msgspec.Struct, frozen=True):
     """Another workflow that waits for the result, and the id of its call."""
 
     type_name: str
@@ -121,7 +121,7 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
     waits: dict[str, Wait] = {}
     inbox: list[tuple[int, bytes]] = []
     messages: int = 0
-    watchers: list[Watcher] = []
+    watchers: list[ResultWatcher] = []
     is_awake: bool = False
     is_cancelled: bool = False
     shielded: list[str] = []

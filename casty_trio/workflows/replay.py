@@ -28,8 +28,8 @@ from casty_trio.failure_guards import catch_task_failures
 from casty_trio.model.failures import describe_error
 from casty_trio.model.workflow import WorkflowStatus
 from casty_trio.persistence.store import is_storable
-from casty_trio.workflows.journal import Journal, Pause, Request
-from casty_trio.workflows.records import START, Entry, Kind, Operation, cancelled, decode_error
+from casty_trio.workflows.journal import Journal, PauseReason, Request
+from casty_trio.workflows.records import START, JournalEntry, Kind, Operation, cancelled, decode_error
 from casty_trio.workflows.workflow_type import WorkflowType, encode_error, encode_result
 
 T = TypeVar("T")
@@ -38,7 +38,7 @@ USE_GATHER: Final = (
     "use self.ctx.gather(...) to work side by side, and timeout= of @step or self.ctx.receive to limit the time"
 )
 
-CANCELLED_BY_SCOPE: Final = Pause(f"run has cancelled a step or a wait, which a replay could not repeat: {USE_GATHER}")
+CANCELLED_BY_SCOPE: Final = PauseReason(f"run has cancelled a step or a wait, which a replay could not repeat: {USE_GATHER}")
 
 END_OF_PREFIX: Final = re.compile(r"^|/\d+/")
 """Finds the prefixes of the branches to which a key belongs."""
@@ -51,9 +51,9 @@ class Interrupted(BaseException):
         pause: the mistake of a step.
     """
 
-    def __init__(self, pause: Pause | None = None) -> None:
+    def __init__(self, pause: PauseReason | None = None) -> None:
         super().__init__("the workflow does not continue in this task" if pause is None else pause.reason)
-        self.pause: Pause | None = pause
+        self.pause: PauseReason | None = pause
 
 
 class End(msgspec.Struct, frozen=True):
@@ -116,8 +116,8 @@ class Replay:
         self.type: WorkflowType = workflow_type
         self.journal: Journal = journal
         self.gateway: EntityGateway = gateway
-        self.ending: End | Pause | None = None
-        self._ending: End | Pause | None = None  # the same, until it is certain that the actor was not cancelled
+        self.ending: End | PauseReason | None = None
+        self._ending: End | PauseReason | None = None  # the same, until it is certain that the actor was not cancelled
         self.is_closed: bool = False
         self._scope = StopScope()
         self._last_keys: dict[str, str] = {}  # of earlier replays, by the prefix of each branch
@@ -157,7 +157,7 @@ class Replay:
         keys = [*self.journal.entries, *self.journal.state.waits]
         self._last_keys = {key[: end.end()]: key for key in keys for end in END_OF_PREFIX.finditer(key)}
 
-    def close(self, ending: End | Pause | None = None) -> None:
+    def close(self, ending: End | PauseReason | None = None) -> None:
         """Cancel ``run``, and let no further operation begin. Only the first call counts."""
         if not self.is_closed:
             self.is_closed, self._ending = True, ending
@@ -167,20 +167,20 @@ class Replay:
         if isinstance(error, WorkflowCancelled):
             self.close(End("cancelled", cancelled(str(error))))
         elif not isinstance(error, ApplicationError):
-            self.close(Pause(f"{self.type.run.title} has raised {describe_error(error)}", error))
+            self.close(PauseReason(f"{self.type.run.title} has raised {describe_error(error)}", error))
         else:
             try:
                 self.close(End("failed", encode_error(self.gateway.errors, error), describe_error(error)))
             except EncodeError as problem:
-                self.close(Pause(str(problem), problem))
+                self.close(PauseReason(str(problem), problem))
 
     # --- Mistakes -----------------------------------------------------------------------------------------------------
 
     def refuse(self, reason: str, error: BaseException | None = None) -> NoReturn:
         """Pause the workflow because of a mistake of the calling code."""
-        interrupted = Interrupted(Pause(reason, error))
+        interrupted = Interrupted(PauseReason(reason, error))
         if current_step.get() is None:  # a step may outlive this replay, so it reports the mistake itself
-            self.close(Pause(reason, error or interrupted))
+            self.close(PauseReason(reason, error or interrupted))
         raise interrupted
 
     @contextmanager
@@ -191,7 +191,7 @@ class Replay:
         except UsageError as error:
             self.refuse(str(error), error)
 
-    def decode(self, what: str, decode: Callable[[bytes], T], entry: Entry) -> T:
+    def decode(self, what: str, decode: Callable[[bytes], T], entry: JournalEntry) -> T:
         """Return the value of an entry, or raise its error."""
         if entry.error is not None:
             raise decode_error(self.gateway.errors, entry.error)
@@ -230,7 +230,7 @@ class Replay:
         """An operation that begins now."""
         return Operation(key, kind, name, self.journal.now(), fingerprint)
 
-    async def perform(self, branch: Branch, request: Request) -> Entry:
+    async def perform(self, branch: Branch, request: Request) -> JournalEntry:
         """Return the stored entry of an operation.
 
         Raises:
@@ -274,7 +274,7 @@ class Replay:
             operation = self.operation(key, "value", name)
             result = self.journal.entry_for(operation, "ok", msgspec.msgpack.encode(create()))
             stored = self._add(Request(operation, result=result)).result  # an earlier replay may have left one
-            assert isinstance(stored, Entry)
+            assert isinstance(stored, JournalEntry)
             entry = stored
         return self.decode(name, partial(_decode_value, kind), entry)
 

@@ -17,11 +17,11 @@ from casty_trio.entities.transaction import Transaction, current_transaction
 from casty_trio.errors import StepFailedError, UsageError
 from casty_trio.failure_guards import catch_task_failures
 from casty_trio.model.failures import describe_error
-from casty_trio.workflows.journal import Pause, Request
+from casty_trio.workflows.journal import PauseReason, Request
 from casty_trio.workflows.observation import step_span
-from casty_trio.workflows.records import Entry, Operation, short_text
+from casty_trio.workflows.records import JournalEntry, Operation, short_text
 from casty_trio.workflows.replay import Interrupted, Replay, current_branch, current_step
-from casty_trio.workflows.workflow import Step
+from casty_trio.workflows.workflow import StepMethod
 from casty_trio.workflows.workflow_type import encode_error, encode_result
 
 
@@ -32,7 +32,9 @@ class StepCall:
         InvalidCallError: the arguments do not fit the step.
     """
 
-    def __init__(self, replay: Replay, instance: object, step: Step, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def __init__(
+        self, replay: Replay, instance: object, step: StepMethod, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
         self._replay = replay
         self._instance = instance
         self._step = step
@@ -61,20 +63,20 @@ class StepCall:
             await replay.perform(branch, Request(operation, not step.shield, delay))
         raise AssertionError
 
-    async def _attempt(self, operation: Operation, call_id: str, number: int) -> Entry | Pause:
+    async def _attempt(self, operation: Operation, call_id: str, number: int) -> JournalEntry | PauseReason:
         """In the task of the attempt: run the method, and return what the entity has to store."""
         journal, failures = self._replay.journal, list[Exception]()
         operation = replace(operation, began=journal.now())
         with catch_task_failures(failures.append), step_span(journal.cell, journal.state, operation.name, number):
             result = await self._run_method(call_id)
-            return result if isinstance(result, Pause) else journal.entry_for(operation, "ok", result)
+            return result if isinstance(result, PauseReason) else journal.entry_for(operation, "ok", result)
         await checkpoint_if_cancelled()  # the failure may come from the cleanup after a cancellation
         try:
             return self._entry_for_failure(operation, failures[0], number)
         except UsageError as error:
-            return Pause(str(error), error)
+            return PauseReason(str(error), error)
 
-    async def _run_method(self, call_id: str) -> bytes | Pause:
+    async def _run_method(self, call_id: str) -> bytes | PauseReason:
         """Return the encoded result, or the mistake in the step. Raises its failure."""
         method, step = self._method, self._step
         transaction = Transaction(self, None, call_id, has_key=True, position=0)  # gives its calls of entities their keys
@@ -85,7 +87,7 @@ class StepCall:
         try:
             arguments = method.decode_arguments(self._arguments, stored=False)
         except UsageError as error:
-            return Pause(str(error), error)
+            return PauseReason(str(error), error)
         try:
             with anyio.move_on_after(step.timeout) as limit:
                 result = await self._replay.type.run_step(partial(step.function, self._instance, **arguments))
@@ -101,9 +103,9 @@ class StepCall:
             transaction.check_awaited()
             return encode_result(method, result)  # pyright: ignore[reportPossiblyUnboundVariable] # it was not cancelled
         except UsageError as error:
-            return Pause(str(error), error)
+            return PauseReason(str(error), error)
 
-    def _entry_for_failure(self, operation: Operation, failure: Exception, number: int) -> Entry:
+    def _entry_for_failure(self, operation: Operation, failure: Exception, number: int) -> JournalEntry:
         journal, errors, title = self._replay.journal, self._replay.gateway.errors, self._method.title
         if (answer := application_error_in(failure)) is not None:
             return journal.entry_for(operation, "error", error=encode_error(errors, answer))
@@ -116,11 +118,11 @@ class StepCall:
         return journal.entry_for(operation, "error" if is_last else "retry", error=error)
 
 
-def _mistake_in(error: BaseException) -> Pause | None:
+def _mistake_in(error: BaseException) -> PauseReason | None:
     """The mistake for which a step or one of its tasks was interrupted; None if there is none."""
     if isinstance(error, BaseExceptionGroup):
         parts = cast("BaseExceptionGroup[BaseException]", error).exceptions
         return next(filter(None, map(_mistake_in, parts)), None)
     if isinstance(error, Interrupted) and error.pause is not None:
-        return Pause(error.pause.reason, error.pause.error or error)
+        return PauseReason(error.pause.reason, error.pause.error or error)
     return None

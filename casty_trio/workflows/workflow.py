@@ -13,8 +13,9 @@ from weakref import WeakKeyDictionary
 import msgspec
 from msgspec.structs import replace
 
-from casty_trio.errors import SettingsError, UsageError
+from casty_trio.errors import UsageError
 from casty_trio.model.address import check_name
+from casty_trio.model.class_options import inherit_options
 from casty_trio.model.restart_strategies import Backoff
 from casty_trio.validation import (
     MOST_SHARDS,
@@ -102,14 +103,10 @@ class Workflow(ABC, Generic[A, R]):
 
     def __init_subclass__(cls, **keywords: Unpack[WorkflowKeywords]) -> None:
         super().__init_subclass__()
-        given: dict[str, Any] = {"name": "", **keywords}
-        known = WorkflowOptions.__struct_fields__
-        for keyword in given.keys() - known:
-            raise SettingsError(f"{cls.__name__} has the unknown option {keyword}=: the options are {', '.join(known)}")
+        given: dict[str, Any] = {**keywords}
         if "retention" in given:
             given["retention"] = as_seconds(given["retention"])
-        inherited = next((_options[base] for base in cls.__mro__ if base in _options), WorkflowOptions())
-        options = replace(inherited, **given)
+        options = inherit_options(cls, given, _options, WorkflowOptions())
         options.check()
         _options[cls] = replace(options, name=options.name or cls.__name__)
 
@@ -131,7 +128,7 @@ class Workflow(ABC, Generic[A, R]):
         """
 
 
-class Step(msgspec.Struct, frozen=True, eq=False):
+class StepMethod(msgspec.Struct, frozen=True, eq=False):
     """A method with `step`, which describes the attributes."""
 
     function: Callable[..., Coroutine[Any, Any, Any]]
@@ -197,7 +194,7 @@ def step(
 
     def decorate(function: F) -> F:
         check_callable("the method of @step", function)
-        definition = Step(function, name or function.__name__, attempts, seconds, backoff, shield)
+        definition = StepMethod(function, name or function.__name__, attempts, seconds, backoff, shield)
 
         @wraps(function)
         def call(self: object, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
@@ -212,9 +209,9 @@ def step(
     return decorate if method is None else decorate(method)
 
 
-def step_of(member: object) -> Step | None:
+def step_of(member: object) -> StepMethod | None:
     """The step behind a member of a class; None if it is no step."""
-    attributes: Mapping[str, Step] = getattr(member, "__dict__", {})
+    attributes: Mapping[str, StepMethod] = getattr(member, "__dict__", {})
     return attributes.get("_casty_step")
 
 

@@ -14,7 +14,7 @@ from casty_trio.errors import ApplicationError, EncodeError, InvalidCallError, U
 from casty_trio.serialization.annotation_codec import AnnotationCodec
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.workflows.records import MOST_BYTES
-from casty_trio.workflows.workflow import Step, Workflow, WorkflowOptions, options_of, step_of
+from casty_trio.workflows.workflow import StepMethod, Workflow, WorkflowOptions, options_of, step_of
 
 
 class WorkflowType:
@@ -37,7 +37,7 @@ class WorkflowType:
         self.options: WorkflowOptions = options_of(cls)
         self.run: Method = _run_method(cls, codec)
         self.argument: AnnotationCodec = next(iter(self.run.parameters.values()))
-        self.steps: dict[Step, Method] = {}
+        self.steps: dict[StepMethod, Method] = {}
         self.run_step: Callable[[Callable[[], Awaitable[object]]], Awaitable[object]] = operator.call
         owners: dict[str, str] = {}
         for attribute, member in (item for base in cls.__mro__ for item in vars(base).items()):

@@ -919,7 +919,7 @@ MUTANTS = [
         "V6",
         "a follower gets the whole value after each change",
         "data/test_following.py::test_slow_client_gets_only_the_changes_also_from_its_next_contact",
-        ("Journal.changed_since", "before == digest", "False"),
+        ("ValueJournal.changed_since", "before == digest", "False"),
     ),
     _mutant(
         "M1",

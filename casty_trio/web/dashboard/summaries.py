@@ -60,18 +60,18 @@ def recent(points: Sequence[Point]) -> Point:
 
 
 @dataclass(frozen=True)
-class Branch:
+class Subtree:
     """An actor with its children."""
 
     row: TreeRow
-    children: list["Branch"] = field(default_factory=lambda: [])
+    children: list["Subtree"] = field(default_factory=lambda: [])
 
 
-def branches_of(tree: Tree) -> list[Branch]:
+def branches_of(tree: Tree) -> list[Subtree]:
     """The top-level actors. The rows of a tree are flat, and HTML is nested."""
-    levels: list[list[Branch]] = [[]]
+    levels: list[list[Subtree]] = [[]]
     for row in tree.rows:
-        branch = Branch(row)
+        branch = Subtree(row)
         del levels[row.depth + 1 :]
         levels[-1].append(branch)
         levels.append(branch.children)
