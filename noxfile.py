@@ -32,6 +32,7 @@ PURE = [  # state machines and values; pyproject.toml lists them, too
     "casty_trio/sharding/singleton_placement.py",
 ]
 USUAL_TESTS = ["-m", "not long and not servers"]  # they need nothing but packages from PyPI
+WITHOUT_PROGRAMS = ["--ignore=tests/docs", "--ignore-glob=tests/examples/*example*.py"]  # docs and examples run them
 PINNED = ["--constraint", "constraints.txt"]
 UNPINNED_GROUPS = {"bench", "fuzz", "peers"}  # their packages must not hold back the versions of the others
 PROJECT = nox.project.load_toml(ROOT / "pyproject.toml")
@@ -110,9 +111,8 @@ def long(session: nox.Session) -> None:
     """Run the long tests with one Python version, and the property tests with more examples."""
     install(session, "test")
     session.env["HYPOTHESIS_PROFILE"] = "thorough"
-    other_sessions = ["--ignore=tests/docs", "--ignore-glob=tests/examples/*example*.py"]  # docs and examples run them
     timeouts = ["-o", "timeout=900", "-o", "faulthandler_timeout=800"]  # seconds for one test on a slow machine
-    pytest(session, "-m", "long or hypothesis", *other_sessions, *timeouts, *session.posargs)
+    pytest(session, "-m", "long or hypothesis", *WITHOUT_PROGRAMS, *timeouts, *session.posargs)
 
 
 @nox.session(python=PYTHONS[0])
@@ -186,7 +186,8 @@ def coverage(session: nox.Session) -> None:
     slow = ["-o", "timeout=600", "-o", "faulthandler_timeout=500"]  # tests take several times as long with coverage
     memory = "test_a_hundred_isolations_leave_no_task_socket_or_memory_behind"  # coverage itself needs memory
     slow.append(f"--deselect=tests/client/test_isolation.py::{memory}")
-    session.run("coverage", "run", "-m", "pytest", "-n", "auto", "-m", "not servers", *slow, *session.posargs)
+    tests = ["-n", "auto", "--dist", "worksteal", "-m", "not servers", *WITHOUT_PROGRAMS]
+    session.run("coverage", "run", "-m", "pytest", *tests, *slow, *session.posargs)
     session.run("coverage", "combine", "--quiet")
     session.run("coverage", "report")
     session.run("coverage", "report", f"--include={','.join(PURE)}", "--fail-under=100")

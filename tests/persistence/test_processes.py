@@ -18,7 +18,7 @@ from tests.remote.nodes import until
     ("store", "nodes"),
     [
         pytest.param("sqlite", NODES, marks=pytest.mark.long),
-        ("postgres", NODES[:3]),
+        pytest.param("postgres", NODES[:3], marks=pytest.mark.long),
         pytest.param("pgbouncer", NODES[:3], marks=pytest.mark.servers),
         pytest.param("standby", NODES[:3], marks=pytest.mark.servers),
     ],
