@@ -89,3 +89,11 @@ groups:
           summary: >-
             Workflows of {{ $labels.type }} are paused. `casty-trio workflows {{ $labels.type }} --status paused` says why.
           description: They have lost nothing. Deploy a correction, or remove the cause and use `casty-trio resume TYPE/ID`.
+
+      - alert: CastyMessagesSetAside # each node counts those of the whole store
+        expr: max by (job, namespace) (casty_store_set_aside_messages) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Stored messages could not be handled. `casty-trio state messages STORE --set-aside` lists them.
+          description: They are not lost. Deploy a correction, and use `casty-trio state retry STORE NUMBER`.

@@ -30,6 +30,7 @@ from casty_trio.model.shared_data import Entries, Entry, EntryId, ValueName
 from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.model.snapshots import MapSnapshot, SetSnapshot
 from casty_trio.monitoring.stored_values import as_text, plain_value
+from casty_trio.monitoring.wording import count
 from casty_trio.persistence import records
 from casty_trio.persistence.copying import copy_store
 from casty_trio.persistence.directory import existing_table, rotate_secret
@@ -292,6 +293,8 @@ def resolve_messages(options: argparse.Namespace, env: Env, *, retry: bool) -> N
 
     if missing := use_store(options, resolve, writes=True):
         raise SettingsError(f"{options.store} has no message {' or '.join(missing)} that was set aside")
+    messages = count(len(set(options.positions)), "message")
+    sys.stdout.write(f"{messages} will be delivered again\n" if retry else f"deleted {messages}\n")
 
 
 def use_store(options: argparse.Namespace, use: Callable[[StateStore], Awaitable[T]], *, writes: bool = False) -> T:

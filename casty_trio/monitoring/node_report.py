@@ -167,6 +167,7 @@ def _report_store(service: PersistenceService, now: float) -> StoreReport:
         commits=_histogram(service.commits),
         stored=service.stored,
         poison_messages=service.attempts.poison_messages,
+        set_aside=service.set_aside,
         deleted_events=service.deleted_events,
     )
 

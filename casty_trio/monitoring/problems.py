@@ -12,6 +12,7 @@ from casty_trio.monitoring.details import Activity, ClusterDetail, Top
 from casty_trio.monitoring.reports import NodeReport
 from casty_trio.monitoring.requests import MOST_ROWS
 from casty_trio.monitoring.wording import count, number, spoken
+from casty_trio.persistence.service import MOST_COUNTED
 
 STALLED_AFTER: Final = 1.0
 """Seconds for which a change or a load may wait for the store."""
@@ -46,7 +47,18 @@ class Problem(msgspec.Struct, frozen=True):
     """
 
     kind: Literal[
-        "outside", "split", "store", "unreachable", "silent", "late", "certificate", "paused", "stuck", "flooded", "failing"
+        "outside",
+        "split",
+        "store",
+        "unreachable",
+        "silent",
+        "late",
+        "certificate",
+        "set aside",
+        "paused",
+        "stuck",
+        "flooded",
+        "failing",
     ]
     subject: str
     node: str
@@ -69,7 +81,7 @@ def find_problems(cluster: ClusterDetail, top: Top) -> list[Problem]:
     actors = {(each.node, each.path): each for each in (*top.stuck, *top.queued, *top.failing)}
     problems = [*_of_store(cluster), *_of_members(cluster)]
     problems += [problem for report in reports for problem in _of_node(report, cluster.seen_by)]
-    problems += _of_workflows(reports)
+    problems += [*_of_set_aside(reports), *_of_workflows(reports)]
     problems += [problem for each in actors.values() for problem in problems_of_actor(each, now)]
     return sorted(problems, key=lambda problem: not problem.is_severe)
 
@@ -97,6 +109,14 @@ def _of_node(report: NodeReport, seen_by: str) -> Iterator[Problem]:
     if expiry is not None and (left := expiry - report.time) < CERTIFICATE_NOTICE:
         text = f"has a certificate that expires in {spoken(left)}" if left > 0 else "has a certificate that has expired"
         yield Problem("certificate", report.node_id, "", text, is_severe=left <= 0)
+
+
+def _of_set_aside(reports: list[NodeReport]) -> Iterator[Problem]:
+    """Each node counts the messages of the whole store."""
+    stores = [report.store for report in reports if report.store]
+    if found := max((store.set_aside for store in stores), default=0):
+        text = f"keeps {'at least ' * (found >= MOST_COUNTED)}{count(found, 'message')} that could not be handled"
+        yield Problem("set aside", stores[0].name, "", text, is_severe=False)
 
 
 def _of_workflows(reports: list[NodeReport]) -> Iterator[Problem]:

@@ -66,6 +66,7 @@ _STORE_METRICS: Final = (
     ("store_oldest_load_age_seconds", "oldest_loading", "Longest wait of an actor for its state."),
     ("store_stored_changes_total", "stored", "Stored changes."),
     ("store_poison_messages_total", "poison_messages", "Messages that were set aside at once, without five failures."),
+    ("store_set_aside_messages", "set_aside", "Messages that are set aside at present in the whole store, at most 100."),
     ("store_deleted_events_total", "deleted_events", "Events whose retention was over."),
 )
 

@@ -180,6 +180,7 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True):
         commits: durations of successful commits, without those of shared data and remembered entities.
         stored: number of stored changes. Divided by ``commits.count``, it is the mean size of a batch.
         poison_messages: number of asks, stored messages and timers that this node has set aside.
+        set_aside: number of messages that are set aside at present in the whole store, at most 100. It is some seconds old.
         deleted_events: number of events that this node has deleted, because their ``event_retention`` was over.
     """
 
@@ -194,6 +195,7 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True):
     commits: Histogram = Histogram()
     stored: int = 0
     poison_messages: int = 0
+    set_aside: int = 0
     deleted_events: int = 0
 
 

@@ -24,6 +24,7 @@ from casty_trio.persistence.message_order import in_order
 from casty_trio.persistence.state_index import IndexValues, UnindexedState, entries, field_list
 from casty_trio.persistence.store import (
     FIRST_DUE,
+    IS_SET_ASIDE,
     KEEP_FIRST_DUE,
     LAST_POSITION,
     MOST_ERASED,
@@ -57,7 +58,7 @@ CONNECT_TIMEOUT: Final = 5
 CALL_TIMEOUT: Final = 15.0
 """Seconds after which a call is given up. Otherwise, a thread in a dead connection could keep a system's block open."""
 
-TABLES: Final = """
+TABLES: Final = f"""
 CREATE TABLE IF NOT EXISTS casty_entity (
     kind text, id text, cluster bigint NOT NULL, term bigint NOT NULL, number bigint NOT NULL, claim bigint NOT NULL,
     revision bigint NOT NULL DEFAULT 0, last_commit bigint NOT NULL DEFAULT 0,
@@ -95,6 +96,7 @@ CREATE INDEX IF NOT EXISTS casty_message_waiting ON casty_message (due, position
 CREATE INDEX IF NOT EXISTS casty_message_timer_due ON casty_message (due, position) WHERE name <> '';
 CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, coalesce(first_due, due), position)
     WHERE name <> '';
+CREATE INDEX IF NOT EXISTS casty_message_set_aside ON casty_message (position) WHERE {IS_SET_ASIDE};
 CREATE TABLE IF NOT EXISTS casty_answer (
     ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL, message bigint NOT NULL DEFAULT 0
 );

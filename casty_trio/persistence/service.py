@@ -105,6 +105,11 @@ all of them load their state then."""
 FULL_SEARCH_INTERVAL: Final = 60.0
 """Seconds after which the searches begin with the oldest message again."""
 
+COUNT_INTERVAL: Final = 5.0
+"""Seconds between two counts of the messages that are set aside."""
+
+MOST_COUNTED: Final = 100
+
 RELEASE_INTERVAL: Final = 1.0
 """Seconds between two releases of the claims of stopped actors. One call takes many, so that it hardly delays commits.
 The search for actors that an operator has deleted follows each release."""
@@ -125,6 +130,7 @@ class PersistenceService:
         attempts: finds poison messages.
         commits: the durations of the successful commits.
         stored: the number of stored changes.
+        set_aside: the number of messages that are set aside in the whole store, at most `MOST_COUNTED`.
     """
 
     def __init__(
@@ -162,6 +168,7 @@ class PersistenceService:
         self._wakeup = anyio.Event()
         self.commits: Durations = Durations()
         self.stored: int = 0
+        self.set_aside: int = 0
         runtime.shutdown.add_limited_step("actors", "storing the last changes", self._wait_stored)
 
     @property
@@ -509,6 +516,12 @@ class PersistenceService:
                 woken = 0
                 await anyio.sleep(SEARCH_INTERVAL)
 
+    async def _count_set_aside(self) -> None:
+        """Only the store has this number: other nodes set messages aside, too, and operators resolve them."""
+        while True:
+            await anyio.sleep(COUNT_INTERVAL)
+            self.set_aside = await self.calls.retry(partial(self._store.count_set_aside, MOST_COUNTED))
+
     async def _advance_age(self, seen: int, seconds: int) -> int:
         advance = partial(self._store.advance_age, seen, seconds)
         return await self.calls.retry_in_background(advance, "this node cannot remove old rows from the store")
@@ -539,6 +552,7 @@ class PersistenceService:
                 self._nursery.start_soon(self._call_store, "store")
                 self._nursery.start_soon(self._watch_asks, "slow store")
                 self._nursery.start_soon(self._search, "stored messages")
+                self._nursery.start_soon(self._count_set_aside, "messages that are set aside")
                 self._nursery.start_soon(partial(count_age, self._advance_age, self._remove_old), "old rows")
                 self._nursery.start_soon(self._release_regularly, "ended claims")
                 yield

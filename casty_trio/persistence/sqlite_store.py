@@ -33,6 +33,7 @@ from casty_trio.persistence.sqlite_guard import FileGuard
 from casty_trio.persistence.state_index import IndexValues, UnindexedState, entries, field_list
 from casty_trio.persistence.store import (
     FIRST_DUE,
+    IS_SET_ASIDE,
     KEEP_FIRST_DUE,
     LAST_POSITION,
     MOST_ERASED,
@@ -135,6 +136,7 @@ TABLES: Final = (
     "CREATE INDEX IF NOT EXISTS casty_message_due ON casty_message (due) WHERE name = ''",
     "CREATE INDEX IF NOT EXISTS casty_message_timer_due ON casty_message (due) WHERE name <> ''",
     f"CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, {FIRST_DUE}) WHERE name <> ''",
+    f"CREATE INDEX IF NOT EXISTS casty_message_set_aside ON casty_message (position) WHERE {IS_SET_ASIDE}",
     """CREATE TABLE IF NOT EXISTS casty_answer (
         ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL, message INTEGER NOT NULL DEFAULT 0
     ) WITHOUT ROWID""",

@@ -572,6 +572,13 @@ class StateStore(MemberStore):
         """Return the next messages that are set aside, after a position."""
 
     @abstractmethod
+    async def count_set_aside(self, limit: int) -> int:
+        """Count the messages that are set aside, up to a limit.
+
+        All nodes call this method every five seconds, so it must not read the other messages.
+        """
+
+    @abstractmethod
     async def list_messages(self, key: tuple[str, str] | None, after: int, limit: int) -> list[StoredMessage]:
         """Return the next stored messages after a position, with all timers and the messages that are set aside.
 
@@ -674,6 +681,9 @@ class StateStore(MemberStore):
 
 COLUMNS: Final = "kind, id, message, name, 0 AS delay, position, failures, attempts"
 """The columns of a `StoredMessage` that is due."""
+
+IS_SET_ASIDE: Final = "failures >= 5"
+"""The condition of an index, with `MOST_FAILURES`. If the number were a parameter, a database might not use the index."""
 
 FIRST_DUE: Final = "coalesce(first_due, due)"
 """The time at which a message was first due; see `persistence.message_order`."""
@@ -913,8 +923,13 @@ class SqlStore(StateStore):
         return [message for message in due if message.position in taken]  # another owner may have taken some
 
     async def set_aside(self, after: int, limit: int) -> list[StoredMessage]:
-        query = f"SELECT {COLUMNS} FROM casty_message WHERE failures >= ? AND position > ? ORDER BY position LIMIT ?"
-        return [StoredMessage(*row) for row in await self._execute(query, MOST_FAILURES, after, limit)]
+        query = f"SELECT {COLUMNS} FROM casty_message WHERE {IS_SET_ASIDE} AND position > ? ORDER BY position LIMIT ?"
+        return [StoredMessage(*row) for row in await self._execute(query, after, limit)]
+
+    async def count_set_aside(self, limit: int) -> int:
+        query = f"SELECT count(*) FROM (SELECT 1 FROM casty_message WHERE {IS_SET_ASIDE} LIMIT ?) AS found"
+        [(count,)] = await self._execute(query, limit)
+        return int(count)
 
     async def list_messages(self, key: tuple[str, str] | None, after: int, limit: int) -> list[StoredMessage]:
         recipient, given = ("", ()) if key is None else ("kind = ? AND id = ? AND", key)

@@ -665,6 +665,7 @@ async def _check_failed_messages(one: StateStore, other: StateStore) -> None:
     [aside] = await other.set_aside(0, 10)
     _require((aside.position, aside.message) == (second, b"2"), "set_aside() returns these messages")
     _require(not await other.set_aside(second, 10), "set_aside() continues after a position")
+    _expect(await other.count_set_aside(10), 1, "count_set_aside() counts only these messages")
     await one.resolve(second, retry=True)
     again = (await other.messages([key], 1))[0]
     is_due = again.message == b"2" and again.delay <= RETRY_DELAY

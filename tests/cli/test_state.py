@@ -255,7 +255,7 @@ def test_failed_messages_are_listed_and_retried(tmp_path: Path, capsys: pytest.C
     path = tmp_path / "shop.db"
     trio.run(set_aside, path)
     assert re.search(r'^1 +cart/ann +str "tea"$', run(capsys, "ls", str(path)), re.MULTILINE)
-    run(capsys, "retry", str(path), "1")
+    assert run(capsys, "retry", str(path), "1") == "1 message will be delivered again\n"
     assert json.loads(run(capsys, "ls", str(path), "--json"))["set_aside"] == []
     assert main(("state", "discard", str(path), "1")) == 1
     assert "has no message 1 that was set aside" in capsys.readouterr().err

@@ -132,12 +132,25 @@ async def test_the_tree_shows_actors_and_types() -> None:
     assert re.search("Note ?1 entity", text)
 
 
+async def test_overview_warns_of_a_message_that_was_set_aside_until_it_is_discarded() -> None:
+    async with dashboard(actions=True) as (system, http):
+        await system.entity(Note, "ann").invite("bob")
+        await system.settle()
+        await anyio.sleep(6)
+        overview = await http.get("")
+        assert "Set aside MemoryStore keeps 1 message that could not be handled" in words(overview)
+        assert '<a class="name" href="messages">' in overview.text
+        [message] = (await system.inspector.set_aside()).messages
+        await system.inspector.discard(message.number)
+        await anyio.sleep(6)
+        assert "could not be handled" not in words(await http.get(""))
+
+
 @pytest.mark.parametrize(("action", "lines"), [("retry", 2), ("discard", 1)])
 async def test_a_button_resolves_a_message_that_was_set_aside(action: str, lines: int) -> None:
     async with dashboard(actions=True) as (system, http):
         await system.entity(Note, "ann").invite("bob")
         await system.settle()
-        assert "1 message could not be handled" in words(await http.get(""))
         await system.entity(Note, "bob").write("open")
         [address] = (each for each in addresses(await http.get("messages"), "action") if each.startswith(action))
         assert "Nothing was set aside" in words(await http.post(address))

@@ -60,6 +60,18 @@ tests:
         expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="CastyFailingAsks", job="a"}', value: 1 }]
 
+  - name: messages that are set aside fire once for the cluster, until they are resolved
+    interval: 15s
+    input_series:
+      - { series: 'casty_store_set_aside_messages{job="a", instance="1"}', values: 2x240 0x4 }
+      - { series: 'casty_store_set_aside_messages{job="a", instance="2"}', values: 2x240 0x4 }
+      - { series: 'casty_store_set_aside_messages{job="b", instance="3"}', values: 0x244 }
+    promql_expr_test:
+      - eval_time: 1h
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="CastyMessagesSetAside", job="a"}', value: 1 }]
+      - { eval_time: 61m, expr: ALERTS, exp_samples: [] }
+
   - name: paused workflows fire once for their type, for as long as they are paused
     interval: 15s
     input_series:

@@ -26,7 +26,9 @@ from casty_trio.statistics import Histogram, MethodReport, NodeReport
 from casty_trio.stores import StateClaim, StateCommit, StoredState
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.simulated_clusters import NAME, PORT, cluster, run
+from tests.dashboard.program import Note
 from tests.entities.notebooks import Desk, Notebook, PageFullError, Script
+from tests.store_reports import store_report
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
@@ -218,6 +220,17 @@ async def test_age_of_a_flood_of_stored_tells_grows_beyond_one_read() -> None:
         await anyio.sleep(110.5)
         notebooks = system.report().type("Notebook")
     assert (notebooks.oldest_queued, notebooks.oldest_handler) == pytest.approx((110.5, 0.5))
+
+
+async def test_new_system_counts_the_messages_that_a_former_one_has_set_aside() -> None:
+    store = MemoryStore()
+    async with TestSystem(store=store) as former:
+        former.serve(Note)
+        await former.entity(Note, "ann").invite("bob")
+        await former.settle()
+    async with ActorSystem("later", store=store) as system:
+        await anyio.sleep(6)
+        assert store_report(system).set_aside == 1
 
 
 async def test_stalled_store_is_visible() -> None:

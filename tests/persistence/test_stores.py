@@ -256,7 +256,7 @@ async def plan_of(call: Awaitable[object], store: SqlStore, explain: LiteralStri
 
     async def execute_explained(statement: LiteralString, *arguments: object) -> list[Any]:
         plan.extend(await execute(explain + statement, *arguments))
-        return []
+        return await execute(statement, *arguments)
 
     with patch.object(store, "_execute", execute_explained):
         await call
@@ -277,6 +277,11 @@ async def postgres_store() -> AsyncGenerator[tuple[PostgresStore, psycopg.Connec
 async def test_search_of_sqlite_does_not_read_future_timers() -> None:
     store = MemoryStore()
     assert "INDEX casty_message_timer_due (due<?)" in await plan_of(store.waiting(None, 10), store, "EXPLAIN QUERY PLAN ")
+
+
+async def test_count_of_sqlite_reads_only_messages_that_are_set_aside() -> None:
+    store = MemoryStore()
+    assert "INDEX casty_message_set_aside" in await plan_of(store.count_set_aside(10), store, "EXPLAIN QUERY PLAN ")
 
 
 async def test_actor_with_many_stored_messages_does_not_read_them_all_at_once() -> None:
@@ -303,6 +308,17 @@ async def test_search_of_postgres_does_not_read_future_timers() -> None:
         )
         connection.execute("ANALYZE")
         assert "Index Cond: (due <= now())" in await plan_of(store.waiting(None, 10), store)
+
+
+@pytest.mark.slow
+async def test_count_of_postgres_reads_only_messages_that_are_set_aside() -> None:
+    async with postgres_store() as (store, connection):
+        connection.execute(
+            "INSERT INTO casty_message (kind, id, message, name, due) "
+            "SELECT 'account', number::text, '', 'timer', now() FROM generate_series(1, 3000) number"
+        )
+        connection.execute("ANALYZE")
+        assert "casty_message_set_aside" in await plan_of(store.count_set_aside(10), store)
 
 
 @pytest.mark.slow

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, TypeAlias, cast
 
 import anyio
 from starlette.datastructures import QueryParams
@@ -11,16 +11,13 @@ from starlette.exceptions import HTTPException
 
 from casty_trio.errors import CastyError
 from casty_trio.model.workflow import WorkflowStatus
-from casty_trio.monitoring.details import SetAside, Top
+from casty_trio.monitoring.details import Top
 from casty_trio.monitoring.inspector import Inspector
 from casty_trio.monitoring.problems import find_problems
 from casty_trio.web.dashboard.formats import link
 from casty_trio.web.dashboard.summaries import branches_of, methods_of, steps_of, types_of
 
 Variables: TypeAlias = dict[str, Any]
-
-STORE_PATIENCE: Final = 0.5
-"""Seconds for which the overview waits for the store. It has to be quick especially when the store is not."""
 
 
 @dataclass(frozen=True)
@@ -62,13 +59,8 @@ async def _together(**questions: Callable[[], Awaitable[object]]) -> Variables:
 
 
 async def overview(visit: Visit) -> Variables:
-    async def set_aside() -> SetAside:
-        with anyio.move_on_after(STORE_PATIENCE):
-            return await inspector.set_aside()
-        return SetAside()
-
     inspector = visit.inspector
-    found = await _together(cluster=inspector.cluster, history=inspector.history, top=inspector.top, set_aside=set_aside)
+    found = await _together(cluster=inspector.cluster, history=inspector.history, top=inspector.top)
     problems = find_problems(found["cluster"], found["top"])
     return {**found, "problems": problems, "types": types_of(found["cluster"])}
 
