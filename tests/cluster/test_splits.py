@@ -212,10 +212,11 @@ def test_c9_entities_answer_although_the_side_that_claimed_them_never_returns() 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2", "n3", downing=KeepBoth(), store=SlowToMark(), begin=spawn_counters) as nodes:
             await nodes.form("n1", "n2", "n3")
-            await split_until_both_continue(nodes, ["n3"], ["n1", "n2"])
-            await count(nodes.systems["n3"])
-            sim.host("n3").crash()
-            assert await count(nodes.systems["n2"]) == [2] * len(IDS)
+            *older, youngest = (each.node_id for each in sorted(nodes.systems["n1"].members, key=lambda each: each.age))
+            await split_until_both_continue(nodes, [youngest], older)  # only the youngest one begins a new term
+            await count(nodes.systems[youngest])
+            sim.host(youngest).crash()
+            assert await count(nodes.systems[older[1]]) == [2] * len(IDS)
 
     run(scenario)
 

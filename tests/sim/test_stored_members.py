@@ -9,6 +9,7 @@ import pytest
 
 from casty_trio.testing import Plan, run_plan
 from casty_trio.testing.faults import Crash, Isolate, Restart, Step
+from tests.long_cases import long_after
 from tests.sim.store_server import StoreFault
 from tests.sim.stored_members import SWARM, stored_members
 
@@ -16,9 +17,9 @@ BY_MAJORITY: Final = "marks by a majority"
 OF_STILL_COUNTERS: Final = "marks of members whose counter stood still"
 
 
-def run(*steps: Step, rate: float = 0.3) -> dict[str, float]:
+def run(*steps: Step, rate: float = 0.3, seed: int = 1) -> dict[str, float]:
     """Run three nodes, and return the figures."""
-    return run_plan(partial(stored_members, rate=rate), Plan(1, nodes=3, steps=steps, length=25.0, calm=12.0)).figures
+    return run_plan(partial(stored_members, rate=rate), Plan(seed, nodes=3, steps=steps, length=25.0, calm=12.0)).figures
 
 
 def test_isolated_node_marks_nobody() -> None:
@@ -44,10 +45,11 @@ def test_new_node_that_is_cut_off_founds_no_cluster() -> None:
     assert run(Isolate(5.0, "node-3"), Restart(5.0, "node-3"))["clusters"] == 1
 
 
-def test_marked_node_commits_nothing() -> None:
-    """C11: its commits arrive after a new node has replaced the whole cluster."""
+@pytest.mark.parametrize("seed", long_after(2, range(1, 11)))
+def test_marked_node_commits_nothing(seed: int) -> None:
+    """C11: its commits arrive after a new node has replaced the whole cluster. In some seeds, a claim stops them, too."""
     hang = StoreFault(5.0, ("node-1", "node-2"), "hang", 7.5)
-    assert run(hang, Isolate(5.0, "node-3"), Restart(5.0, "node-3"), rate=2.0)["clusters"] == 2
+    assert run(hang, Isolate(5.0, "node-3"), Restart(5.0, "node-3"), rate=2.0, seed=seed)["clusters"] == 2
 
 
 @pytest.mark.long
