@@ -299,25 +299,27 @@ async def test_actor_with_many_stored_messages_does_not_read_them_all_at_once() 
     assert steps < 20_000
 
 
+def add_messages(connection: psycopg.Connection[Any], count: int, *, name: str = "", due_in_days: int = 0) -> None:
+    """Store a message for each of many actors, and update the statistics of the planner. With a name, they are timers."""
+    connection.execute(
+        "INSERT INTO casty_message (kind, id, message, name, due) "
+        "SELECT 'account', number::text, '', %s, now() + %s * interval '1 day' FROM generate_series(1, %s::int) number",
+        (name, due_in_days, count),
+    )
+    connection.execute("ANALYZE")
+
+
 @pytest.mark.slow
 async def test_search_of_postgres_does_not_read_future_timers() -> None:
     async with postgres_store() as (store, connection):
-        connection.execute(
-            "INSERT INTO casty_message (kind, id, message, name, due) "
-            "SELECT 'account', number::text, '', 'timer', now() + interval '1 day' FROM generate_series(1, 30000) number"
-        )
-        connection.execute("ANALYZE")
+        add_messages(connection, 30_000, name="timer", due_in_days=1)
         assert "Index Cond: (due <= now())" in await plan_of(store.waiting(None, 10), store)
 
 
 @pytest.mark.slow
 async def test_count_of_postgres_reads_only_messages_that_are_set_aside() -> None:
     async with postgres_store() as (store, connection):
-        connection.execute(
-            "INSERT INTO casty_message (kind, id, message, name, due) "
-            "SELECT 'account', number::text, '', 'timer', now() FROM generate_series(1, 3000) number"
-        )
-        connection.execute("ANALYZE")
+        add_messages(connection, 3_000, name="timer")
         assert "casty_message_set_aside" in await plan_of(store.count_set_aside(10), store)
 
 
@@ -325,11 +327,7 @@ async def test_count_of_postgres_reads_only_messages_that_are_set_aside() -> Non
 async def test_search_of_postgres_does_not_read_former_pages_again() -> None:
     """All messages of a commit are due at the same time."""
     async with postgres_store() as (store, connection):
-        connection.execute(
-            "INSERT INTO casty_message (kind, id, message, name, due) "
-            "SELECT 'account', number::text, '', '', now() FROM generate_series(1, 30000) number"
-        )
-        connection.execute("ANALYZE")
+        add_messages(connection, 30_000)
         last = (await store.waiting(None, 20_000))[-1]
         assert "Index Cond: (ROW(due, " in await plan_of(store.waiting(last, 10), store)
 
