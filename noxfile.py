@@ -100,8 +100,8 @@ def matrix(session: nox.Session) -> None:
 def servers(session: nox.Session) -> None:
     """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer, Prometheus or Chromium."""
     install(session, "test")
-    paths = ["tests/cli", "tests/dashboard", "tests/deploy", "tests/discovery", "tests/examples", "tests/persistence"]
-    paths += ["tests/web", "tests/test_leases.py", "tests/test_kubernetes_leases.py"]
+    paths = ["tests/cli", "tests/dashboard", "tests/deploy", "tests/discovery", "tests/durable", "tests/examples"]
+    paths += ["tests/stores", "tests/web", "tests/test_leases.py", "tests/test_kubernetes_leases.py"]
     one_api_server = ["--dist", "loadgroup"]  # one process runs all tests that need Kubernetes, and one those of Prometheus
     pytest(session, "-m", "servers", *one_api_server, *paths, *session.posargs)
 
@@ -272,7 +272,7 @@ def durable(session: nox.Session) -> None:
     It takes ten minutes. `-- --store sqlite --minutes 3` uses another store and takes three.
     """
     install(session, "test")
-    session.run("python", "-m", "tests.persistence.processes", *(session.posargs or ["--store", "postgres"]))
+    session.run("python", "-m", "tests.durable.processes", *(session.posargs or ["--store", "postgres"]))
 
 
 @nox.session(default=False)

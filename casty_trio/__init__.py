@@ -82,13 +82,13 @@ from casty_trio.model.services import (
 )
 from casty_trio.model.shared_data import SharedCounter, SharedData, SharedFlag, SharedMap, SharedRegister, SharedSet
 from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo
-from casty_trio.persistence.postgres_store import PostgresStore
-from casty_trio.persistence.sqlite_store import MemoryStore, SqliteStore
-from casty_trio.persistence.store import StateStore
 from casty_trio.receive_channel import MailboxReceiveChannel
 from casty_trio.serialization.codec import Serializer, as_converter
 from casty_trio.serialization.type_names import message
 from casty_trio.settings import Settings, ShardingSettings
+from casty_trio.stores.postgres_store import PostgresStore
+from casty_trio.stores.sqlite_store import MemoryStore, SqliteStore
+from casty_trio.stores.state_store import StateStore
 from casty_trio.system import ActorSystem, ClusteredActorSystem, shutdown_on_signals
 from casty_trio.workflows.context import WorkflowContext
 from casty_trio.workflows.workflow import Workflow, step

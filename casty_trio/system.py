@@ -23,6 +23,8 @@ from casty_trio.cluster.downing import DowningStrategy
 from casty_trio.cluster_runtime.life_cycle import Health
 from casty_trio.cluster_runtime.runtime import ClusterRuntime
 from casty_trio.discovery.lookups import Addresses
+from casty_trio.durable.service import PersistenceService
+from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.env import Env
@@ -50,16 +52,14 @@ from casty_trio.monitoring.inspector import Inspector
 from casty_trio.monitoring.node_report import report_node, report_system
 from casty_trio.monitoring.reports import NodeReport
 from casty_trio.monitoring.service import InspectionService
-from casty_trio.persistence.locations import parse_store
-from casty_trio.persistence.service import PersistenceService
-from casty_trio.persistence.store import StateStore
-from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.remote.addresses import NodeAddresses
 from casty_trio.remote.node import Node
 from casty_trio.serialization import refs
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.settings import ASK_TIMEOUT, AccessSettings, LinkSettings, Settings, SettingsSection, merge_settings
+from casty_trio.stores.locations import parse_store
+from casty_trio.stores.state_store import StateStore
 from casty_trio.tls import Config
 from casty_trio.transport.connection import Connector
 from casty_trio.transport.session import Secrets, StoredSecret

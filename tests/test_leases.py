@@ -23,7 +23,7 @@ from casty_trio.errors import HandshakeError, SettingsError
 from casty_trio.tls import TlsStream
 from tests.etcd import etcd_server
 from tests.kubernetes import NEEDS_KUBERNETES, Namespace
-from tests.persistence.postgres import new_database
+from tests.stores.postgres import new_database
 
 MakeLease: TypeAlias = Callable[..., Lease]
 

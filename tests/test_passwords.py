@@ -22,8 +22,8 @@ from casty_trio import ActorSystem, ClusterClient, ClusteredActorSystem, Postgre
 from casty_trio.cli.commands import main
 from casty_trio.connection_strings import SECRET_KEYS, parse_dsn
 from casty_trio.errors import SettingsError
-from casty_trio.persistence.locations import parse_store
-from tests.persistence.postgres import new_database
+from casty_trio.stores.locations import parse_store
+from tests.stores.postgres import new_database
 
 WORDS = ("Xyzzy", "plugh", "48213")
 LEAK = re.compile("|".join(WORDS), re.IGNORECASE)

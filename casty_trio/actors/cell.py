@@ -30,13 +30,13 @@ from casty_trio.actors.actor_meter import ActorMeter
 from casty_trio.actors.actor_task import ActorTask
 from casty_trio.actors.children import Children
 from casty_trio.actors.current_behavior import CurrentBehavior
+from casty_trio.actors.current_message import PresentMessage
 from casty_trio.actors.dispatch import ENVELOPES, Dispatcher, DispatchPause, NoMessage, Pending, WatchNotice
 from casty_trio.actors.life_cycle import ENDED, RESTARTING, RUNNING, STARTING, LifeCycle
 from casty_trio.actors.optional_parts import OptionalParts
-from casty_trio.actors.present_message import PresentMessage
 from casty_trio.actors.refs import AskedMessage, MailboxRef, ReplySlot
 from casty_trio.actors.supervision import Supervision
-from casty_trio.actors.tracing import leave_trace
+from casty_trio.actors.tracing_switch import leave_trace
 from casty_trio.env import real_time
 from casty_trio.errors import ActorFailedError, SystemClosedError
 from casty_trio.event_loop import allow_ctrl_c, current_time, delay_ctrl_c

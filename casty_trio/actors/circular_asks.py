@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, cast
 
 from casty_trio.actors.actor_task import ActorTask, running_task
-from casty_trio.actors.present_message import PresentMessage
+from casty_trio.actors.current_message import PresentMessage
 from casty_trio.errors import UsageError
 from casty_trio.model.failures import circular_ask_error
 

@@ -49,10 +49,10 @@ from casty_trio.serialization.refs import EncodedMessage
 if TYPE_CHECKING:
     from casty_trio.actors.actor_meter import ActorMeter
     from casty_trio.actors.actor_task import ActorTask
+    from casty_trio.actors.current_message import PresentMessage
     from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.actors.optional_parts import OptionalParts
     from casty_trio.actors.policy import ActorPolicy
-    from casty_trio.actors.present_message import PresentMessage
 
 
 @final

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from casty_trio.actors.gate import HandlerGate
     from casty_trio.actors.meters import Meters
-    from casty_trio.actors.tracer import Tracer
+    from casty_trio.actors.spans import Tracer
     from casty_trio.env import Env
     from casty_trio.event_loop import EventLoop
     from casty_trio.logs import PrefixedLog, RepeatLog

@@ -9,9 +9,9 @@ from casty_trio.actors.timers import ActorTimers
 from casty_trio.actors.watches import Watches
 
 if TYPE_CHECKING:
+    from casty_trio.actors.current_message import PresentMessage
     from casty_trio.actors.interfaces import DurableActorView, RuntimeView
     from casty_trio.actors.mailbox_channel import MailboxChannel
-    from casty_trio.actors.present_message import PresentMessage
 
 
 class PartsOwner(Protocol):

@@ -22,7 +22,6 @@ from casty_trio.actors.children import Children
 from casty_trio.actors.circular_asks import refuse_self_wait
 from casty_trio.actors.context import new_cell
 from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetterReporter
-from casty_trio.actors.delays import Delays
 from casty_trio.actors.gate import HandlerGate
 from casty_trio.actors.interfaces import PersistenceView
 from casty_trio.actors.keyed_asks import with_key
@@ -36,7 +35,8 @@ from casty_trio.actors.slow_actors import SlowActors
 from casty_trio.actors.subscriptions import LocalReceptionist, SystemEventStream
 from casty_trio.actors.system_shutdown import Shutdown
 from casty_trio.actors.task_behavior import TaskRun
-from casty_trio.actors.tracing import open_tracer
+from casty_trio.actors.timeout_reasons import Delays
+from casty_trio.actors.tracing_switch import open_tracer
 from casty_trio.actors.tree import draw
 from casty_trio.actors.watchdog import LIBRARIES, Watchdog, log_busy_actors
 from casty_trio.env import Env, default_env, entered, running_thread
@@ -56,7 +56,7 @@ from casty_trio.settings import ASK_TIMEOUT, ActorSettings, Settings, SettingsSe
 from casty_trio.validation import check_instance, check_seconds, message_factory_error
 
 if TYPE_CHECKING:
-    from casty_trio.actors.tracer import Tracer
+    from casty_trio.actors.spans import Tracer
 
 
 class ActorRuntime:

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 
 import anyio
 
-from casty_trio.actors.tracing import untraced
+from casty_trio.actors.tracing_switch import untraced
 from casty_trio.event_loop import Nursery, open_nursery
 from casty_trio.held_calls import method_calls
 

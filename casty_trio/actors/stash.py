@@ -15,9 +15,9 @@ from casty_trio.model import context
 from casty_trio.model.keyed_message import KeyedMessage, without_key
 
 if TYPE_CHECKING:
+    from casty_trio.actors.current_message import PresentMessage
     from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.actors.mailbox import StoredItem
-    from casty_trio.actors.present_message import PresentMessage
 
 M = TypeVar("M")
 

@@ -45,9 +45,9 @@ if TYPE_CHECKING:
     from casty_trio.actors.actor_meter import ActorMeter
     from casty_trio.actors.children import Child, Children
     from casty_trio.actors.current_behavior import CurrentBehavior
+    from casty_trio.actors.current_message import PresentMessage
     from casty_trio.actors.dispatch import Dispatcher
     from casty_trio.actors.interfaces import RuntimeView
-    from casty_trio.actors.present_message import PresentMessage
     from casty_trio.model.ref import ActorRef
 
 

@@ -33,7 +33,7 @@ from casty_trio.validation import check_awaitable
 if TYPE_CHECKING:
     from casty_trio.actors.cell import ActorCell
     from casty_trio.actors.refs import ReplySlot
-    from casty_trio.actors.tracer import OpenSpan
+    from casty_trio.actors.spans import OpenSpan
     from casty_trio.model.events import Terminated
 
 UNCAUGHT_END: Final = (

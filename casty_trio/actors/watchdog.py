@@ -7,7 +7,7 @@ never end, and repeats it after 10, 100, ... times as long. When the loop runs a
 duration.
 
 If one handler of a durable actor, or a task that it has started, takes the whole time, the thread also records its message.
-See `persistence.attempts`.
+See `durable.poison_messages`.
 """
 
 from __future__ import annotations
@@ -200,7 +200,7 @@ def waiting_place(task: ActorTask) -> str:
     otherwise = "at a line of casty_trio"
     for frame, line in task.cell.runtime.loop.waiting_frames(task.native):
         module = module_of(frame)
-        if module == "casty_trio.persistence.store_calls" and not lines:  # the next frames belong to the database driver
+        if module == "casty_trio.durable.store_calls" and not lines:  # the next frames belong to the database driver
             return WAITS_FOR_STORE
         if module.partition(".")[0] not in LIBRARIES:
             lines[1:] = [f"{basename(frame.f_code.co_filename)}:{line}"]

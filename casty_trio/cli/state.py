@@ -22,6 +22,7 @@ from casty_trio.cli.imports import import_object, with_traceback
 from casty_trio.cli.output import printable, write_json, write_rows, write_table
 from casty_trio.data import storage
 from casty_trio.data.storage import decode_values
+from casty_trio.durable.projections import list_projections, problem_of_reset, reset_projection
 from casty_trio.env import Env
 from casty_trio.errors import CastyError, SettingsError
 from casty_trio.model.address import format_address
@@ -31,14 +32,13 @@ from casty_trio.model.shared_views import ItemReader, View
 from casty_trio.model.snapshots import MapSnapshot, SetSnapshot
 from casty_trio.monitoring.stored_values import as_text, plain_value
 from casty_trio.monitoring.wording import count
-from casty_trio.persistence import records
-from casty_trio.persistence.copying import copy_store
-from casty_trio.persistence.directory import existing_table, rotate_secret
-from casty_trio.persistence.locations import parse_store
-from casty_trio.persistence.postgres_store import PostgresStore
-from casty_trio.persistence.projections import list_projections, problem_of_reset, reset_projection
-from casty_trio.persistence.sqlite_store import SqliteStore
-from casty_trio.persistence.store import MOST_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
+from casty_trio.stores import records
+from casty_trio.stores.copying import copy_store
+from casty_trio.stores.locations import parse_store
+from casty_trio.stores.member_directory import existing_table, rotate_secret
+from casty_trio.stores.postgres_store import PostgresStore
+from casty_trio.stores.sqlite_store import SqliteStore
+from casty_trio.stores.state_store import MOST_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
 from casty_trio.transport.session import LEAST_BYTES, secret_text
 from casty_trio.validation import check_given
 

@@ -17,8 +17,8 @@ from casty_trio.data import storage
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError
 from casty_trio.monitoring.stored_values import as_text, plain_value
-from casty_trio.persistence import records
-from casty_trio.persistence.store import MOST_ATTEMPTS, MOST_FAILURES, StateStore, StateSummary, StoredMessage
+from casty_trio.stores import records
+from casty_trio.stores.state_store import MOST_ATTEMPTS, MOST_FAILURES, StateStore, StateSummary, StoredMessage
 
 
 def add_message_commands(commands: Any) -> None:

@@ -86,7 +86,7 @@ class ClientAsk(msgspec.Struct, eq=False):
             self.slot.carrier = None
 
     def explain_delay(self, slot: ReplySlot) -> Delay:
-        """See `actors.delays`."""
+        """See `actors.timeout_reasons`."""
         stream = self.stream
         if stream is None or stream.link is None or stream.is_waiting(self.number):
             again = " again" if self.repeated else ""

@@ -54,10 +54,10 @@ from casty_trio.model.services import Listing, ServiceEntry, ServiceKey
 from casty_trio.model.shared_data import SharedData
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.inspector import Inspector
-from casty_trio.persistence.directory import StoreDirectory
-from casty_trio.persistence.store import StateStore
 from casty_trio.serialization.codec import Codec, Serializer, as_converter
 from casty_trio.settings import ASK_TIMEOUT, LinkSettings, Settings, SettingsSection, merge_settings
+from casty_trio.stores.member_directory import StoreDirectory
+from casty_trio.stores.state_store import StateStore
 from casty_trio.tls import Config
 from casty_trio.transport import messages
 from casty_trio.transport.connection import Connector, Link, LinkStatistics

@@ -34,7 +34,7 @@ from casty_trio.transport.connection import Connector, Link
 from casty_trio.transport.session import Dial, Identity, Offer, uid_of
 
 if TYPE_CHECKING:
-    from casty_trio.persistence.directory import StoreDirectory
+    from casty_trio.stores.member_directory import StoreDirectory
 
 log: Log = library_logger("client")
 

@@ -1,7 +1,7 @@
 """The topics that a client follows; see `ClusterClient.follow`.
 
 The client has one `SharedSubscription` for each topic, and one `Follower` for each ``follow`` block. It decodes a message
-once, and puts it into the buffer of each follower. `casty_trio.registry.follow_service` is the other end.
+once, and puts it into the buffer of each follower. `casty_trio.registry.followed_topics` is the other end.
 
 | State | Event | Next state | The followers get |
 | --- | --- | --- | --- |

@@ -39,23 +39,23 @@ from casty_trio.cluster_runtime.life_cycle import MemberLifeCycle
 from casty_trio.cluster_runtime.refs import ClusterRefs
 from casty_trio.data.service import DataService
 from casty_trio.discovery.lookups import Addresses
+from casty_trio.durable.entity_store import DurableEntityStore
+from casty_trio.durable.service import PersistenceService
+from casty_trio.durable.store_calls import StoreCalls
+from casty_trio.durable.store_membership import StoreMembership
 from casty_trio.entities.service import EntityService
 from casty_trio.errors import (
     UsageError,
 )
 from casty_trio.model.entity import EntityStore
 from casty_trio.model.events import Event, EventTypes
-from casty_trio.persistence.entity_store import DurableEntityStore
-from casty_trio.persistence.service import PersistenceService
-from casty_trio.persistence.store import StateStore
-from casty_trio.persistence.store_calls import StoreCalls
-from casty_trio.persistence.store_membership import StoreMembership
 from casty_trio.registry.receptionist import ReceptionistService
 from casty_trio.registry.topics import TopicService
 from casty_trio.remote.node import Node
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.sharding.service import ShardingService
 from casty_trio.sharding.singleton import SingletonService
+from casty_trio.stores.state_store import StateStore
 from casty_trio.transport.messages import RoomQuery
 from casty_trio.validation import check_addresses, check_choice, check_count, check_instance, check_roles
 from casty_trio.workflows.service import WorkflowService

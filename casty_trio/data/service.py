@@ -26,6 +26,7 @@ from casty_trio.data import replica as protocol
 from casty_trio.data.kinds import KindChecker
 from casty_trio.data.replica import Edit, Message, Place, Replica, VersionMap, Versions
 from casty_trio.data.storage import DataStorage
+from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.env import running_thread
 from casty_trio.errors import (
     DecodeError,
@@ -51,7 +52,6 @@ from casty_trio.model.shared_data import (
     check_level,
 )
 from casty_trio.model.shared_views import ItemReader, View
-from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.remote.connection import PeerConnection, RemoteReplyRef
 from casty_trio.serialization import refs
 from casty_trio.serialization.state_codec import StateCodec

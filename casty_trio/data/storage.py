@@ -20,12 +20,12 @@ import msgspec
 from anyio.lowlevel import checkpoint
 
 from casty_trio.data.replica import Replica, StatePart, pack, unpack
+from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.errors import CastyError, ProtocolError, StoreUnavailableError, SystemClosedError
 from casty_trio.logs import PrefixedLog
 from casty_trio.model.shared_data import Entry, EntryId
-from casty_trio.persistence.store import StateClaim, StateCommit
-from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.serialization import state_codec
+from casty_trio.stores.state_store import StateClaim, StateCommit
 
 KIND: Final = "/shared data"
 """The `StateClaim.kind` of the rows. The rows of entities have the name of their type there."""

@@ -17,14 +17,14 @@ from anyio.lowlevel import checkpoint
 from msgspec.structs import replace
 
 from casty_trio.actors.interfaces import PersistenceView
+from casty_trio.durable.index_filling import describe_unreadable
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.errors import AskTimeoutError, DecodeError, IndexNotReadyError, RequestRefusedError, StateVersionError
 from casty_trio.model.failures import UnstorableIdError
-from casty_trio.persistence.index_filling import describe_unreadable
-from casty_trio.persistence.state_index import IndexValues, StatePage, StateQuery, UnindexedState
-from casty_trio.persistence.store import MOST_KEY_BYTES, is_storable
 from casty_trio.serialization.state_codec import encode
 from casty_trio.serialization.type_names import message
+from casty_trio.stores.state_index import IndexValues, StatePage, StateQuery, UnindexedState
+from casty_trio.stores.state_store import MOST_KEY_BYTES, is_storable
 from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
 
 S = TypeVar("S")

@@ -14,12 +14,12 @@ from typing import Self, TypeVar
 
 from anyio.lowlevel import checkpoint
 
+from casty_trio.durable.event_classes import UNKNOWN, EventClasses
 from casty_trio.entities.messages import ReadEvents
 from casty_trio.entities.proxy import EntityTarget
 from casty_trio.errors import DecodeError, EventsDeletedError, SystemClosedError, UnknownActorError
-from casty_trio.persistence.event_classes import UNKNOWN, EventClasses
-from casty_trio.persistence.store import LAST_POSITION, StoredHistory
 from casty_trio.serialization.state_codec import decode_row
+from casty_trio.stores.state_store import LAST_POSITION, StoredHistory
 from casty_trio.validation import check_count, check_event_classes
 
 T = TypeVar("T")

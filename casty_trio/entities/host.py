@@ -17,7 +17,7 @@ from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.keyed_asks import AskKey
 from casty_trio.actors.refs import ReplySlot
 from casty_trio.actors.runtime import ActorRuntime
-from casty_trio.actors.tracing import untraced
+from casty_trio.actors.tracing_switch import untraced
 from casty_trio.actors.watchdog import waiting_place
 from casty_trio.entities.application_errors import application_error_in
 from casty_trio.entities.context import EntityContext
@@ -39,8 +39,8 @@ from casty_trio.model.behavior import SAME, Behaviors, DurableMethods, MethodRes
 from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.restart_strategies import Directive, OneForOneStrategy
-from casty_trio.persistence.state_index import IndexValues
 from casty_trio.serialization.encoding_errors import name_of
+from casty_trio.stores.state_index import IndexValues
 
 CONTINUE: Final = OneForOneStrategy(decider=lambda failure: Directive.resume)
 """A method that fails has changed nothing, so its entity continues."""

@@ -13,11 +13,11 @@ from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
 from casty_trio.errors import DecodeError, SettingsError, UnsupportedTypeError, UsageError
 from casty_trio.model.message_types import strip_annotation, union_members
-from casty_trio.persistence.state_index import IndexValues
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import fields_of, is_data, runtime_class
 from casty_trio.serialization.type_names import upcasters_of
+from casty_trio.stores.state_index import IndexValues
 
 INDEXABLE: Final = (str, int, float, bytes, NoneType, Enum, UUID, Decimal, date, timedelta)
 

@@ -1,4 +1,4 @@
-"""Projections and the events that they get. `persistence.projections` runs them."""
+"""Projections and the events that they get. `durable.projections` runs them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The context of a trace, and the envelope in which it travels with a message; see `actors.tracer`.
+"""The context of a trace, and the envelope in which it travels with a message; see `actors.spans`.
 
 The envelope is the innermost one: an ask with an idempotency key is a `KeyedMessage` that contains a `TracedMessage`.
 """

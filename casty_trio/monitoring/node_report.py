@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from casty_trio.actors.meters import Durations, MethodMeter, TypeMeter, WorkflowMeter
+from casty_trio.durable.service import PersistenceService
 from casty_trio.model.outcomes import CALL_OUTCOMES, STEP_OUTCOMES, WORKFLOW_ENDS
 from casty_trio.monitoring.reports import (
     Histogram,
@@ -21,7 +22,6 @@ from casty_trio.monitoring.reports import (
     TypeReport,
     WorkflowReport,
 )
-from casty_trio.persistence.service import PersistenceService
 
 if TYPE_CHECKING:
     from casty_trio.actors.runtime import ActorRuntime

@@ -8,6 +8,7 @@ import anyio
 import msgspec
 
 from casty_trio.cluster_runtime.runtime import ClusterRuntime
+from casty_trio.durable.durable_actor import DurableActor
 from casty_trio.model.address import quote_name
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.activities import Activities, first_messages, message_text, stack_of
@@ -16,7 +17,6 @@ from casty_trio.monitoring.history import STEP, Sample, Samples
 from casty_trio.monitoring.reports import NodeReport
 from casty_trio.monitoring.stored_values import LONGEST_STATE, bounded_value
 from casty_trio.monitoring.stored_workflows import MOST_OPEN, open_operation
-from casty_trio.persistence.durable_actor import DurableActor
 from casty_trio.workflows.host import running_steps
 
 

@@ -7,12 +7,12 @@ from typing import Final, Literal
 
 import msgspec
 
+from casty_trio.durable.service import MOST_COUNTED
 from casty_trio.monitoring.activities import STUCK_AFTER
 from casty_trio.monitoring.details import Activity, ClusterDetail, Top
 from casty_trio.monitoring.reports import NodeReport
 from casty_trio.monitoring.requests import MOST_ROWS
 from casty_trio.monitoring.wording import count, number, spoken
-from casty_trio.persistence.service import MOST_COUNTED
 
 STALLED_AFTER: Final = 1.0
 """Seconds for which a change or a load may wait for the store."""

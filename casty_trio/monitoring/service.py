@@ -21,8 +21,8 @@ from casty_trio.monitoring.node_view import NodeView
 from casty_trio.monitoring.reports import NodeReport
 from casty_trio.monitoring.requests import Inspect, Request
 from casty_trio.monitoring.store_view import StoreView
-from casty_trio.persistence.store import StateStore
 from casty_trio.remote.connection import PeerConnection, RemoteReplyRef
+from casty_trio.stores.state_store import StateStore
 
 MOST_OPEN: Final = 32
 """The number of requests of clients that a node works on at the same time, and again of requests of other nodes."""

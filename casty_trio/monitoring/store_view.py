@@ -27,8 +27,8 @@ from casty_trio.monitoring.details import EntityDetail, EventDetail, SetAside, S
 from casty_trio.monitoring.requests import GetWorkflows
 from casty_trio.monitoring.stored_values import LONGEST_STATE, bounded_value, message_detail
 from casty_trio.monitoring.stored_workflows import StoredWorkflows
-from casty_trio.persistence import records
-from casty_trio.persistence.store import MOST_FAILURES, StateStore, is_storable
+from casty_trio.stores import records
+from casty_trio.stores.state_store import MOST_FAILURES, StateStore, is_storable
 
 T = TypeVar("T")
 

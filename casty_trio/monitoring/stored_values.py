@@ -13,9 +13,9 @@ from casty_trio.errors import DecodeError
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.failures import shortened
 from casty_trio.monitoring.details import MessageDetail, Value
-from casty_trio.persistence.store import MOST_ATTEMPTS, MOST_FAILURES, StoredMessage
 from casty_trio.serialization import refs, state_codec
 from casty_trio.serialization.type_names import wire_name
+from casty_trio.stores.state_store import MOST_ATTEMPTS, MOST_FAILURES, StoredMessage
 
 CALL: Final = wire_name(Call)
 

@@ -12,10 +12,10 @@ from casty_trio.model.failures import shortened
 from casty_trio.monitoring.details import OperationDetail, Value, WorkflowDetail, WorkflowRow, Workflows
 from casty_trio.monitoring.requests import GetWorkflows
 from casty_trio.monitoring.stored_values import LONGEST_MESSAGE, LONGEST_STATE, bounded_value
-from casty_trio.persistence.state_index import StatePage, StateQuery
-from casty_trio.persistence.store import StateStore, is_storable
 from casty_trio.serialization.state_codec import encode, stored_name
 from casty_trio.serialization.type_names import wire_name
+from casty_trio.stores.state_index import StatePage, StateQuery
+from casty_trio.stores.state_store import StateStore, is_storable
 from casty_trio.workflows.host import WorkflowHost
 from casty_trio.workflows.records import START, JournalEntry, Operation, WorkflowState
 

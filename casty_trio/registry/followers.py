@@ -1,7 +1,7 @@
 """The sending side of followed topics: the clients or nodes that follow topics here, and the frames for them.
 
 A node has two `Followers` tables. One has the clients whose contact it is. The other has the nodes that follow topics for
-their own clients; see `casty_trio.registry.follow_service`.
+their own clients; see `casty_trio.registry.followed_topics`.
 
 A subscription belongs to one connection, and ends with it. So its messages arrive in order, and only the sender can drop
 one. The sender counts the dropped messages, and reports them with the next message, or alone if there is no next one.

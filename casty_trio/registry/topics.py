@@ -5,7 +5,7 @@ group, and one of each group. It sends the message once to each node (`Deliver`)
 single actors. So the messages of one sender keep their order. For a confirmed publication, each node replies how many
 subscribers have received it (`Delivered`).
 
-Clients that follow a topic are not in the registry; see `casty_trio.registry.follow_service`.
+Clients that follow a topic are not in the registry; see `casty_trio.registry.followed_topics`.
 
 Other features use the same entries under reserved keys: actors that are reached by their path (`PATHS`), what clients reach
 by path or topic (`RESERVED`), and barriers (`casty_trio.registry.barriers`).
@@ -46,7 +46,7 @@ from casty_trio.model.failures import escaped
 from casty_trio.model.pubsub import ClientReceptionist, Delivery, PubSub, Topic, actor_path, topic_name
 from casty_trio.model.ref import ActorRef
 from casty_trio.registry.barriers import BarrierService
-from casty_trio.registry.follow_service import FollowService, confirm_delivery
+from casty_trio.registry.followed_topics import FollowService, confirm_delivery
 from casty_trio.registry.receptionist import RegistryService
 from casty_trio.registry.registry import RegistryEntry, path_key
 from casty_trio.remote.connection import PeerConnection, RemoteReplyRef

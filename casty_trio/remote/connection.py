@@ -628,7 +628,7 @@ class PeerConnection:
         self.asks_to_client.pop(slot.wire_number, None)
 
     def explain_delay(self, slot: ReplySlot) -> Delay:
-        """See `actors.delays`. Clients report no reasons."""
+        """See `actors.timeout_reasons`. Clients report no reasons."""
         return Delay(self.runtime.node_id, "reply", f"the message was sent on to the client {self.link.peer_name}")
 
     def end_asks(self) -> None:

@@ -23,9 +23,9 @@ import anyio
 import msgspec
 
 from casty_trio.actors.actor_task import ActorTask
-from casty_trio.actors.delays import MOVE
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
+from casty_trio.actors.timeout_reasons import MOVE
 from casty_trio.cluster.service import ClusterService
 from casty_trio.cluster.state_machines import EffectQueue, WakeupTimer
 from casty_trio.errors import (

@@ -19,8 +19,8 @@ from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.transaction import current_transaction
 from casty_trio.env import Env
 from casty_trio.errors import ApplicationError
-from casty_trio.persistence.sqlite_store import MemoryClock, MemoryStore, reach_memory_store
-from casty_trio.persistence.store import MOST_FAILURES, StateCommit
+from casty_trio.stores.sqlite_store import MemoryClock, MemoryStore, reach_memory_store
+from casty_trio.stores.state_store import MOST_FAILURES, StateCommit
 from casty_trio.testing.simulation import SimulatedHost
 from casty_trio.testing.system import OfflineEnv, TestSystem
 from casty_trio.workflows.host import REVIEW

@@ -22,6 +22,8 @@ from typing import Any, Generic, TypeVar, TypeVarTuple, cast, overload
 
 from casty_trio.actors.current_behavior import CurrentBehavior
 from casty_trio.actors.policy import ORDINARY
+from casty_trio.durable.changes import Change
+from casty_trio.durable.state import DurableState
 from casty_trio.errors import (
     DecodeError,
     EncodeError,
@@ -57,7 +59,6 @@ from casty_trio.model.pubsub import Delivery, PubSub, Topic, actor_path, topic_n
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.restart_strategies import Directive, RestartWindow, SupervisionStrategy, decide
 from casty_trio.model.services import Listing, ReceptionistMessage, ServiceKey
-from casty_trio.persistence.durable_actor import Change, DurableState
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.settings import ASK_TIMEOUT, ActorSettings

@@ -23,7 +23,7 @@ import trio
 
 from casty_trio.errors import CastyError, UsageError
 from casty_trio.model.failures import ENDING
-from casty_trio.persistence.store import StateStore
+from casty_trio.stores.state_store import StateStore
 from casty_trio.system import ActorSystem
 from casty_trio.testing.failures import ActorFailures
 from casty_trio.testing.system import TestSystem

@@ -30,7 +30,7 @@ from anyio.abc import ByteStream, Listener
 
 from casty_trio.env import Env, default_env
 from casty_trio.errors import CastyError, UsageError
-from casty_trio.persistence.sqlite_store import reach_memory_store
+from casty_trio.stores.sqlite_store import reach_memory_store
 from casty_trio.testing.failures import DeadlockError, LivelockError, NestedSimulationError, SimulationTimeoutError
 from casty_trio.testing.network import Network, NetworkStatistics, Undo
 from casty_trio.testing.virtual_clock import Freezer, VirtualClock, deterministic

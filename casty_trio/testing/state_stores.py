@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from casty_trio.model.entity import shard_of
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
-from casty_trio.persistence.state_index import StatePage, StateQuery, UnindexedState
-from casty_trio.persistence.store import (
+from casty_trio.stores.state_index import StatePage, StateQuery, UnindexedState
+from casty_trio.stores.state_store import (
     LAST_POSITION,
     MOST_ATTEMPTS,
     MOST_FAILURES,

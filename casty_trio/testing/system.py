@@ -21,15 +21,15 @@ from anyio.abc import ByteStream, Listener, SocketAttribute, TaskGroup
 from anyio.lowlevel import checkpoint, current_token
 
 from casty_trio.actors.actor_task import running_task
+from casty_trio.durable.service import PersistenceService
+from casty_trio.durable.store_calls import BATCH
 from casty_trio.entities.entity import Entity
 from casty_trio.env import LOOPBACK, Env, RealEnv
 from casty_trio.errors import UnknownActorError, WaitTimeoutError
 from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
-from casty_trio.persistence.service import PersistenceService
-from casty_trio.persistence.sqlite_store import MemoryClock, MemoryStore
-from casty_trio.persistence.store import MOST_FAILURES, DueMessage, StoredMessage
-from casty_trio.persistence.store_calls import BATCH
 from casty_trio.settings import Settings, SettingsSection
+from casty_trio.stores.sqlite_store import MemoryClock, MemoryStore
+from casty_trio.stores.state_store import MOST_FAILURES, DueMessage, StoredMessage
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.testing.event_loops import is_on_real_time
 from casty_trio.testing.failures import LivelockError

@@ -26,7 +26,7 @@ from casty_trio.entities.proxy import target_of
 from casty_trio.errors import CastyError, EventsDeletedError
 from casty_trio.logs import Log, library_logger
 from casty_trio.model.failures import describe_error
-from casty_trio.persistence.store import LAST_POSITION
+from casty_trio.stores.state_store import LAST_POSITION
 from casty_trio.validation import check_given, check_seconds, refuse
 from casty_trio.web.json_values import to_json
 

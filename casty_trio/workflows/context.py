@@ -10,13 +10,13 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
+from casty_trio.durable.event_classes import EventClasses
 from casty_trio.entities.context import seconds_until
 from casty_trio.entities.entity import Entity
 from casty_trio.errors import DecodeError, SettingsError
 from casty_trio.model.context import System
 from casty_trio.model.message_types import union_members
 from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
-from casty_trio.persistence.event_classes import EventClasses
 from casty_trio.serialization.state_codec import decode_row
 from casty_trio.validation import check_awaitable
 from casty_trio.workflows.journal import Request

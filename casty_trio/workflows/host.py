@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, cast
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.meters import WorkflowMeter
-from casty_trio.actors.tracing import leave_trace, untraced
+from casty_trio.actors.tracing_switch import leave_trace, untraced
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.host import EntityHost
@@ -40,7 +40,7 @@ from casty_trio.workflows.ledger import Ledger
 from casty_trio.workflows.records import START, JournalEntry, Operation, ResultWatcher, WorkflowState, cancelled, short_text
 from casty_trio.workflows.replay import End, Replay
 from casty_trio.workflows.results import WorkflowResults, unknown_workflow
-from casty_trio.workflows.set_aside import SetAsideCalls
+from casty_trio.workflows.stuck_calls import SetAsideCalls
 from casty_trio.workflows.workflow import Workflow
 from casty_trio.workflows.workflow_type import WorkflowType
 

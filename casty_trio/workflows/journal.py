@@ -17,10 +17,10 @@ import msgspec
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.actors.mailbox import PipedResult
+from casty_trio.durable.event_classes import EventClasses
 from casty_trio.entities.messages import Call, Raised
 from casty_trio.event_loop import StopScope
 from casty_trio.model.ref import ActorRef
-from casty_trio.persistence.event_classes import EventClasses
 from casty_trio.workflows.observation import count_attempt
 from casty_trio.workflows.records import JournalEntry, Operation, Outcome, WorkflowState
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from casty_trio.actors.tracing import untraced
+from casty_trio.actors.tracing_switch import untraced
 from casty_trio.entities.context import EntityContext
 from casty_trio.entities.messages import Raised
 from casty_trio.errors import WorkflowInboxFullError

@@ -27,7 +27,7 @@ from casty_trio.event_loop import StopScope, open_nursery
 from casty_trio.failure_guards import catch_task_failures
 from casty_trio.model.failures import describe_error
 from casty_trio.model.workflow import WorkflowStatus
-from casty_trio.persistence.store import is_storable
+from casty_trio.stores.state_store import is_storable
 from casty_trio.workflows.journal import Journal, PauseReason, Request
 from casty_trio.workflows.records import START, JournalEntry, Kind, Operation, cancelled, decode_error
 from casty_trio.workflows.workflow_type import WorkflowType, encode_error, encode_result

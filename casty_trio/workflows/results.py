@@ -12,13 +12,13 @@ from typing import Final
 import anyio
 import msgspec
 
+from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import RequestRefusedError, UnknownWorkflowError
 from casty_trio.model.workflow import WorkflowInfo
-from casty_trio.persistence.store import is_storable
-from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_names import message
+from casty_trio.stores.state_store import is_storable
 from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
 from casty_trio.workflows.records import WorkflowState
 

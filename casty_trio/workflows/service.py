@@ -8,18 +8,18 @@ from typing import Any
 
 from casty_trio.actors.keyed_asks import fingerprint
 from casty_trio.actors.meters import Meters, StepMeter, WorkflowMeter
+from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.json_calls import ArgumentsFromJson, EncodedArguments, encode_arguments
 from casty_trio.entities.messages import Refused
 from casty_trio.entities.service import EntityService, constructor_of
 from casty_trio.errors import InvalidCallError, UsageError
 from casty_trio.model.ref import ActorRef
-from casty_trio.persistence.store_calls import StoreCalls
 from casty_trio.workflows.handle import hosted_type
 from casty_trio.workflows.host import INTERNAL_METHODS, ServedType
 from casty_trio.workflows.replay import Replay
 from casty_trio.workflows.results import ReadWorkflow, WorkflowResults
-from casty_trio.workflows.set_aside import SetAsideCalls
+from casty_trio.workflows.stuck_calls import SetAsideCalls
 from casty_trio.workflows.workflow_type import WorkflowType
 
 

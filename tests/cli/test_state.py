@@ -31,13 +31,13 @@ from casty_trio import (
 from casty_trio.cli import state
 from casty_trio.cli.commands import main
 from casty_trio.monitoring.stored_values import plain_value
-from casty_trio.persistence.store import MOST_FAILURES, StateClaim, StateCommit, StateSummary, StoredMessage
 from casty_trio.serialization.state_codec import encode
 from casty_trio.stores import StateStore
+from casty_trio.stores.state_store import MOST_FAILURES, StateClaim, StateCommit, StateSummary, StoredMessage
 from tests.cli import program
-from tests.persistence.postgres import new_database
-from tests.persistence.tills import Sales, sell, till
+from tests.durable.tills import Sales, sell, till
 from tests.store_reports import store_report
+from tests.stores.postgres import new_database
 
 
 @dataclass(frozen=True)

@@ -16,12 +16,12 @@ from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActo
 from casty_trio.cli import state_deletion, state_messages
 from casty_trio.cli.commands import main
 from casty_trio.data import storage
-from casty_trio.persistence.locations import parse_store
-from casty_trio.persistence.store import MOST_ATTEMPTS, MOST_FAILURES, StateClaim, StateCommit, StoredMessage
 from casty_trio.serialization.state_codec import encode
 from casty_trio.stores import StateStore
-from tests.persistence.notes import Do, ask, with_events
-from tests.persistence.postgres import new_database
+from casty_trio.stores.locations import parse_store
+from casty_trio.stores.state_store import MOST_ATTEMPTS, MOST_FAILURES, StateClaim, StateCommit, StoredMessage
+from tests.durable.notes import Do, ask, with_events
+from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.anyio
 

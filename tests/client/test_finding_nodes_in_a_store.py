@@ -16,12 +16,12 @@ from psycopg.conninfo import make_conninfo
 
 from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, MemoryStore
 from casty_trio.errors import ConnectError
-from casty_trio.persistence.directory import rotate_secret
 from casty_trio.stores import StateStore
+from casty_trio.stores.member_directory import rotate_secret
 from casty_trio.testing import Simulation, simulate
-from tests.persistence.accounts import account_entity, deposit
-from tests.persistence.postgres import new_database
+from tests.durable.accounts import account_entity, deposit
 from tests.remote.nodes import until
+from tests.stores.postgres import new_database
 
 Store = StateStore | str | Path
 

@@ -31,7 +31,7 @@ from casty_trio.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, Frame, F
 from casty_trio.transport.session import Session
 from tests.compatibility.frames import LIMITS, SAMPLES, Line, as_text, two_nodes, whole_frame
 from tests.compatibility.shop import RECORDINGS, Account, Bonus, Checkout, add, call_account, ledger, total
-from tests.persistence.postgres import new_database, query, shared_server
+from tests.stores.postgres import new_database, query, shared_server
 
 SHORTEN = "DELETE FROM casty_entity WHERE kind = '/shared data' AND state IS NULL AND id > '002'"
 """Shared data has hundreds of empty rows. Three are enough, so that a reviewer can read the dumps."""

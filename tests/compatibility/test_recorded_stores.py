@@ -23,7 +23,7 @@ from tests.compatibility.shop import (
     ledger,
     total,
 )
-from tests.persistence.postgres import new_database, query
+from tests.stores.postgres import new_database, query
 
 BEFORE = "reserved by the recorder, balance 5, in 2020"
 """The part of each result that comes from the recorded journal."""

@@ -23,7 +23,7 @@ from casty_trio.errors import AskError
 from tests.cluster.chaos.processes import reserve_ports
 from tests.deploy.program import Mail, Till
 from tests.deploy.prometheus import prometheus_server
-from tests.persistence.postgres import postgres_server
+from tests.stores.postgres import postgres_server
 
 ROOT = Path(__file__).parents[2]
 COMMAND = [sys.executable, "-m", "casty_trio"]

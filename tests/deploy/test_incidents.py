@@ -17,7 +17,7 @@ import pytest
 from tests.deploy.cluster import WatchedCluster
 from tests.deploy.program import Mail, Till
 from tests.deploy.prometheus import DEPLOY, promtool
-from tests.persistence.postgres import query
+from tests.stores.postgres import query
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow, pytest.mark.xdist_group("prometheus")]
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.docs.blocks import blocks
-from tests.persistence.postgres import new_database
 from tests.run_program import run_program
+from tests.stores.postgres import new_database
 
 ROOT = Path(__file__).parents[2]
 

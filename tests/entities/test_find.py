@@ -33,10 +33,10 @@ from casty_trio.errors import (
     SettingsError,
     UsageError,
 )
-from casty_trio.persistence.sqlite_store import Database
 from casty_trio.stores import StateClaim, StateCommit, StatePage, StateQuery, StateStore
+from casty_trio.stores.sqlite_store import Database
 from casty_trio.testing import TestSystem
-from tests.persistence.postgres import new_database
+from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.anyio
 

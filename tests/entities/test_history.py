@@ -16,7 +16,7 @@ from casty_trio.settings import EntitySettings
 from casty_trio.stores import StateClaim, StateCommit, StoredHistory
 from casty_trio.testing import TestSystem
 from tests.entities.statements import CountingStore, Entry, Line, Note, Statement, Total, collect
-from tests.persistence.postgres import new_database
+from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.anyio
 

@@ -15,9 +15,9 @@ import pytest
 from casty_trio import ActorFailedError, Behaviors, ClusteredActorSystem, Entity
 from casty_trio.errors import InvalidCallError, SettingsError, UnknownActorError, UsageError
 from casty_trio.testing import TestSystem
+from tests.durable.accounts import account_entity
 from tests.entities.notebooks import Notebook, Page, Written, open_desk
 from tests.event_loops import only_on_trio
-from tests.persistence.accounts import account_entity
 
 if TYPE_CHECKING:
     from decimal import Decimal

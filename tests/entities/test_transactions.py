@@ -24,10 +24,10 @@ from casty_trio.errors import CircularAskError, HandlerTimeoutError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import TestProbe, TestSystem, wait_all_tasks_blocked
 from tests.actors.supervised_actors import collect_events
+from tests.durable.accounts import FaultyStore
 from tests.entities.notebooks import TIME_LIMIT, Desk, Notebook, PageFullError, Written, open_desk
 from tests.event_loops import only_on_asyncio
-from tests.persistence.accounts import FaultyStore
-from tests.persistence.postgres import new_database
+from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.anyio
 

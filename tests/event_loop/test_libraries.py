@@ -23,7 +23,7 @@ from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors,
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get
 from tests.event_loops import only_on_asyncio
-from tests.persistence.postgres import new_database
+from tests.stores.postgres import new_database
 
 pytestmark = [pytest.mark.anyio, only_on_asyncio, pytest.mark.slow]
 

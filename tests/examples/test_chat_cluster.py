@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from tests.examples.chat_servers import chat_server, fake_server
-from tests.persistence.postgres import new_database
+from tests.stores.postgres import new_database
 from tests.web.server import PATIENCE, Server
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(400)]

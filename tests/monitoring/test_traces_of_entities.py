@@ -23,7 +23,7 @@ from casty_trio.settings import Settings, TraceSettings
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.simulated_clusters import NAME, PORT, cluster, run
 from tests.monitoring.traces import Hook, Till, Traces
-from tests.persistence.postgres import new_database
+from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.anyio
 
@@ -237,7 +237,7 @@ async def test_global_provider_is_used_unless_traces_are_off(enabled: bool, monk
 
 
 async def test_entities_work_without_opentelemetry(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in sys.modules if name.startswith(("opentelemetry", "casty_trio.actors.tracer"))]:
+    for name in [name for name in sys.modules if name.startswith(("opentelemetry", "casty_trio.actors.spans"))]:
         monkeypatch.setitem(sys.modules, name, None)
     async with TestSystem() as system:
         system.serve(Till)

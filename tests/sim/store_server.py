@@ -9,7 +9,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias, TypeVar, get_args
 import trio
 
 from casty_trio import ClusteredActorSystem
-from casty_trio.persistence.sqlite_store import Database, SqliteTables
+from casty_trio.stores.sqlite_store import Database, SqliteTables
 from casty_trio.testing import Bench
 from casty_trio.testing.faults import Stage, Step
 from casty_trio.testing.network import Undo, do_nothing

@@ -20,7 +20,7 @@ from casty_trio import (
 )
 from casty_trio.errors import EncodeError
 from casty_trio.testing import BehaviorTestKit, StateChangedError, effects
-from tests.persistence.accounts import Balance, Deposit, Fail, account
+from tests.durable.accounts import Balance, Deposit, Fail, account
 from tests.testing.kit_behaviors import idle
 
 

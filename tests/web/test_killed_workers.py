@@ -16,7 +16,7 @@ import pytest
 
 from casty_trio import ClusterClient
 from examples.web_api.app import PRICES, Cart, CartChanged, OrderChanged
-from tests.persistence.postgres import new_database
+from tests.stores.postgres import new_database
 from tests.web.server import STARTED, Server, uvicorn
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]

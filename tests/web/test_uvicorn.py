@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from tests.docs.blocks import blocks
-from tests.persistence.postgres import new_database
+from tests.stores.postgres import new_database
 from tests.web.server import PATIENCE, ROOT, STARTED, uvicorn
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]

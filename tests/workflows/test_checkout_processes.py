@@ -24,7 +24,7 @@ import trio
 
 from casty_trio import ClusterClient
 from casty_trio.errors import AskError, WorkflowEndedError
-from tests.persistence.postgres import crash, postgres_server, query
+from tests.stores.postgres import crash, postgres_server, query
 from tests.workflows.checkout_node import Approval, Attempt, Checkout, Order, Plan, Shipment, Stock, Till
 
 T = TypeVar("T")

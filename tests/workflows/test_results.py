@@ -19,7 +19,7 @@ from casty_trio.errors import (
     WorkflowEndedError,
 )
 from tests.event_loops import long_on_asyncio
-from tests.persistence.postgres import new_database
+from tests.stores.postgres import new_database
 from tests.workflows.jobs import (
     DAY,
     HOUR,

@@ -18,12 +18,12 @@ from typing import Any
 import trio
 
 from casty_trio import ClusteredActorSystem, Entity, PostgresStore, SqliteStore
-from casty_trio.persistence.bulk_access import Row, open_bulk_access
-from casty_trio.persistence.state_index import entries, field_list
 from casty_trio.stores import StateStore
+from casty_trio.stores.bulk_access import Row, open_bulk_access
+from casty_trio.stores.state_index import entries, field_list
 from casty_trio.testing import TestSystem
 from tests.bench.programs.measuring import Result, check, print_result
-from tests.persistence.postgres import postgres_server
+from tests.stores.postgres import postgres_server
 
 ENTITIES = 1_000_000
 CUSTOMERS = 50_001

@@ -49,7 +49,7 @@ def new_store(kind: str) -> Iterator[str]:
         with tempfile.TemporaryDirectory() as folder:
             yield f"{folder}/state.db"
     else:
-        from tests.persistence.postgres import postgres_server  # only these rows need its packages
+        from tests.stores.postgres import postgres_server  # only these rows need its packages
 
         with postgres_server() as postgres:
             yield postgres.get_uri()

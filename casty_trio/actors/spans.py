@@ -1,0 +1,387 @@
+"""The spans of one system, by the messaging conventions of OpenTelemetry. Only `actors.tracing_switch` imports this module.
+
+| Span | Parent | Time |
+| --- | --- | --- |
+| ``send`` | the current span of the sender | a tell, or an ask until its reply |
+| ``wait`` | ``send`` | from the sending, or from the time of a timer, until the handler begins |
+| ``load`` | ``send`` | the start of a durable actor, if the message has waited for it |
+| ``process`` | ``send`` | the handler. It is the current span there |
+| ``commit`` | ``process`` | from the end of the handler until its change is stored |
+| ``step`` | ``process`` of a workflow's start | one attempt of a step; see `workflows.observation` |
+
+The sender puts its message into a `TracedMessage`, which all parts on the way treat as the message. `Dispatcher` opens it.
+``wait`` and ``load`` are recorded afterwards, so no span is open while a message waits, moves or is stored.
+
+A trace that is not sampled gets no spans. Its context still travels, so that the spans of handlers are not sampled either.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from types import CoroutineType
+from typing import Any, Final, NamedTuple, cast
+
+from msgspec.structs import replace
+from opentelemetry import context as contexts, trace
+from opentelemetry.context import Context
+from opentelemetry.trace import Link, NonRecordingSpan, Span, SpanContext, SpanKind, StatusCode, TraceFlags, TraceState
+
+from casty_trio.actors.signals import UndecidedFailure
+from casty_trio.errors import ApplicationError
+from casty_trio.model.entity import ShardEnvelope
+from casty_trio.model.failures import describe_error, escaped
+from casty_trio.model.keyed_message import KeyedMessage
+from casty_trio.model.ref import Destination
+from casty_trio.model.traced_message import LAST_TIME, TraceContext, TracedMessage
+from casty_trio.serialization.type_names import wire_name
+
+LONGEST_CHAIN: Final = 60.0
+"""Seconds after the first message of a trace from which a tell or a timer begins a new trace, with a link to the old one."""
+
+MOST_HOPS: Final = 32
+"""The number of messages in a row after which the same happens."""
+
+_CHAIN: Final = contexts.create_key("casty_trio.chain")
+"""In the context of a handler: the `TraceContext` of its message."""
+
+_RECEIVED: Final = contexts.create_key("casty_trio.received")
+"""In the context of a task behaviour: the span of its last message, and the context before that message."""
+
+_SILENT: Final = NonRecordingSpan(SpanContext(1, 1, is_remote=False))
+
+UNTRACED: Final = trace.set_span_in_context(_SILENT, Context({"suppress_instrumentation": True}))
+"""Instrumentations obey the key. Spans that others begin have a parent that is not sampled."""
+
+_STATE_KEY: Final = r"[a-z][a-z0-9_*/-]{0,255}|[a-z0-9][a-z0-9_*/-]{0,240}@[a-z][a-z0-9_*/-]{0,13}"
+_STATE_ENTRY: Final = re.compile("(" + _STATE_KEY + r")=([ -+\--<>-~]{0,255}[!-+\--<>-~])")
+
+
+def new_tracer(provider: Any, wall_time: Callable[[], float], node_id: Callable[[], str]) -> Tracer | None:
+    """A tracer for a provider, by default the global one. None if the program has configured none."""
+    provider = trace.get_tracer_provider() if provider is None else provider
+    if isinstance(provider, trace.ProxyTracerProvider | trace.NoOpTracerProvider):
+        return None
+    return Tracer(provider.get_tracer("casty_trio"), wall_time, node_id)
+
+
+@contextmanager
+def current_context(context: Context) -> Generator[None]:
+    """Make a context the current one in the block."""
+    token = contexts.attach(context)
+    try:
+        yield
+    finally:
+        contexts.detach(token)
+
+
+class OpenSpan(NamedTuple):
+    """A span that has begun.
+
+    Attributes:
+        context: the context in which it is the current span.
+    """
+
+    span: Span
+    context: Context
+    wall_time: Callable[[], float]
+
+    def end(self, error: BaseException | None = None) -> None:
+        """End the span. An error sets its status, unless it is an `ApplicationError`, which is an answer."""
+        if not self.span.is_recording():
+            return
+        error = error.failure if isinstance(error, UndecidedFailure) else error
+        now = _nanoseconds(self.wall_time())
+        if error is not None and not isinstance(error, ApplicationError):
+            self.span.set_attribute("error.type", type(error).__qualname__)
+            self.span.set_status(StatusCode.ERROR, describe_error(error))
+            if isinstance(error, Exception):
+                with suppress(Exception):  # its `__str__` may raise, and must not replace the failure
+                    self.span.record_exception(error, timestamp=now)
+        self.span.end(now)
+
+    def run(self, handler: Callable[..., Any], *arguments: object) -> Any:
+        """Call a handler with this span as the current one. The span ends with it, or with the coroutine that it returns."""
+        token = contexts.attach(self.context)
+        try:
+            result = handler(*arguments)
+        except BaseException as error:
+            self.end(error)
+            raise
+        finally:
+            contexts.detach(token)
+        return self._continue(result)
+
+    def _continue(self, result: Any) -> Any:
+        if isinstance(result, CoroutineType):
+            return self._await(cast("Coroutine[Any, Any, Any]", result))
+        self.end()
+        return result
+
+    async def _await(self, handler: Coroutine[Any, Any, Any]) -> Any:
+        token = contexts.attach(self.context)
+        try:
+            result = await handler
+        except BaseException as error:
+            self.end(error)
+            raise
+        finally:
+            contexts.detach(token)
+        return self._continue(result)
+
+    def enter_task(self) -> None:
+        """Make this span the current one of a task behaviour until `Tracer.leave_task`, which any of its tasks may call."""
+        contexts.attach(contexts.set_value(_RECEIVED, (self.span, contexts.get_current()), self.context))
+
+
+class TracedAsk:
+    """The message factory of one ask, and a block around the ask. The span begins when the message is known."""
+
+    def __init__(self, tracer: Tracer, ref: Any, msg_factory: Callable[[Any], Any]) -> None:
+        self._tracer = tracer
+        self._ref = ref
+        self._msg_factory = msg_factory
+        self._span: OpenSpan | None = None
+
+    def __call__(self, reply_to: object) -> Any:
+        message, self._span = self._tracer.begin_send(self._ref, self._msg_factory(reply_to), may_begin_trace=True)
+        return message
+
+    def __enter__(self) -> TracedAsk:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self._span is not None:
+            self._span.end(error)
+
+
+class Tracer:
+    """Creates the spans of one system, and the contexts of its messages.
+
+    Parameters:
+        tracer: the tracer of OpenTelemetry.
+        wall_time: returns the seconds since 1970.
+        node_id: returns the name of the system's node.
+    """
+
+    def __init__(self, tracer: trace.Tracer, wall_time: Callable[[], float], node_id: Callable[[], str]) -> None:
+        self._tracer = tracer
+        self._wall_time = wall_time
+        self._node_id = node_id
+
+    # --- Any work -----------------------------------------------------------------------------------------------------
+
+    def current(self, delay: float = 0.0) -> TraceContext | None:
+        """The current span in a form that can be stored, for work that is due after some seconds; None outside a trace."""
+        span = trace.get_current_span()
+        return self._context_of(span, delay) if _is_traced(span) else None
+
+    def continuing(self, stored: TraceContext | None) -> AbstractContextManager[None]:
+        """Run a block under the span of `current`, however old that is; with None, outside of any trace."""
+        return current_context(Context() if stored is None else trace.set_span_in_context(_span_of(stored), Context()))
+
+    @contextmanager
+    def span(self, name: str, cause: TraceContext | None = None, **attributes: str | int) -> Generator[None]:
+        """Run a block in a new span, if it belongs to a trace: to that of ``cause``, or else to the current one."""
+        parent = trace.get_current_span() if cause is None else _span_of(cause)
+        if not _is_traced(parent):
+            yield
+            return
+        opened = self._begin(name, SpanKind.INTERNAL, parent, attributes, cause, may_link=True)
+        try:
+            with current_context(opened.context):
+                yield
+        except BaseException as error:
+            opened.end(error)
+            raise
+        opened.end()
+
+    # --- Senders ------------------------------------------------------------------------------------------------------
+
+    def tell(self, ref: Any, message: Any) -> Any:
+        """Record a tell. Returns the message in its envelope, or as it is outside a trace."""
+        message, span = self.begin_send(ref, message, may_begin_trace=False)
+        if span is not None:
+            span.end()
+        return message
+
+    def ask(self, ref: Any, msg_factory: Callable[[Any], Any]) -> TracedAsk | None:
+        """The block that records an ask; None if the factory is that of such a block, or the ref takes no envelopes."""
+        is_needed = type(msg_factory) is not TracedAsk and callable(msg_factory) and getattr(ref, "_tracer", None)
+        return TracedAsk(self, ref, msg_factory) if is_needed else None
+
+    def begin_send(self, ref: Any, message: Any, *, may_begin_trace: bool) -> tuple[Any, OpenSpan | None]:
+        """Return the message in its envelope, and its ``send`` span. Only the call of a method may begin a trace."""
+        parent = trace.get_current_span()
+        is_traced = _is_traced(parent)
+        if not is_traced and (parent is _SILENT or not may_begin_trace):
+            return message, None
+        content, entity_id = _content_of(message)
+        if not _is_call(content) and (not is_traced or _is_internal(content)):
+            return message, None
+        if is_traced and not _is_sampled(parent):
+            return _enclose(ref, message, self._context_of(parent)), None
+        destination: Destination = ref._destination
+        name, attributes = self._describe(replace(destination, entity_id=entity_id or destination.entity_id), content)
+        span = self._start(f"send {name}", SpanKind.PRODUCER, parent, _with_operation(attributes, "send"))
+        if span.get_span_context().is_valid:  # it is not if the SDK is switched off
+            message = _enclose(ref, message, self._context_of(span))
+        return message, OpenSpan(span, Context(), self._wall_time)
+
+    def carry(self, message: Any, delay: float = 0.0, *, is_periodic: bool = False) -> Any:
+        """Add the current context to a message without a ``send`` span: of a timer, a task, a stash or a publication."""
+        context, (content, _) = self.current(delay), _content_of(message)
+        if context is None or (_is_internal(content) and not _is_call(content)):
+            return message
+        return TracedMessage(replace(context, hops=MOST_HOPS) if is_periodic else context, message)
+
+    def _context_of(self, span: Span, delay: float = 0.0) -> TraceContext:
+        ids, now = span.get_span_context(), self._wall_time()
+        parent = f"00-{ids.trace_id:032x}-{ids.span_id:016x}-{ids.trace_flags:02x}"
+        state = ids.trace_state.to_header() if ids.trace_state else ""
+        cause = contexts.get_value(_CHAIN)
+        since, hops = now, 0
+        if isinstance(cause, TraceContext) and cause.parent[:35] == parent[:35]:  # the program may have begun another trace
+            since, hops = cause.since, min(cause.hops + 1, MOST_HOPS)
+        return TraceContext(parent, state if len(state) <= 512 else "", min(now + max(delay, 0.0), LAST_TIME), since, hops)
+
+    # --- Receivers ----------------------------------------------------------------------------------------------------
+
+    def begin_handler(self, cell: Any, cause: TraceContext) -> OpenSpan:
+        """Begin the ``process`` span for the present message of an actor, and record for what the message has waited."""
+        present, parent = cell.present, _span_of(cause)
+        loaded, present.loaded = present.loaded, None
+        may_link = present.slot is None  # the caller of an ask still waits, so its trace has not ended
+        if not _is_traced(parent) or not (_is_sampled(parent) or (may_link and self._is_far(cause))):
+            return self._opened(parent, cause)
+        name, attributes = self._describe(cell.ref._destination, present.message)
+        processing = _with_operation(attributes, "process")
+        now = self._wall_time()
+        opened = self._begin(f"process {name}", SpanKind.CONSUMER, parent, processing, cause, may_link=may_link)
+        if opened.span.is_recording():
+            is_new_trace = opened.span.get_span_context().trace_id != parent.get_span_context().trace_id
+            parent = opened.span if is_new_trace else parent
+            self._record(f"wait {name}", parent, attributes, min(cause.due, now), now)
+            if loaded is not None and loaded[1] >= cause.due:
+                self._record(f"load {name}", parent, attributes, *loaded)
+        return opened
+
+    def leave_task(self) -> None:
+        """Undo `OpenSpan.enter_task` in the present task, unless the program has begun another span since."""
+        received = cast("tuple[Span, Context] | None", contexts.get_value(_RECEIVED))
+        if received is not None and received[0] is trace.get_current_span():
+            contexts.attach(received[1])
+
+    def begin_commit(self, cell: Any) -> OpenSpan | None:
+        """Begin the ``commit`` span for the change of the present handler; None unless the handler is sampled."""
+        parent = trace.get_current_span()
+        if not _is_sampled(parent):
+            return None
+        name, attributes = self._describe(cell.ref._destination, cell.present.message)
+        return OpenSpan(self._start(f"commit {name}", SpanKind.INTERNAL, parent, attributes), Context(), self._wall_time)
+
+    # --- Spans --------------------------------------------------------------------------------------------------------
+
+    def _is_far(self, cause: TraceContext) -> bool:
+        return cause.hops >= MOST_HOPS or self._wall_time() - cause.since > LONGEST_CHAIN
+
+    def _begin(
+        self,
+        name: str,
+        kind: SpanKind,
+        parent: Span,
+        attributes: dict[str, Any],
+        cause: TraceContext | None,
+        *,
+        may_link: bool,
+    ) -> OpenSpan:
+        """Begin a child of a span, or a new trace with a link to the span if its chain of messages is too long."""
+        if cause is None or not (may_link and self._is_far(cause)):
+            return self._opened(self._start(name, kind, parent, attributes) if _is_sampled(parent) else parent, cause)
+        links, now = [Link(parent.get_span_context())], self._wall_time()
+        span = self._tracer.start_span(name, Context(), kind, attributes, links, _nanoseconds(now))
+        return self._opened(span, TraceContext(self._context_of(span).parent, "", now, now, 0))
+
+    def _opened(self, span: Span, cause: TraceContext | None) -> OpenSpan:
+        base = None if cause is None else Context({_CHAIN: cause})
+        return OpenSpan(span, trace.set_span_in_context(span, base), self._wall_time)
+
+    def _start(self, name: str, kind: SpanKind, parent: Span, attributes: dict[str, Any], at: float | None = None) -> Span:
+        context, began = trace.set_span_in_context(parent, Context()), self._wall_time() if at is None else at
+        return self._tracer.start_span(name, context, kind, attributes, start_time=_nanoseconds(began))
+
+    def _record(self, name: str, parent: Span, attributes: dict[str, Any], began: float, ended: float) -> None:
+        self._start(name, SpanKind.INTERNAL, parent, attributes, began).end(_nanoseconds(ended))
+
+    def _describe(self, destination: Destination, message: Any) -> tuple[str, dict[str, Any]]:
+        """The end of a span's name, and its attributes. The name contains no path, because a path may contain ids."""
+        method: str = message.method if _is_call(message) else type(cast("object", message)).__name__
+        method = escaped(method, 100)
+        name = f"{destination.type}.{method}" if destination.type else method
+        attributes = {
+            "messaging.system": "casty_trio",
+            "messaging.destination.name": destination.type or method,
+            "casty_trio.method": method,
+            "casty_trio.node": self._node_id(),
+        }
+        if destination.entity_id:
+            attributes["casty_trio.entity.id"] = destination.entity_id
+        elif not destination.type:
+            attributes["casty_trio.actor.path"] = destination.path
+        return name, attributes
+
+
+def _nanoseconds(seconds: float) -> int:
+    return int(seconds * 1e9)
+
+
+def _with_operation(attributes: dict[str, Any], operation: str) -> dict[str, Any]:
+    return {**attributes, "messaging.operation.name": operation, "messaging.operation.type": operation}
+
+
+def _is_traced(span: Span) -> bool:
+    return span is not _SILENT and span.get_span_context().is_valid
+
+
+def _is_sampled(span: Span) -> bool:
+    return span.get_span_context().trace_flags.sampled
+
+
+def _span_of(context: TraceContext) -> Span:
+    """The span that a context stands for. Malformed entries of its state are left out, which OpenTelemetry would log."""
+    _, trace_id, span_id, flags = context.parent.split("-")
+    state = None
+    if context.state:
+        entries = filter(None, map(_STATE_ENTRY.fullmatch, context.state.split(",")[:32]))
+        state = TraceState(list({entry[1]: entry[2] for entry in entries}.items()))
+    return NonRecordingSpan(SpanContext(int(trace_id, 16), int(span_id, 16), True, TraceFlags(int(flags, 16)), state))
+
+
+def _is_call(message: object) -> bool:
+    """Whether a message is the call of an entity's method."""
+    return _is_internal(message) and wire_name(type(message)) == "casty_trio.Call"
+
+
+def _is_internal(message: object) -> bool:
+    """Whether a message is one of the library: an event, a query, an envelope, or one that is only forwarded."""
+    return type(message).__module__.startswith("casty_trio.")
+
+
+def _content_of(message: Any) -> tuple[object, str]:
+    """A message without its key and its `ShardEnvelope`, and the id in that envelope."""
+    entity_id: object = ""
+    if isinstance(message, ShardEnvelope):
+        entity_id, message = message.entity_id, cast("ShardEnvelope[object]", message).message
+    return message.message if isinstance(message, KeyedMessage) else message, entity_id if isinstance(entity_id, str) else ""
+
+
+def _enclose(ref: Any, message: Any, context: TraceContext) -> Any:
+    """Add a context to a message. It goes inside a key, and inside a `ShardEnvelope` that the ref takes apart."""
+    if isinstance(message, KeyedMessage):
+        return KeyedMessage(message.key, TracedMessage(context, message.message))
+    if isinstance(message, ShardEnvelope):
+        content: object = cast("ShardEnvelope[object]", message).message
+        if isinstance(content, KeyedMessage) or hasattr(ref, "shard_type"):
+            return ShardEnvelope(message.entity_id, _enclose(ref, content, context))
+    return TracedMessage(context, message)

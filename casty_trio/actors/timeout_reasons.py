@@ -1,0 +1,145 @@
+"""Finds out why an ask has no reply yet, for the text of its `AskTimeoutError`.
+
+An ask records nothing for this. The search begins at its reply ref, when the time is over or nearly over:
+
+| The message is | The reply ref has | The reason comes from |
+| --- | --- | --- |
+| in a buffer, for example while its shard moves | `ReplySlot.kept_for` | the owner of the buffer |
+| on another node, or in a client | a `ReplySlot.carrier` with ``explain_delay`` | the carrier, which may have got a report |
+| at an actor of this system | `ReplySlot.held_by` | the cell of the actor |
+
+A node reports the reason to the asker shortly before the deadline; see `RemoteReplyRef.expire`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from casty_trio.actors.current_message import PresentMessage
+from casty_trio.actors.refs import AskedMessage, ReplySlot
+from casty_trio.actors.watchdog import WAITS_FOR_STORE, waiting_place
+from casty_trio.errors import WaitedFor
+from casty_trio.model.delay import MOST_CHARACTERS, Delay
+
+if TYPE_CHECKING:
+    from casty_trio.actors.cell import ActorCell
+    from casty_trio.actors.interfaces import RuntimeView
+
+LONG_MAILBOX: Final = 32
+"""The number of messages from which one search of a mailbox serves many asks."""
+
+SEARCH_LIFETIME: Final = 0.1
+"""Seconds for which the search of a long mailbox is used. A search for each of thousands of asks would take seconds."""
+
+MOVE: Final[tuple[WaitedFor, str]] = "move", "the message waited for a move of its shard"
+
+STASHED: Final = -1
+
+
+class MailboxSearch(msgspec.Struct):
+    """The waiting asks of one actor, and the reason why they wait.
+
+    Attributes:
+        positions: the number of items before each ask, or `STASHED`; by the `id` of the reply ref.
+        activity: the end of `Delay.text`.
+    """
+
+    positions: dict[int, int]
+    waited_for: WaitedFor
+    activity: str
+    details: str
+
+
+class Delays:
+    """Explains the open asks of one system."""
+
+    def __init__(self, runtime: RuntimeView) -> None:
+        self._runtime = runtime
+        self._searches: dict[int, MailboxSearch] = {}  # by the incarnation of the actor
+
+    def explain(self, slot: ReplySlot) -> Delay | None:
+        """The reason why an open ask has no reply; None if it is unknown."""
+        kept_for: Callable[[], tuple[WaitedFor, str]] | None = getattr(slot, "kept_for", None)
+        if kept_for is not None:
+            return self._here(*kept_for())
+        ask_carrier: Callable[[ReplySlot], Delay] | None = getattr(slot.carrier, "explain_delay", None)
+        if ask_carrier is not None:
+            return ask_carrier(slot)
+        holder: Any = getattr(slot, "held_by", None)
+        if isinstance(holder, PresentMessage):
+            ref: Any = holder.ref  # a `LocalRef`
+            return self._after_mailbox(slot, ref.cell)
+        if holder is not None:
+            return self._before_handler(slot, holder.cell)
+        return self._here("host", "the message waited for its repetition after a failure") if slot.repeated else None
+
+    def _after_mailbox(self, slot: ReplySlot, cell: ActorCell[Any]) -> Delay:
+        durable = cell.extras.durable
+        if durable is not None and durable.holds_reply(slot):
+            return self._here("store", "the message was handled, and its reply waited for the store")
+        if cell.present.slot is not slot:
+            return self._here("reply", "the message was handled without a reply")
+        seconds, place = self._duration(cell), _place_of(cell)
+        if place == WAITS_FOR_STORE:
+            return self._here("store", f"the message waited for the store{seconds}")
+        return self._here("handler", f"its handler has been running{seconds}", _details(cell, place))
+
+    def _before_handler(self, slot: ReplySlot, cell: ActorCell[Any]) -> Delay:
+        search = self._searches.get(cell.ref.incarnation) or self._search(cell)
+        position = search.positions.get(id(slot))
+        if position == STASHED:
+            return self._here("stash", "the message waited in the stash of the actor")
+        if position is None and cell.policy.is_moving:
+            return self._here(*MOVE)
+        ahead = len(cell.mailbox.items) if position is None else position  # it has come since the search, or the actor stops
+        text = f"the message waited in the mailbox behind {ahead} {'other' if ahead == 1 else 'others'}{search.activity}"
+        return self._here(search.waited_for, text, search.details)
+
+    def _search(self, cell: ActorCell[Any]) -> MailboxSearch:
+        items, stash = cell.mailbox.items, cell.extras.used_stash
+        stashed = () if stash is None else stash.items
+        positions = {id(item.slot): place for place, item in enumerate(items) if type(item) is AskedMessage}
+        positions |= {id(item.slot): STASHED for item in stashed if type(item) is AskedMessage}
+        search = MailboxSearch(positions, *self._activity(cell))
+        if len(items) + len(stashed) >= LONG_MAILBOX:
+            if not self._searches:
+                self._runtime.call_later(SEARCH_LIFETIME, self._searches.clear)
+            self._searches[cell.ref.incarnation] = search
+        return search
+
+    def _activity(self, cell: ActorCell[Any]) -> tuple[WaitedFor, str, str]:
+        """The reason why an actor does not take its next message; see `MailboxSearch`."""
+        place, has_message = _place_of(cell), cell.present.message is not None
+        if cell.policy.is_suspended() and not has_message:
+            return "host", ", until the node is sure that it may run the actor", ""
+        if place == WAITS_FOR_STORE:  # a flooded entity also does that most of the time, but it has a message then
+            return "mailbox" if has_message else "store", f", and the actor {place}", ""
+        if has_message:
+            activity = f", and the actor has been handling one message{self._duration(cell)}"
+        elif cell.stopping or cell.behavior.handler is None:
+            activity = f", and the actor is {'stopping' if cell.stopping else 'starting'}"
+        else:
+            activity = ""
+        return "mailbox", activity, _details(cell, place)
+
+    def _duration(self, cell: ActorCell[Any]) -> str:
+        began = self._runtime.slow_actors.handler_began(cell)
+        return "" if began is None else f" for {self._runtime.clock() - began:.1f} s"
+
+    def _here(self, waited_for: WaitedFor, text: str, details: str = "") -> Delay:
+        runtime = self._runtime
+        return Delay(runtime.node_id if runtime.clustered else None, waited_for, text, details[:MOST_CHARACTERS])
+
+
+def _place_of(cell: ActorCell[Any]) -> str:
+    """See `waiting_place`; empty if the actor waits only for its next message, or for its turn."""
+    return "" if cell.task is None or cell.busy_since is None else waiting_place(cell.task)
+
+
+def _details(cell: ActorCell[Any], place: str) -> str:
+    message = cell.present.message
+    name = "" if message is None else cell.ref.method_of(message) or type(message).__name__
+    return f"{name} {place}".strip()

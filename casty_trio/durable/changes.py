@@ -1,0 +1,229 @@
+"""The changes of one durable actor, from the end of a handler until their commit. There is no I/O here."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from casty_trio.actors.mailbox import StoredItem
+from casty_trio.stores.state_index import IndexValues
+from casty_trio.stores.state_store import (
+    UNCHANGED,
+    StateClaim,
+    StateCommit,
+    StoredAnswer,
+    StoredMessage,
+    StoredState,
+)
+
+if TYPE_CHECKING:
+    from casty_trio.actors.meters import MethodMeter
+
+
+class Change(msgspec.Struct, eq=False):
+    """The changes of the store that follow from one message to a durable actor.
+
+    Attributes:
+        revision: revision after the change; the former one if neither state nor events have changed.
+        state: new encoded state; None deletes the state, unless ``state_revision`` is `UNCHANGED`.
+        state_revision: ``revision``, or `UNCHANGED` if the stored state stays as it is.
+        events: new events.
+        tags: the tags of each event.
+        messages: new messages for other actors.
+        timers: the timers that were set, each with its message, or cancelled (None).
+        handled: positions of stored messages that were handled.
+        failed: positions of stored messages whose handler has failed.
+        answers: the replies to asks of other nodes and clients, and to asks with an idempotency key.
+        held: calls that wait until the change is stored, such as replies.
+        asks: the asks whose handlers have seen this state. They fail if the change is lost.
+        told: the messages from the mailbox, other than asks, whose handlers have seen this state.
+        cause: the stored message whose handler has made the change. It is set aside if the store refuses the change.
+        has_snapshot: whether ``state`` is a snapshot, which may be left out.
+        erases_until: see `StateCommit`.
+        index: the indexed fields of ``state``; see `StateCommit`.
+        span: the ``commit`` span, if the handler belongs to a trace.
+        made_at: when the change was queued, in scheduler time.
+        method: the meter for the call that has made the change; None if there is none.
+    """
+
+    revision: int
+    state: bytes | None = None
+    state_revision: int = UNCHANGED
+    events: tuple[bytes, ...] = ()
+    tags: tuple[tuple[str, ...], ...] = ()
+    messages: list[StoredMessage] = []
+    timers: dict[str, StoredMessage | None] = {}
+    handled: list[int] = []
+    failed: list[int] = []
+    answers: list[StoredAnswer] = []
+    held: list[Any] = []
+    asks: list[Any] = []
+    told: list[Any] = []
+    cause: StoredItem | None = None
+    has_snapshot: bool = False
+    erases_until: int = 0
+    index: IndexValues = ()
+    span: Any = None
+    made_at: float = 0.0
+    method: MethodMeter | None = None
+
+    @property
+    def deletes_state(self) -> bool:
+        """Whether the handler has returned `Behaviors.deleted()`."""
+        return self.state is None and self.state_revision != UNCHANGED
+
+    def removes(self, stored: StoredMessage) -> bool:
+        """Whether the change cancels a stored timer, or erases a stored message."""
+        if stored.name:
+            return self.deletes_state or stored.name in self.timers
+        return stored.position <= self.erases_until
+
+
+def combine(changes: list[Change]) -> Change:
+    """Combine the changes of one commit: all events and messages, and the last state and timers."""
+    total = Change(changes[-1].revision, erases_until=changes[0].erases_until)
+    events: list[bytes] = []
+    tags: list[tuple[str, ...]] = []
+    for change in changes:
+        if change.state_revision != UNCHANGED:
+            total.state, total.state_revision, total.index = change.state, change.state_revision, change.index
+        events += change.events
+        tags += change.tags
+        total.messages += change.messages
+        total.timers |= change.timers
+        total.handled += change.handled
+        total.failed += change.failed
+        total.answers += change.answers
+    total.events, total.tags = tuple(events), tuple(tags)
+    return total
+
+
+class ChangeQueue(list[Change]):
+    """The changes of one actor that are not stored yet, the oldest one first.
+
+    It is a list, because each message needs its length. Change it only through the methods of this class.
+
+    Parameters:
+        claim: the right to write.
+        stored: the row that the claim has found.
+
+    Attributes:
+        revision: revision of the newest change.
+        loaded_revision: revision that the claim has found.
+        loaded_commit: number of the last commit that the claim has found.
+        is_empty: whether the actor has its initial state after the newest change; see `StoredState.is_empty`.
+        is_unclear: whether a commit has begun, and its result is not known. If it has failed, renew the claim.
+        is_lost: whether another owner has claimed the actor, or the store has refused a change for good.
+    """
+
+    def __init__(self, claim: StateClaim, stored: StoredState) -> None:
+        super().__init__()
+        self.begin(claim, stored)
+        self.is_unclear: bool = False
+        self.is_lost: bool = False
+        self._number = 0  # of the present commit
+        self._sent = 0  # the number of changes in the present commit
+        self._singles = 0  # the number of changes that get a commit of their own; see `refused`
+
+    def begin(self, claim: StateClaim, stored: StoredState) -> None:
+        """Continue with a new claim, and the row that it has found. No changes wait."""
+        self.claim: StateClaim = claim
+        self.revision: int = stored.revision
+        self.loaded_revision: int = stored.revision
+        self.loaded_commit: int = stored.last_commit
+        self.is_empty: bool = stored.is_empty
+        self._last_commit = stored.last_commit
+
+    def add(self, change: Change) -> None:
+        """Add a change."""
+        self.append(change)
+        if change.revision != self.revision:
+            self.is_empty = change.state is None and change.state_revision == change.revision
+        self.revision = change.revision
+
+    def drop_snapshots(self) -> bool:
+        """Remove the snapshots from the changes. Returns whether there were any."""
+        changes = [change for change in self if change.has_snapshot]
+        for change in changes:
+            change.state, change.state_revision, change.has_snapshot = None, UNCHANGED, False
+        return bool(changes)
+
+    def next_commit(self, at: float, number: int) -> StateCommit:
+        """Begin to commit the waiting changes. A change that erases the past is always the first one of its commit.
+
+        Parameters:
+            at: time in seconds since 1970.
+            number: random number of the commit.
+        """
+        changes = [self[0], *takewhile(lambda change: not (self._singles or change.erases_until), self[1:])]
+        self._number, self._sent, self.is_unclear = number, len(changes), True
+        change = combine(changes)
+        return StateCommit(
+            self.claim,
+            change.revision,
+            number,
+            change.state,
+            change.state_revision,
+            events=change.events,
+            tags=change.tags,
+            at=at,
+            messages=(*change.messages, *filter(None, change.timers.values())),
+            handled=tuple(change.handled),
+            failed=tuple(change.failed),
+            cancelled=tuple(change.timers),
+            answers=tuple(change.answers),
+            last_commit=self._last_commit,
+            cancels_timers=any(each.deletes_state for each in changes),
+            erases_until=change.erases_until,
+            index=change.index,
+        )
+
+    def accepted(self) -> list[Change]:
+        """The commit was accepted. Returns its changes."""
+        changes = self[: self._sent]
+        del self[: self._sent]
+        self._last_commit, self.is_unclear = self._number, False
+        self._singles = max(0, self._singles - 1)
+        return changes
+
+    def refused(self, *, was_alone: bool) -> None:
+        """The commit has had no effect. If it had no other actors, its changes are committed one by one from now on."""
+        self.is_unclear = False
+        if was_alone:
+            self._singles = max(self._singles, self._sent)
+
+    def renewed_claim(self) -> StateClaim:
+        """The claim that finds out whether a failed commit has taken effect. It is the same for each attempt."""
+        return replace(self.claim, number=self._number, former=self.claim.number)
+
+    def reclaimed(self, stored: StoredState | None) -> list[Change]:
+        """The claim was renewed, because a commit has failed and may have taken effect.
+
+        Parameters:
+            stored: the row that the claim has found; None if the store has refused the claim.
+
+        Returns:
+            The changes of the commit if it has taken effect. Otherwise none. Then the changes have to be committed again,
+            unless `is_lost` is set.
+        """
+        self.claim, self.is_unclear = replace(self.claim, number=self._number), False
+        if stored is not None and stored.last_commit == self._number:
+            return self.accepted()
+        self.is_lost = stored is None or stored.last_commit != self._last_commit
+        return []
+
+    def told(self) -> Iterator[tuple[Any, tuple[int, int] | None]]:
+        """`Change.told` of all changes. Those of an unclear commit come with its number, and with that of the last one."""
+        for place, change in enumerate(self):
+            commits = (self._number, self._last_commit) if self.is_unclear and place < self._sent else None
+            yield from ((message, commits) for message in change.told)
+
+    def lose(self) -> list[Change]:
+        """The changes cannot be stored any more. Returns all of them."""
+        changes, self.is_lost = self.copy(), True
+        self.clear()
+        return changes

@@ -1,0 +1,100 @@
+"""Removes the rows of deleted actors, and lets running actors forget what an operator has deleted.
+
+**Empty rows.** The row of an actor is *empty* if the actor has its initial state: it was deleted, or it has stored only
+messages, or only a claim. Such a row still keeps out former owners, so it stays for `EntitySettings.keep_deleted`. Then any
+node removes it, also if its actor is running. So a running actor trusts its claim of an empty row for half of this time
+after its last commit. Later, it claims the row again before it handles a message.
+
+**Deletions by an operator.** `StateStore.delete` ends the claim, but the owner would answer from its memory until its next
+change. So the store also keeps a `Deletion`. Each node reads these notices once a second. The owner forgets the state, and
+confirms the notice. The command ``state delete`` waits for that.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from casty_trio.durable.store_calls import BATCH, StoreCalls, checked_list
+from casty_trio.stores.age import AGE_STEP
+from casty_trio.stores.state_store import Deletion
+
+if TYPE_CHECKING:
+    from casty_trio.settings import Settings
+
+LEAST_KEPT: Final = 10.0
+"""The shortest time for which an empty row stays, in seconds. A running actor needs some time to use its claim."""
+
+
+def kept_seconds(settings: Settings) -> int:
+    """The time for which an empty row stays at least."""
+    return math.ceil(min(max(settings.entities.keep_deleted, LEAST_KEPT), 1e15))  # infinity does not fit into the store
+
+
+class RunningActor(Protocol):
+    """The part of `DurableActor` that `Cleanup` uses."""
+
+    cell: Any
+    changes: Any  # its `ChangeQueue`
+
+    def forget(self) -> None: ...
+
+
+class Cleanup:
+    """The part of one node in the removal of rows and in deletions.
+
+    Parameters:
+        calls: calls the store.
+        settings: the settings of the system.
+        actors: the running durable actors, by kind and id.
+        loading: its values are the kinds and ids of the actors that load their state.
+        forget_entity: called with kind and id of a deleted entity, and whether it has stored a new state since. Returns
+            whether the entity belongs to this node.
+    """
+
+    def __init__(
+        self,
+        calls: StoreCalls,
+        settings: Settings,
+        actors: Mapping[tuple[str, str], RunningActor],
+        loading: Mapping[Any, tuple[str, str]],
+        forget_entity: Callable[[str, str, bool], bool],
+    ) -> None:
+        self._calls = calls
+        self._age = kept_seconds(settings) + AGE_STEP
+        self._actors = actors
+        self._loading = loading
+        self._forget_entity = forget_entity
+        self._ended: set[tuple[str, str]] = set()  # actors that have ended since the last search began
+
+    async def remove_empty_rows(self) -> None:
+        """Remove the empty rows that are old enough, and the rest of erased histories."""
+        while await self._calls.retry(partial(self._calls.store.remove_empty, self._age, BATCH)) == BATCH:
+            pass
+
+    def on_actor_ended(self, key: tuple[str, str]) -> None:
+        """A durable actor has ended. If it was deleted just before, this node still has to confirm that."""
+        self._ended.add(key)
+
+    async def forget_deleted(self) -> None:
+        """Search for deletions once, and let the actors of this node forget what an operator has deleted."""
+        store = self._calls.store
+        ended, self._ended = self._ended, set()
+        found = await self._calls.retry(partial(checked_list, store.deletions, BATCH, of=Deletion))
+        loading = set(self._loading.values())  # they may have read the former state, so the next search decides
+        ended |= self._ended
+        forgotten = [each for each in found if (each.kind, each.entity_id) not in loading and self._forget(each, ended)]
+        for deletion in forgotten:
+            await self._calls.retry(partial(store.confirm_deletion, deletion.position))
+
+    def _forget(self, deletion: Deletion, ended: set[tuple[str, str]]) -> bool:
+        """Forget a deleted actor. Returns whether it belongs to this node."""
+        key = deletion.kind, deletion.entity_id
+        actor = self._actors.get(key)
+        if actor is not None and actor.changes.loaded_revision < deletion.revision and not actor.cell.ended:
+            actor.forget()
+        has_new_state = actor is not None and not actor.changes.is_empty
+        is_own_entity = bool(deletion.kind) and self._forget_entity(*key, has_new_state)
+        return is_own_entity or actor is not None or key in ended

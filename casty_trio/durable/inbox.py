@@ -1,0 +1,182 @@
+"""The stored messages and timers of one durable actor."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from casty_trio.actors.mailbox import MESSAGES_WAITING, StoredItem
+from casty_trio.durable.changes import Change
+from casty_trio.errors import (
+    CastyError,
+    StateVersionError,
+    UnknownTypeNameError,
+)
+from casty_trio.logs import family_of
+from casty_trio.model.traced_message import split_context
+from casty_trio.stores.state_store import (
+    MOST_FAILURES,
+    StoredMessage,
+)
+
+if TYPE_CHECKING:
+    from casty_trio.actors.cell import ActorCell
+
+MOST_MESSAGES: Final = 100
+"""The largest number of messages that an actor reads at once."""
+
+RETRY_ADVICE: Final = "After a correction, send it again with 'python -m casty_trio state retry STORE %d'"
+
+
+def may_log_set_aside(cell: ActorCell[Any]) -> bool:
+    return cell.runtime.repeat_log.allows(f"messages for {family_of(cell.path)} that were set aside")
+
+
+class ActorInbox:
+    """Reads the messages of an actor from the store.
+
+    A message stays in the store until the actor has handled it, so the next read returns it again. The inbox remembers which
+    messages are already in the mailbox or the stash.
+
+    Parameters:
+        cell: the actor.
+        decode: decodes a message.
+        read: reads the actor's messages, at most as many as its argument says; see `StateStore.messages`.
+        on_newer: see `DurableActor`.
+
+    Attributes:
+        current: the message that the actor handles now, if it comes from the store.
+        timers: the names of the timers that wait in the store after all changes so far. For timers that an earlier instance
+            started, only those that are due next.
+    """
+
+    def __init__(
+        self,
+        cell: ActorCell[Any],
+        decode: Callable[[bytes], Any],
+        read: Callable[[int], Awaitable[list[StoredMessage]]],
+        on_newer: Callable[[int, CastyError], None],
+    ) -> None:
+        self.current: StoredItem | None = None
+        self.timers: dict[str, None] = {}
+        self._cell = cell
+        self._decode_message = decode
+        self._read = read
+        self._on_newer = on_newer
+        self._unhandled: dict[int, StoredItem] = {}  # in the mailbox or the stash, or unreadable here; by position
+        self._repeated: set[int] = set()  # positions of messages that may have been under way during a crash
+        self._repeats_left = 0  # how many more messages the former owner may have handled without a commit
+
+    def expect_repeats(self) -> None:
+        """The former owner has crashed. It may have begun to handle as many messages as an actor reads at once."""
+        self._repeats_left = MOST_MESSAGES
+
+    @property
+    def has_repeats(self) -> bool:
+        """Whether messages are left that may have been under way during a crash."""
+        return bool(self._repeated or self._repeats_left)
+
+    def is_repeated(self, item: StoredItem) -> bool:
+        """Whether a message may have been under way during a crash."""
+        return item.stored.position in self._repeated or item.stored.attempts > 0
+
+    def has(self, position: int) -> bool:
+        """Whether the actor has read a stored message, and has not handled it."""
+        return position in self._unhandled
+
+    async def read(self) -> None:
+        """Put the waiting messages at the front of the mailbox, and set timers for those that are due later."""
+        self._cell.dispatcher.drop_requests()
+        limit = MOST_MESSAGES + len(self._unhandled)
+        found = await self._read(limit)
+        items: list[object] = []
+        is_blocked, due = False, 0
+        for stored in found:
+            if stored.name and stored.position not in self._unhandled:
+                self.timers[stored.name] = None
+            if stored.name and stored.delay:
+                self._cell.extras.timers.restore(stored.name, stored.delay, MESSAGES_WAITING)
+            if stored.is_future:
+                continue
+            due += 1
+            if self._repeats_left:
+                self._repeated.add(stored.position)
+            if stored.position in self._unhandled:
+                continue
+            is_blocked = is_blocked or (stored.failures > 0 and stored.delay > 0)
+            if is_blocked:  # a failed message or timer that is not due yet holds back the later ones
+                continue
+            items.append(self._decode(stored))
+        if due < limit:
+            self._repeats_left = 0
+        if due >= limit and not is_blocked:  # otherwise, a search wakes the actor when the failed message is due
+            items.append(MESSAGES_WAITING)
+        self._cell.ref.put_next(items)
+        self._cell.meter.backdate(len(items))
+
+    def _decode(self, stored: StoredMessage) -> StoredItem:
+        """A message that cannot be decoded fails when its turn comes."""
+        try:
+            cause, message = split_context(self._decode_message(stored.message))
+        except CastyError as error:
+            cause, message = None, error
+        item = self._unhandled[stored.position] = StoredItem(self._begin, stored, message, cause)
+        return item
+
+    def _begin(self, item: StoredItem) -> bool:
+        """The turn of a message has come. Returns False if it must not be handled."""
+        if cast("Any", self._cell.extras.durable).inbox is not self:
+            return False  # the actor has lost its changes, and has loaded its state and its messages again
+        if self._unhandled.get(item.stored.position) is not item:
+            return False  # its timer was cancelled, or it is read again after a failure
+        if isinstance(item.message, StateVersionError | UnknownTypeNameError):  # it stays until this node is updated
+            self._on_newer(item.stored.position, item.message)
+            return False
+        if item.stored.name:  # the timer has fired
+            self.timers.pop(item.stored.name, None)
+            self._cell.extras.timers.cancel(item.stored.name)
+        self.current = item
+        return True
+
+    # --- Results of the handler ---------------------------------------------------------------------------------------
+
+    def succeeded(self, item: StoredItem, change: Change) -> None:
+        """The actor has handled a message. The change also deletes it from the store."""
+        if self._unhandled.pop(item.stored.position, None) is None:
+            return  # the handler has cancelled the timer of this message, or has set it again
+        change.handled.append(item.stored.position)
+        self._repeated.discard(item.stored.position)
+        self._repeats_left = max(0, self._repeats_left - 1)
+
+    def skip(self, item: StoredItem) -> None:
+        """The present message was set aside instead of being handled."""
+        self.current = None
+        self._unhandled.pop(item.stored.position, None)
+        self._repeated.discard(item.stored.position)
+
+    def forget_unhandled(self) -> None:
+        """The next read returns the present message and all later ones again."""
+        self.current = None
+        self._unhandled.clear()
+
+    def failed(self, item: StoredItem, change: Change) -> None:
+        """The handler has failed. The message and all later ones are read again."""
+        failures = item.stored.failures + 1
+        self.forget_unhandled()
+        change.failed.append(item.stored.position)
+        if failures == MOST_FAILURES:
+            text = "%s has failed %d times on a stored message, which is set aside. " + RETRY_ADVICE
+            if may_log_set_aside(self._cell):
+                self._cell.runtime.log.error(text, self._cell.path, failures, item.stored.position)
+            self._cell.runtime.dead_letter(item.message, self._cell.ref, f"set aside after {failures} failures")
+
+    def update_timers(self, change: Change) -> None:
+        """Timers were cancelled or set again, or messages were erased. Those in the mailbox are not handled any more."""
+        cancelled = [item for item in self._unhandled.values() if change.removes(item.stored)]
+        for item in cancelled:
+            self.succeeded(item, change)
+        for name, stored in change.timers.items():
+            if stored is None:
+                self.timers.pop(name, None)
+            else:
+                self.timers[name] = None

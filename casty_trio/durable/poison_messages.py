@@ -1,0 +1,209 @@
+"""Finds poison messages: those whose handlers end or freeze the process.
+
+Asks of durable entities are repeated, and stored messages and timers are read again. Without a limit, one such message would
+end one node after the other. So the store counts the *attempts* to handle a message that have begun and have not ended.
+Quorum queues of RabbitMQ have a similar limit of deliveries.
+
+- **A first attempt** is not recorded, so the usual case costs no further commit.
+- **A repeated attempt** is recorded before its handler runs, and the record is deleted afterwards. A node runs only one such
+  attempt at a time. So a crash counts against one message, and not against all that were under way.
+- **An attempt that the watchdog finds blocking** is recorded by the thread of the watchdog, with the highest count. The
+  record is deleted if the handler ends while the node still owns the actor.
+
+The method of an entity may await, so its record stays until it has ended. Only its last attempt runs alone. It lets others
+begin when it has waited for one ask for `FOLLOW_UP` seconds, because the asked entity may be waiting for its turn.
+
+A message with `MOST_ATTEMPTS` recorded attempts is set aside instead of being handled.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import ExitStack, asynccontextmanager
+from contextvars import Context, ContextVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+
+import anyio
+
+from casty_trio.actors.refs import AskId, format_ask_id
+from casty_trio.event_loop import current_time
+from casty_trio.model.failures import describe_error
+from casty_trio.stores.state_store import MOST_ATTEMPTS, MessageId, StateClaim, StateStore
+
+if TYPE_CHECKING:
+    from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.actors.service_nursery import ServiceNursery
+    from casty_trio.durable.store_calls import StoreCalls
+
+FOLLOW_UP: Final = 1.0
+"""Seconds for which an attempt lasts at most after its handler, if a task or another actor still has to reply to the ask.
+
+Such work would delay all other repeated attempts. So they wait for it only in the last attempt of the message."""
+
+LONGEST_TURN: Final = 30.0
+"""Seconds for which the last attempt of a method makes other repeated attempts wait: the default time limit of methods."""
+
+LOOK_INTERVAL: Final = 0.01
+"""Seconds between two checks whether that work has ended."""
+
+
+class AttemptingActor(Protocol):
+    """The part of `DurableActor` that `Attempts` uses."""
+
+    attempts: Attempts
+    cell: Any
+    changes: Any  # its `ChangeQueue`
+    running: Attempt | None
+
+    async def wait_stored(self) -> None: ...
+
+
+Attempt: TypeAlias = tuple[AttemptingActor, int | AskId]
+"""An actor, and the position of the stored message or the id of the ask that it handles."""
+
+
+current_attempt: ContextVar[Attempt | None] = ContextVar("current_attempt", default=None)
+"""The attempt whose handler runs, if its message could come again. Tasks that the handler starts inherit it."""
+
+
+class Attempts:
+    """Records the attempts of all durable actors of one system.
+
+    Attributes:
+        poison_messages: the number of messages that were set aside here.
+    """
+
+    def __init__(self, runtime: RuntimeView, nursery: ServiceNursery, calls: StoreCalls) -> None:
+        self.poison_messages: int = 0
+        self._runtime = runtime
+        self._nursery = nursery
+        self._calls = calls
+        self._turn = anyio.Semaphore(1)  # another task may release it
+        self._ending: list[tuple[AttemptingActor, MessageId]] = []  # the records that this node is going to delete
+
+    def is_ending(self, actor: AttemptingActor | None = None) -> bool:
+        """Whether a record of an actor, or of any, is still to be deleted. Another owner would count it as a crash."""
+        return any(actor in (None, each) for each, _ in self._ending)
+
+    @asynccontextmanager
+    async def repeat(
+        self, actor: AttemptingActor, message: int | AskId, goes_on: Callable[[], bool] = lambda: False
+    ) -> AsyncGenerator[bool]:
+        """Record a repeated attempt for the duration of the block, after all other repeated attempts have ended.
+
+        Parameters:
+            actor: the actor.
+            message: the position of a stored message, or the id of an ask.
+            goes_on: returns whether the work for the message continues after the block; see `FOLLOW_UP`.
+
+        Yields:
+            Whether the handler may run. Otherwise, the message is set aside now.
+        """
+        message_id = _id_of(message)
+        await actor.wait_stored()  # otherwise, a crash would also repeat the earlier messages
+        await self._turn.acquire()
+        with ExitStack() as turn:
+            turn.callback(self._turn.release)
+            count = 1 + await self._count_crashes(message_id)
+            if count > MOST_ATTEMPTS:
+                await self._record(actor, message_id, count)
+                self.poison_messages += 1
+                yield False
+                return
+            has_ended = False
+            try:
+                await self._record(actor, message_id, count)
+                yield True
+                if not goes_on():
+                    await actor.wait_stored()
+                    await self._record(actor, message_id, 0)
+                    has_ended = True
+            finally:
+                if not has_ended:  # also if the handler has failed, or the actor was cancelled
+                    self._ending.append((actor, message_id))
+                    self._end_later(actor, message_id, goes_on, turn.pop_all() if count == MOST_ATTEMPTS else ExitStack())
+
+    async def set_aside(self, actor: AttemptingActor, position: int) -> None:
+        """Set a stored message aside now. It may raise a `StoreUnavailableError`, see `StoreCalls.attempt`."""
+        record = partial(self._calls.store.record_attempts, actor.changes.claim, position, MOST_ATTEMPTS + 1)
+        await self._calls.attempt("record_attempts", record)
+        self.poison_messages += 1
+
+    async def _count_crashes(self, message_id: MessageId) -> int:
+        if any(message_id == each for _, each in self._ending):  # this node has survived the recorded attempt
+            return 0
+        return await self._calls.retry(partial(self._calls.store.attempts, message_id))
+
+    def _end_later(
+        self,
+        actor: AttemptingActor,
+        message_id: MessageId,
+        goes_on: Callable[[], bool],
+        turn: ExitStack,
+        *,
+        awaits_method: bool = True,
+    ) -> None:
+        """Delete a record in another task, so that the actor continues meanwhile. Then close ``turn``."""
+
+        async def end() -> None:
+            with turn:
+                await anyio.sleep(LOOK_INTERVAL)  # a system that is cancelled, as in a simulated crash, ends before
+                if awaits_method:
+                    await _wait_for_method(actor, message_id, turn)
+                with anyio.move_on_after(FOLLOW_UP):
+                    while goes_on():  # noqa: ASYNC110 - nothing reports the end of an ask, and this is rare
+                        await anyio.sleep(LOOK_INTERVAL)
+                    await actor.wait_stored()
+                await self._record(actor, message_id, 0)
+            self._ending.remove((actor, message_id))
+
+        self._nursery.start_soon(end, "end of an attempt")
+
+    async def _record(self, actor: AttemptingActor, message_id: MessageId, count: int) -> None:
+        if not actor.changes.is_lost:
+            await self._calls.retry(partial(self._calls.store.record_attempts, actor.changes.claim, message_id, count))
+
+    def attempt_of(self, context: Context) -> Attempt | None:
+        """The attempt for which the task with this context works, if its actor belongs to this system."""
+        attempt = context.get(current_attempt)
+        return attempt if attempt is not None and attempt[0].attempts is self else None
+
+    def record_blocking(self, attempt: Attempt) -> None:
+        """Record an attempt that blocks the event loop. The thread of the watchdog calls this."""
+        actor, message_id = attempt[0], _id_of(attempt[1])
+        self._ending.append((actor, message_id))
+        try:
+            store = self._calls.store.duplicate()
+            if store is not None:
+                anyio.run(self._record_with, store, actor.changes.claim, message_id, backend=self._runtime.loop.name)
+        except Exception as error:  # noqa: BLE001 - the database has its own exceptions
+            text = "the message that blocks the event loop cannot be recorded, so it may block other nodes, too: %s"
+            self._runtime.log.warning(text, describe_error(error))
+        # The record ends with the block: otherwise, one crash while the method awaits would set its message aside.
+        end = partial(self._end_later, actor, message_id, lambda: False, ExitStack(), awaits_method=False)
+        self._runtime.loop.call_from_thread(end)
+
+    async def _record_with(self, store: StateStore, claim: StateClaim, message_id: MessageId) -> None:
+        try:
+            await store.open()
+            await store.record_attempts(claim, message_id, MOST_ATTEMPTS)
+        finally:
+            await store.close()
+
+
+async def _wait_for_method(actor: AttemptingActor, message_id: MessageId, turn: ExitStack) -> None:
+    """Wait until the method of a message has ended, if one runs. Close ``turn`` before that if others may have to run."""
+    began = current_time()
+    asks: dict[int, tuple[float, object]] = {}  # since when each one is open; the entry keeps its `id` from being used again
+    while actor.running is not None and _id_of(actor.running[1]) == message_id:
+        now = current_time()
+        asks = {key: asks.get(key, (now, ask)) for key, ask in actor.cell.task.asks.items()}
+        asked_at = min((since for since, _ in asks.values()), default=now)
+        if now - began >= LONGEST_TURN or now - asked_at >= FOLLOW_UP:
+            turn.close()
+        await anyio.sleep(min(FOLLOW_UP, max(LOOK_INTERVAL, (now - began) / 20)))
+
+
+def _id_of(message: int | AskId) -> MessageId:
+    return message if isinstance(message, int) else format_ask_id(message)

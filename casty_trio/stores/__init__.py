@@ -1,0 +1,47 @@
+"""The stores for durable state, and the types that a program needs to write a store of its own.
+
+A store is a subclass of `StateStore`. `casty_trio.testing.check_state_store` checks that it keeps the contract.
+"""
+
+from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
+from casty_trio.stores.postgres_store import PostgresStore
+from casty_trio.stores.sqlite_store import MemoryStore, SqliteStore
+from casty_trio.stores.state_index import StatePage, StateQuery, UnindexedState
+from casty_trio.stores.state_store import (
+    CoveredEvent,
+    Deletion,
+    DueMessage,
+    StateClaim,
+    StateCommit,
+    StateStore,
+    StateSummary,
+    StoredAnswer,
+    StoredEvent,
+    StoredHistory,
+    StoredMessage,
+    StoredState,
+)
+
+__all__ = [
+    "CoveredEvent",
+    "Deletion",
+    "DueMessage",
+    "MemberChange",
+    "MemberRow",
+    "MemberTable",
+    "MemoryStore",
+    "PostgresStore",
+    "SqliteStore",
+    "StateClaim",
+    "StateCommit",
+    "StatePage",
+    "StateQuery",
+    "StateStore",
+    "StateSummary",
+    "StoredAnswer",
+    "StoredEvent",
+    "StoredHistory",
+    "StoredMessage",
+    "StoredState",
+    "UnindexedState",
+]

@@ -1,0 +1,144 @@
+"""The table of members for programs outside the cluster: clients read it, and an operator replaces its secret."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from os import PathLike
+from typing import Final
+
+import anyio
+
+from casty_trio.errors import CastyError, DiscoveryError, SettingsError
+from casty_trio.model.failures import describe_error
+from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
+from casty_trio.stores.locations import parse_store
+from casty_trio.stores.state_store import StateStore
+
+CLOSE_TIMEOUT: Final = 2.0
+
+ROTATION_TIMEOUT: Final = 10.0
+"""Seconds that nodes have to read a new secret before the old one is removed. They read the table every second."""
+
+POLL_INTERVAL: Final = 0.25
+
+
+class StoreDirectory:
+    """Reads the addresses of the nodes and their secrets from a store.
+
+    Each read opens a connection and closes it again, because a database allows far fewer connections than there may be
+    clients.
+
+    Parameters:
+        store: see `parse_store`.
+        system: the name of the cluster.
+        on_secrets: called with the secrets after each read.
+    """
+
+    def __init__(
+        self, store: StateStore | str | PathLike[str], system: str, on_secrets: Callable[[Sequence[str]], None]
+    ) -> None:
+        self._store = parse_store(store)
+        self._system = system
+        self._on_secrets = on_secrets
+        self._secrets: tuple[str, ...] = ()
+        self._turn = anyio.Lock()
+
+    @property
+    def secrets(self) -> tuple[str, ...]:
+        """The secrets of the last read."""
+        return self._secrets
+
+    async def addresses(self) -> list[tuple[str, int]]:
+        """Return the addresses of the members. Some may have died.
+
+        Raises:
+            DiscoveryError: the store cannot be read, or has no member of this cluster.
+        """
+        async with self._turn:
+            table = await self._read()
+        if not table.version:
+            raise DiscoveryError(_no_cluster(self._store, self._system))
+        found = [row.address for row in table.rows if row.joined]
+        if not found:
+            raise DiscoveryError(f"no node of {self._system!r} is running on {self._store!r}")
+        return found
+
+    async def has_newer_secrets(self, refused: tuple[str, ...]) -> bool:
+        """Read the table after a node has refused some secrets, and return whether there are other ones now."""
+        async with self._turn:
+            if self._secrets == refused:  # otherwise, another task has just read it
+                try:
+                    await self._read()
+                except DiscoveryError:
+                    return False  # the caller reports the refusal
+        return self._secrets != refused
+
+    async def _read(self) -> MemberTable:
+        store = self._store.duplicate() or self._store  # a node of this process may use the original
+        try:
+            table = await _read_table(store, self._system)
+        except Exception as error:  # each database has its own exceptions
+            reason = str(error) if isinstance(error, CastyError) else describe_error(error)
+            raise DiscoveryError(f"{self._store!r} cannot be read: {reason}") from error
+        self._secrets = table.secrets
+        self._on_secrets(table.secrets)
+        return table
+
+
+async def _read_table(store: StateStore, system: str) -> MemberTable:
+    try:
+        await store.open_read_only()
+        return await store.members(system)
+    finally:
+        with anyio.move_on_after(CLOSE_TIMEOUT, shield=True):
+            await store.close()
+
+
+def _no_cluster(store: StateStore, system: str) -> str:
+    return f"{store!r} has no cluster named {system!r}: check both names, or start a node"
+
+
+async def existing_table(store: StateStore, system: str) -> MemberTable:
+    """Return the table of a cluster from an open store.
+
+    Raises:
+        SettingsError: no node of this cluster has ever used the store.
+    """
+    table = await store.members(system)
+    if not table.version:
+        raise SettingsError(_no_cluster(store, system))
+    return table
+
+
+async def rotate_secret(store: StateStore, system: str, new: str) -> list[MemberRow]:
+    """Replace the secret in an open store. Both secrets are valid until the nodes have read the new one.
+
+    Returns:
+        The nodes that have not read it in time. They make no new connections until they reach the store again.
+
+    Raises:
+        SettingsError: there is no such cluster, or another rotation has started meanwhile.
+    """
+    await _change_secrets(store, system, lambda secrets: (new, *secrets[:1]))
+    behind = (await store.members(system)).rows
+    # A node reads the table between two increments of its counter.
+    targets = {row.uid: row.counter + 2 for row in behind}
+    deadline = anyio.current_time() + ROTATION_TIMEOUT
+    while behind and anyio.current_time() < deadline:
+        await anyio.sleep(POLL_INTERVAL)
+        behind = tuple(row for row in (await store.members(system)).rows if row.counter < targets.get(row.uid, 0))
+
+    def remove_old(secrets: tuple[str, ...]) -> tuple[str, ...]:
+        if secrets[:1] != (new,):
+            raise SettingsError("another rotation of the secret has started meanwhile, and will finish the work")
+        return (new,)
+
+    await _change_secrets(store, system, remove_old)
+    return list(behind)
+
+
+async def _change_secrets(store: StateStore, system: str, change: Callable[[tuple[str, ...]], tuple[str, ...]]) -> None:
+    while True:  # an attempt fails only if a node has just joined or left
+        table = await existing_table(store, system)
+        if await store.change_members(system, MemberChange(table.version, table.cluster, change(table.secrets))):
+            return

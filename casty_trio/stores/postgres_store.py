@@ -1,0 +1,794 @@
+"""Keeps the state of durable actors in PostgreSQL, for clusters. Needs the extra ``postgres``.
+
+psycopg has no support for Trio, so its blocking functions run in threads. Each batch is one statement that commits by
+itself; `stores.postgres_connection` has the reason, and the rules for statements.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, LiteralString
+
+from msgspec.structs import replace
+
+from casty_trio.connection_strings import parse_dsn, split_schema
+from casty_trio.env import RealEnv
+from casty_trio.errors import UsageError
+from casty_trio.model.entity import hash_of
+from casty_trio.model.member_table import MemberChange
+from casty_trio.stores.age import AGE_COUNTER
+from casty_trio.stores.layout import check_layout
+from casty_trio.stores.message_order import in_order
+from casty_trio.stores.state_index import IndexValues, UnindexedState, entries, field_list
+from casty_trio.stores.state_store import (
+    FIRST_DUE,
+    IS_SET_ASIDE,
+    KEEP_FIRST_DUE,
+    LAST_POSITION,
+    MOST_ERASED,
+    MOST_FAILURES,
+    MOST_FORGOTTEN,
+    OLD_ANSWERS,
+    REMOVE_DELETIONS,
+    REMOVED_REVISION,
+    RETRY_DELAY,
+    UNCHANGED,
+    CoveredEvent,
+    DatabaseConnection,
+    SqlStore,
+    StateClaim,
+    StateCommit,
+    StoredEvent,
+    StoredMessage,
+    StoredState,
+    claimed_state,
+    cluster_values,
+    member_values,
+)
+from casty_trio.validation import refuse
+
+if TYPE_CHECKING:
+    from casty_trio.stores.postgres_connection import PostgresConnection
+
+CONNECT_TIMEOUT: Final = 5
+"""Seconds to wait for a connection."""
+
+CALL_TIMEOUT: Final = 15.0
+"""Seconds after which a call is given up. Otherwise, a thread in a dead connection could keep a system's block open."""
+
+TABLES: Final = f"""
+CREATE TABLE IF NOT EXISTS casty_entity (
+    kind text, id text, cluster bigint NOT NULL, term bigint NOT NULL, number bigint NOT NULL, claim bigint NOT NULL,
+    revision bigint NOT NULL DEFAULT 0, last_commit bigint NOT NULL DEFAULT 0,
+    state bytea, state_revision bigint NOT NULL DEFAULT 0, interrupted boolean NOT NULL DEFAULT false,
+    origin bigint NOT NULL DEFAULT 0, empty_since bigint, index_fields text,
+    PRIMARY KEY (kind, id)
+) WITH (fillfactor = 70);
+CREATE INDEX IF NOT EXISTS casty_entity_empty ON casty_entity (empty_since) WHERE empty_since IS NOT NULL;
+CREATE INDEX IF NOT EXISTS casty_entity_fields ON casty_entity (kind, index_fields, id) WHERE index_fields IS NOT NULL;
+CREATE TABLE IF NOT EXISTS casty_index (kind text, id text, field text, entry bytea NOT NULL, PRIMARY KEY (kind, id, field));
+CREATE INDEX IF NOT EXISTS casty_index_entry ON casty_index (entry);
+CREATE TABLE IF NOT EXISTS casty_removed (id integer PRIMARY KEY, revision bigint NOT NULL);
+CREATE TABLE IF NOT EXISTS casty_deletion (
+    position bigserial PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL, at bigint NOT NULL
+);
+CREATE INDEX IF NOT EXISTS casty_deletion_at ON casty_deletion (at);
+CREATE TABLE IF NOT EXISTS casty_erasure (
+    kind text, id text, revision bigint NOT NULL, has_rest integer NOT NULL, PRIMARY KEY (kind, id)
+);
+CREATE INDEX IF NOT EXISTS casty_erasure_rest ON casty_erasure (kind, id) WHERE has_rest = 1;
+CREATE TABLE IF NOT EXISTS casty_event (
+    position bigint PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL,
+    at double precision NOT NULL, event bytea NOT NULL,
+    UNIQUE (kind, id, revision)
+);
+CREATE TABLE IF NOT EXISTS casty_tag (tag text, position bigint, PRIMARY KEY (tag, position));
+CREATE INDEX IF NOT EXISTS casty_tag_position ON casty_tag USING hash (position); -- for DELETE; readers would misuse a btree
+CREATE TABLE IF NOT EXISTS casty_message (
+    position bigserial PRIMARY KEY, kind text NOT NULL, id text NOT NULL, message bytea NOT NULL,
+    name text NOT NULL, due timestamptz NOT NULL,
+    failures integer NOT NULL DEFAULT 0, attempts integer NOT NULL DEFAULT 0, first_due timestamptz
+);
+CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, name, position);
+CREATE INDEX IF NOT EXISTS casty_message_waiting ON casty_message (due, position) WHERE name = '';
+CREATE INDEX IF NOT EXISTS casty_message_timer_due ON casty_message (due, position) WHERE name <> '';
+CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, coalesce(first_due, due), position)
+    WHERE name <> '';
+CREATE INDEX IF NOT EXISTS casty_message_set_aside ON casty_message (position) WHERE {IS_SET_ASIDE};
+CREATE TABLE IF NOT EXISTS casty_answer (
+    ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL, message bigint NOT NULL DEFAULT 0
+);
+CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at);
+CREATE TABLE IF NOT EXISTS casty_age (id integer PRIMARY KEY, seconds bigint NOT NULL);
+CREATE TABLE IF NOT EXISTS casty_cluster (
+    system text PRIMARY KEY, version bigint NOT NULL, id bigint NOT NULL, secrets text NOT NULL
+);
+CREATE TABLE IF NOT EXISTS casty_member (
+    uid bigint PRIMARY KEY, system text NOT NULL, host text NOT NULL, port integer NOT NULL, node_id text NOT NULL,
+    roles text NOT NULL, joined bigint NOT NULL, counter bigint NOT NULL
+);
+CREATE TABLE IF NOT EXISTS casty_writer (uid bigint PRIMARY KEY REFERENCES casty_member ON DELETE CASCADE);
+CREATE TABLE IF NOT EXISTS casty_running ( -- the ids of remembered entities
+    kind text, id text, hash bigint NOT NULL, PRIMARY KEY (kind, id)
+);
+CREATE TABLE IF NOT EXISTS casty_head (one boolean PRIMARY KEY DEFAULT true CHECK (one));
+CREATE SEQUENCE IF NOT EXISTS casty_event_position;
+INSERT INTO casty_head DEFAULT VALUES ON CONFLICT DO NOTHING;
+"""
+
+MIGRATIONS: Final = (TABLES.replace(" text", ' text COLLATE "C"'),)
+"""See `stores.layout`. They run again if somebody has emptied the tables, so each must do no harm the second time.
+
+Texts are sorted by their bytes. Other orders differ between operating systems, and an index that has moved misses rows."""
+
+CHANGE_MEMBERS: Final = """
+WITH raised AS (
+    INSERT INTO casty_cluster AS c VALUES (?::text, ?::bigint, ?::bigint, ?::text)
+    ON CONFLICT (system) DO UPDATE SET version = excluded.version, id = excluded.id, secrets = excluded.secrets
+    WHERE c.version + 1 = excluded.version AND ?::int = (
+        SELECT count(*) FROM (
+            SELECT FROM unnest(?::bigint[], ?::bigint[]) AS w(uid, counter)
+            JOIN casty_member m USING (uid, counter) FOR UPDATE OF m
+        ) AS unchanged
+    )
+    RETURNING 1
+), removed AS (
+    DELETE FROM casty_member WHERE uid = ANY(?::bigint[]) AND EXISTS (SELECT FROM raised)
+), added AS (
+    INSERT INTO casty_member
+    SELECT * FROM unnest(?::bigint[], ?::text[], ?::text[], ?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[])
+    WHERE EXISTS (SELECT FROM raised)
+    ON CONFLICT (uid) DO UPDATE SET joined = excluded.joined RETURNING uid
+), allowed AS (
+    INSERT INTO casty_writer SELECT uid FROM added ON CONFLICT DO NOTHING
+)
+SELECT 1 FROM raised
+"""
+"""Locks the row of the cluster first, so that two changes cannot wait for each other."""
+
+IS_NOT_DOWN: Final = "(w.member = 0 OR (SELECT true FROM casty_writer WHERE uid = w.member))"
+"""Whether the node of the claim ``w`` is in the table of members, if it has to be.
+
+``casty_writer`` has the same uids, but no counters. While another transaction is open, the server keeps a version of a
+member's row for each heartbeat, and each commit would read them all."""
+
+CLAIM: Final = f"""
+WITH w AS MATERIALIZED (
+    SELECT * FROM unnest(?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bigint[])
+        WITH ORDINALITY AS w(kind, id, cluster, term, number, claim, former, member, n)
+    WHERE {IS_NOT_DOWN}
+), claimed AS (
+    INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim, revision, state_revision, origin, empty_since)
+    SELECT kind, id, cluster, term, number, w.claim, origin, origin, origin, {AGE_COUNTER}
+    FROM w LEFT JOIN LATERAL ( -- another node may remove this row meanwhile, and this statement would miss its revision
+        SELECT revision, claim FROM casty_entity x WHERE (x.kind, x.id) = (w.kind, w.id) LIMIT 1
+    ) AS seen ON true, greatest(seen.revision, {REMOVED_REVISION}) AS origin
+    WHERE w.former = 0 OR seen.claim IN (w.former, w.claim) ORDER BY kind, id
+    ON CONFLICT (kind, id) DO UPDATE
+    SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, claim = excluded.claim,
+        interrupted = e.claim <> 0, empty_since = CASE WHEN e.empty_since IS NOT NULL THEN excluded.empty_since END
+    WHERE (e.cluster <> excluded.cluster OR (e.term, e.number) <= (excluded.term, excluded.number))
+        AND EXISTS (
+            SELECT FROM w WHERE (w.kind, w.id) = (e.kind, e.id) AND (w.former = 0 OR e.claim IN (w.former, w.claim))
+        )
+    RETURNING kind, id, revision, last_commit, state, state_revision, interrupted
+)
+SELECT w.n - 1, is_large, revision, last_commit, CASE WHEN NOT is_large THEN state END, state_revision, interrupted,
+    (SELECT 1 FROM casty_message m WHERE (m.kind, m.id) = (w.kind, w.id) LIMIT 1) IS NOT NULL -- EXISTS may read all rows
+FROM claimed JOIN w USING (kind, id), LATERAL (SELECT length(state) > ?::int) AS size(is_large)
+"""
+"""Returns neither ids nor large states: the rows stay locked until the result has left the server."""
+
+CLAIM_BYTES: Final = 16 * 1024
+"""The size of all states that `CLAIM` returns. They have to fit into the buffers of the socket."""
+
+CLAIMED_STATES: Final = """
+SELECT w.n, e.state FROM unnest(?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[]) AS w(n, kind, id, claim, revision)
+JOIN casty_entity e USING (kind, id, claim, revision)
+"""
+
+RELEASE: Final = """
+WITH ended AS MATERIALIZED (
+    SELECT e.kind, e.id, (e.revision, e.last_commit) = (e.origin, 0) AS is_empty
+    FROM unnest(?::text[], ?::text[], ?::bigint[]) AS w(kind, id, claim)
+    JOIN casty_entity e ON (e.kind, e.id, e.claim) = (w.kind, w.id, w.claim)
+    FOR UPDATE OF e SKIP LOCKED
+), removed AS (
+    DELETE FROM casty_entity e USING ended w WHERE (e.kind, e.id) = (w.kind, w.id) AND w.is_empty
+)
+UPDATE casty_entity e SET claim = 0 FROM ended w WHERE (e.kind, e.id) = (w.kind, w.id) AND NOT w.is_empty RETURNING 1
+"""
+"""Skips the rows that their next owner is claiming, so that two nodes cannot wait for each other."""
+
+LIST_ANSWERS: Final = """
+WITH answered AS MATERIALIZED (
+    SELECT * FROM unnest(?::int[], ?::text[], ?::bytea[], ?::bigint[], ?::bigint[]) AS a(n, ask, reply, keep, message)
+)
+"""
+"""The first part of the statement of a commit. ``n`` is the place of an actor in the batch. The second part is
+`CHANGE_ONE_ROW` or `CHANGE_ROWS`, which returns the actors that are ``accepted``. Further parts store something only for
+these actors."""
+
+ROW_COLUMNS: Final = "n, kind, id, claim, revision, number, state, state_revision, last_commit, member, index_fields"
+
+MAY_COMMIT: Final = f"""
+(e.kind, e.id, e.claim) = (w.kind, w.id, w.claim) AND w.last_commit IN (-1, e.last_commit) AND {IS_NOT_DOWN}
+AND NOT EXISTS (SELECT FROM answered a WHERE a.n = w.n AND (SELECT true FROM casty_answer x WHERE x.ask = a.ask))
+"""
+"""Whether the change ``w`` of the row ``e`` is accepted. The subquery is three times as fast as a join with ``answer``."""
+
+UPDATE_ROW: Final = f"""
+UPDATE casty_entity e
+SET revision = w.revision, last_commit = w.number,
+    state = CASE w.state_revision WHEN -1 THEN e.state ELSE w.state END,
+    state_revision = CASE w.state_revision WHEN -1 THEN e.state_revision ELSE w.state_revision END,
+    index_fields = CASE w.state_revision WHEN -1 THEN e.index_fields ELSE w.index_fields END,
+    empty_since = CASE
+        WHEN w.state IS NULL AND (w.state_revision = w.revision OR (w.revision = e.revision AND e.empty_since IS NOT NULL))
+        THEN {AGE_COUNTER}
+    END
+"""
+
+CHANGE_ROWS: Final = f"""
+, locked AS MATERIALIZED (
+    SELECT w.*
+    FROM unnest(?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[], ?::bigint[], ?::bytea[], ?::bigint[], ?::bigint[],
+        ?::bigint[], ?::text[]) AS w({ROW_COLUMNS})
+    JOIN casty_entity e ON {MAY_COMMIT}
+    ORDER BY e.kind, e.id
+    FOR UPDATE OF e
+), accepted AS (
+    {UPDATE_ROW} FROM locked w WHERE (e.kind, e.id) = (w.kind, w.id) RETURNING w.n, e.kind, e.id
+)
+"""
+"""Locks the rows in one order first, so that nodes cannot wait for each other."""
+
+CHANGE_ONE_ROW: Final = f"""
+, accepted AS (
+    {UPDATE_ROW}
+    FROM (VALUES (?::int, ?::text, ?::text, ?::bigint, ?::bigint, ?::bigint, ?::bytea, ?::bigint, ?::bigint, ?::bigint,
+        ?::text)) AS w({ROW_COLUMNS})
+    WHERE {MAY_COMMIT} RETURNING w.n, e.kind, e.id
+)
+"""
+"""For a single actor, which is usual on a node that is not busy. It takes a fifth less time than `CHANGE_ROWS`."""
+
+ADD_ANSWERS: Final = f"""
+, stored_answers AS (
+    INSERT INTO casty_answer (ask, reply, at, message)
+    SELECT ask, reply, {AGE_COUNTER} + keep, message FROM answered JOIN accepted USING (n)
+)
+"""
+
+SET_ENTRIES: Final = """
+, indexed AS (
+    INSERT INTO casty_index AS i (kind, id, field, entry)
+    SELECT kind, id, field, entry FROM unnest(?::int[], ?::text[], ?::bytea[]) AS w(n, field, entry) JOIN accepted USING (n)
+    ON CONFLICT (kind, id, field) DO UPDATE SET entry = excluded.entry WHERE i.entry <> excluded.entry
+)
+"""
+"""Unlike a query, ``ON CONFLICT`` also sees the entries that `EXTEND_INDEX` has added while the commit waited."""
+
+REMOVE_ENTRIES: Final = """
+, unindexed AS (
+    DELETE FROM casty_index WHERE ctid = ANY(ARRAY(SELECT unnest(ARRAY(
+        SELECT ctid FROM casty_index i WHERE (i.kind, i.id) = (a.kind, a.id) AND field <> ALL(string_to_array(w.fields, ' '))
+    )) FROM unnest(?::int[], ?::text[]) AS w(n, fields) JOIN accepted a USING (n)))
+)
+"""
+"""Deletes the entries of fields that are not indexed any more. It has no join, for the same reason as `CHANGE_MESSAGES`."""
+
+EXTEND_INDEX: Final = f"""
+WITH locked AS MATERIALIZED (
+    SELECT w.n, w.fields, e.kind, e.id
+    FROM unnest(?::int[], ?::text[], ?::bigint[], ?::text[], ?::text[]) AS w(n, id, revision, former, fields), LATERAL (
+        SELECT kind, id, revision, index_fields FROM casty_entity WHERE (kind, id) = (?::text, w.id)
+        LIMIT 1 FOR UPDATE SKIP LOCKED
+    ) AS e
+    WHERE (e.revision, e.index_fields) = (w.revision, w.former)
+), accepted AS (
+    UPDATE casty_entity e SET index_fields = w.fields FROM locked w WHERE (e.kind, e.id) = (w.kind, w.id)
+    RETURNING w.n, e.kind, e.id
+)
+{SET_ENTRIES}
+SELECT count(*) FROM accepted
+"""
+"""Skips the rows that a commit or the same statement of another node has locked."""
+
+ADD_EVENTS: Final = """
+, new AS MATERIALIZED (
+    SELECT row_number() OVER (ORDER BY w.m) AS place, count(*) OVER () AS total, w.*, accepted.kind, accepted.id
+    FROM unnest(?::int[], ?::int[], ?::bigint[], ?::float8[], ?::bytea[]) AS w(m, n, revision, at, event)
+    JOIN accepted USING (n)
+), last AS MATERIALIZED (
+    SELECT setval('casty_event_position', (SELECT count(*) FROM new) - 1 + greatest(
+        nextval('casty_event_position'), (extract(epoch FROM clock_timestamp()) * 1000000)::bigint,
+        (SELECT max(position) + 1 FROM casty_event)
+    )) AS position
+    FROM (SELECT FROM casty_head WHERE EXISTS (SELECT FROM new) FOR UPDATE) AS head
+), placed AS MATERIALIZED (
+    SELECT last.position - new.total + new.place AS position, new.* FROM new LEFT JOIN last ON true -- fails if head is empty
+), added AS (
+    INSERT INTO casty_event (position, kind, id, revision, at, event)
+    SELECT position, kind, id, revision, at, event FROM placed
+), tagged AS (
+    INSERT INTO casty_tag (tag, position)
+    SELECT DISTINCT w.tag, placed.position FROM unnest(?::int[], ?::text[]) AS w(m, tag) JOIN placed USING (m)
+)
+"""
+"""Locks the row of ``casty_head`` until the end of the commit, so positions appear in the order of the commits. The counter
+is a sequence: an updated row would keep all its versions while another transaction is open, and each commit would read them.
+
+A position is at least the time in microseconds. After a failover or a restored backup, the database may lack the last
+events, but readers continue after the positions that they have seen. It is also above all stored positions, because logical
+replication does not copy sequences."""
+
+CHANGE_MESSAGES: Final = f"""
+, own AS MATERIALIZED ( -- the handled and failed messages, if they belong to the committing actor
+    SELECT w.position, w.has_failed FROM unnest(?::int[], ?::bigint[], ?::bool[]) AS w(n, position, has_failed)
+    JOIN accepted a USING (n)
+    WHERE (SELECT (m.kind, m.id) = (a.kind, a.id) FROM casty_message m WHERE m.position = w.position)
+), ended AS MATERIALIZED ( -- the handled messages and the cancelled timers
+    SELECT position FROM own WHERE NOT has_failed
+    UNION ALL
+    SELECT unnest(ARRAY(SELECT position FROM casty_message m WHERE (m.kind, m.id, m.name) = (a.kind, a.id, w.name)))
+    FROM unnest(?::int[], ?::text[]) AS w(n, name) JOIN accepted a USING (n)
+), removed AS (
+    DELETE FROM casty_message WHERE position = ANY(ARRAY(SELECT position FROM ended))
+), failed AS (
+    UPDATE casty_message SET failures = failures + 1, due = now() + ? * interval '1 second', {KEEP_FIRST_DUE}
+    WHERE position = ANY(ARRAY(SELECT position FROM own EXCEPT SELECT position FROM ended))
+), sent AS (
+    INSERT INTO casty_message (kind, id, message, name, due)
+    SELECT w.kind, w.id, w.message, w.name, now() + least(w.delay, 1e11) * interval '1 second' -- a limit of timestamptz
+    FROM unnest(?::int[], ?::int[], ?::text[], ?::text[], ?::bytea[], ?::text[], ?::float8[])
+        AS w(m, n, kind, id, message, name, delay)
+    JOIN accepted USING (n) ORDER BY w.m
+)
+"""
+"""Deletes handled messages and cancelled timers, counts failures, and adds new messages. It has no join with ``message``: if
+the table is empty when the server plans a join, each later commit may read all its rows."""
+
+CHANGE_RUNNING: Final = """
+, started AS (
+    INSERT INTO casty_running (kind, id, hash)
+    SELECT accepted.kind, w.id, w.hash FROM unnest(?::int[], ?::text[], ?::bigint[]) AS w(n, id, hash)
+    JOIN accepted USING (n)
+    ON CONFLICT DO NOTHING
+), stopped AS (
+    DELETE FROM casty_running r USING unnest(?::int[], ?::text[]) AS w(n, id) JOIN accepted USING (n)
+    WHERE (r.kind, r.id) = (accepted.kind, w.id)
+)
+"""
+
+LIST_DELETED: Final = """
+, deleted AS MATERIALIZED (
+    SELECT kind, id, until FROM unnest(?::int[], ?::bigint[]) AS w(n, until) JOIN accepted USING (n)
+)
+"""
+"""The actors for `ERASE`, each with its `StateCommit.erases_until`. With 0, only its timers are deleted."""
+
+ERASE: Final = f"""
+, erased_messages AS (
+    DELETE FROM casty_message WHERE position = ANY(ARRAY(SELECT unnest(ARRAY(
+        SELECT position FROM casty_message m
+        WHERE (m.kind, m.id) = (d.kind, d.id)
+            AND (name <> '' OR position <= d.until OR (d.until <> 0 AND failures >= {MOST_FAILURES}))
+    )) FROM deleted d)) RETURNING 1
+), erased_events AS (
+    DELETE FROM casty_event WHERE position = ANY(ARRAY(SELECT unnest(ARRAY(
+        SELECT position FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) ORDER BY revision LIMIT {MOST_ERASED}
+    )) FROM deleted d WHERE d.until <> 0)) RETURNING position
+), erased_tags AS ( -- with an array of positions, the hash index would compare each tag with all of them
+    DELETE FROM casty_tag WHERE ctid = ANY(ARRAY(SELECT unnest(ARRAY(
+        SELECT ctid FROM casty_tag t WHERE t.position = v.position
+    )) FROM erased_events v))
+), recorded_events AS (
+    INSERT INTO casty_erasure AS x (kind, id, revision, has_rest)
+    SELECT kind, id, last.revision,
+        coalesce((SELECT 1 FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) LIMIT 1 OFFSET {MOST_ERASED}), 0)
+    FROM deleted d, LATERAL (
+        SELECT revision FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) ORDER BY revision DESC LIMIT 1
+    ) AS last
+    WHERE d.until <> 0 AND (SELECT count(*) FROM erased_events) >= 0 -- locks the events first, as the retention does
+    ORDER BY kind, id
+    ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision), has_rest = excluded.has_rest
+)
+"""
+"""It has no joins, for the same reason as `CHANGE_MESSAGES`. It does not see the rows that the same commit adds."""
+
+DELETE: Final = f"""
+SELECT FROM casty_entity WHERE (kind, id) = (%(kind)s, %(id)s) FOR UPDATE;
+WITH deleted AS (SELECT %(kind)s::text AS kind, %(id)s::text AS id, {LAST_POSITION} AS until)
+{ERASE}
+, forgotten AS (
+    DELETE FROM casty_running WHERE (kind, id) = (%(kind)s || '/running', %(id)s) RETURNING 1
+), unindexed AS (
+    DELETE FROM casty_index WHERE (kind, id) = (%(kind)s, %(id)s)
+), former AS (
+    SELECT claim, revision, empty_since FROM casty_entity WHERE (kind, id) = (%(kind)s, %(id)s)
+), found AS (
+    SELECT WHERE EXISTS (SELECT FROM former WHERE empty_since IS NULL) OR EXISTS (TABLE forgotten)
+        OR EXISTS (TABLE erased_messages) OR EXISTS (TABLE erased_events)
+), emptied AS (
+    UPDATE casty_entity
+    SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, state_revision = revision + 1,
+        index_fields = NULL, empty_since = {AGE_COUNTER}
+    WHERE (kind, id) = (%(kind)s, %(id)s) AND EXISTS (TABLE found)
+), announced AS (
+    INSERT INTO casty_deletion (kind, id, revision, at)
+    SELECT kind, id, coalesce((SELECT revision + 1 FROM former), 0), {AGE_COUNTER} FROM deleted, found
+    WHERE EXISTS (SELECT FROM former WHERE claim <> 0) OR EXISTS (TABLE forgotten)
+)
+SELECT 1 FROM found
+"""
+"""Waits for a commit of the actor first: a statement does not see what is committed after its start. Both statements are one
+transaction, which the server gets in one message, so a node cannot pause between them."""
+
+REMOVE_EMPTY: Final = f"""
+WITH old AS MATERIALIZED (
+    SELECT kind, id, strpos(kind, '/') > 0
+        OR (SELECT 1 FROM casty_event v WHERE (v.kind, v.id) = (e.kind, e.id) LIMIT 1) IS NOT NULL AS is_needed
+    FROM casty_entity e WHERE empty_since < {AGE_COUNTER} - ?::bigint ORDER BY empty_since LIMIT ?
+    FOR UPDATE SKIP LOCKED
+), kept AS (
+    UPDATE casty_entity e SET empty_since = {AGE_COUNTER}
+    FROM old WHERE (e.kind, e.id) = (old.kind, old.id) AND old.is_needed
+), removed AS (
+    DELETE FROM casty_entity e USING old WHERE (e.kind, e.id) = (old.kind, old.id) AND NOT old.is_needed RETURNING revision
+), forgotten AS (
+    DELETE FROM casty_erasure x USING old WHERE (x.kind, x.id) = (old.kind, old.id) AND NOT old.is_needed
+), raised AS (
+    INSERT INTO casty_removed AS r (id, revision) SELECT 1, max(revision) FROM removed HAVING count(*) > 0
+    ON CONFLICT (id) DO UPDATE SET revision = greatest(r.revision, excluded.revision)
+)
+SELECT count(*) FROM old
+"""
+"""Skips the rows that a claim, a commit or the same statement of another node has locked."""
+
+TAGGED_EVENTS: Final = """
+SELECT position, kind, id, revision, at, event FROM casty_event
+WHERE position = ANY(ARRAY(SELECT position FROM casty_tag WHERE tag = ? AND position > ? ORDER BY position LIMIT ?))
+ORDER BY position
+"""
+"""For a join, the planner would read all events from the first one."""
+
+COVERED_EVENTS: Final = """
+SELECT v.* FROM (SELECT ?::text AS kind, unnest(?::text[]) AS id) AS w CROSS JOIN LATERAL (
+    SELECT position, id, at FROM casty_event
+    WHERE (kind, id) = (w.kind, w.id)
+        AND revision <= (SELECT state_revision FROM casty_entity e WHERE (e.kind, e.id) = (w.kind, w.id))
+    ORDER BY revision LIMIT ?
+) AS v
+"""
+
+DELETE_EVENTS: Final = """
+WITH removed AS (
+    DELETE FROM casty_event
+    WHERE position = ANY(ARRAY(SELECT position FROM casty_event WHERE position = ANY(?::bigint[]) FOR UPDATE SKIP LOCKED))
+    RETURNING position, kind, id, revision
+), recorded AS (
+    INSERT INTO casty_erasure AS x SELECT kind, id, max(revision), 0 FROM removed GROUP BY kind, id ORDER BY kind, id
+    ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision)
+), untagged AS (
+    DELETE FROM casty_tag WHERE position = ANY(ARRAY(SELECT position FROM removed))
+)
+SELECT count(*) FROM removed
+"""
+"""Skips the events that another node is deleting, so that two nodes cannot wait for each other."""
+
+FORGET: Final = f"""
+WITH removed AS (
+    DELETE FROM casty_answer WHERE ask = ANY(ARRAY({OLD_ANSWERS})) RETURNING 1
+)
+SELECT count(*) FROM removed
+"""
+
+RAISE_SEQUENCE: Final = """
+SELECT setval('{table}_position_seq', last) FROM (SELECT max(position) AS last FROM {table}) AS stored
+WHERE CASE WHEN last IS NOT NULL AND has_sequence_privilege('{table}_position_seq', 'UPDATE')
+    THEN last > coalesce(pg_sequence_last_value('{table}_position_seq'), 0) END
+"""
+"""Raises the sequence of a table above its rows, because logical replication does not copy sequences."""
+
+REFUSALS: Final = ("22", "23", "54", "P0", "XX001", "XX002")
+"""The beginnings of the SQLSTATE codes about data: invalid values, violated constraints, exceeded limits, exceptions of
+triggers, and damaged rows or indexes."""
+
+MESSAGE_COLUMNS: Final = (
+    f"extract(epoch FROM {FIRST_DUE} - now())::float8, "
+    "kind, id, message, name, greatest(0, extract(epoch FROM due - now())::float8), position, failures, attempts"
+)
+MESSAGES: Final = f"""
+SELECT m.* FROM unnest(?::text[], ?::text[]) AS w(kind, id) CROSS JOIN LATERAL (
+    (
+        SELECT {MESSAGE_COLUMNS} FROM casty_message
+        WHERE (kind, id) = (w.kind, w.id) AND failures < ? AND name = ''
+        ORDER BY position LIMIT ?
+    ) UNION ALL (
+        SELECT {MESSAGE_COLUMNS} FROM casty_message
+        WHERE (kind, id) = (w.kind, w.id) AND failures < ? AND name <> ''
+        ORDER BY {FIRST_DUE}, position LIMIT ?
+    )
+) AS m
+"""
+
+
+class PostgresStore(SqlStore):
+    """Keeps state in PostgreSQL.
+
+    The first node creates the schema and the tables, whose names start with ``casty_``. Connect directly, or through a
+    pooler such as PgBouncer in session or transaction mode.
+
+    Parameters:
+        dsn: connection string of libpq, such as ``postgresql://bank@db.internal/bank``. If it names several hosts, the store
+            uses the primary. It may also name the schema: ``?schema=bank`` in a URL, or else ``schema=bank``. If a password
+            is needed, put it into ``PGPASSWORD`` or a password file rather than here.
+        schema: schema of the tables. Without it, the store uses the schema on the search path that has the tables, or the
+            first one if the database has none. In other cases, it reports a `StoreLayoutError`.
+
+    Raises:
+        SettingsError: the connection string cannot be read, or it names another schema than ``schema``.
+        UsageError: psycopg is not installed.
+
+    Examples:
+        >>> store = PostgresStore("postgresql://bank@db.internal/bank", schema="actors")
+        >>> async with ClusteredActorSystem("bank", "10.0.0.1", 25520, "node-1", store=store) as system: ...
+    """
+
+    _DELAY = "extract(epoch FROM due - now())::float8"
+
+    def __init__(self, dsn: str, *, schema: str | None = None) -> None:
+        try:
+            from casty_trio.stores.postgres_connection import PostgresConnection
+        except ImportError as error:
+            raise UsageError("PostgresStore needs psycopg: pip install 'casty_trio[postgres]'") from error
+        if not isinstance(dsn, str) or not dsn:
+            refuse("dsn", dsn, "a connection string such as 'postgresql://user@host/database'")
+        self._dsn, self._schema = split_schema(dsn, schema)
+        parts = parse_dsn(self._dsn)
+        self._place: str = " ".join(f"{key}={parts[key]}" for key in ("host", "port", "dbname", "service") if key in parts)
+        self._place += f" schema={self._schema}" if self._schema else ""
+        options: dict[str, Any] = {
+            "autocommit": True,
+            "client_encoding": "UTF8",
+            "connect_timeout": CONNECT_TIMEOUT,
+            "tcp_user_timeout": 1000 * int(CALL_TIMEOUT),
+            "application_name": "casty_trio",
+        }
+        self._connect: Callable[[bool], PostgresConnection] = partial(PostgresConnection, parts | options)
+        self._connection: DatabaseConnection[PostgresConnection] = DatabaseConnection(
+            "PostgreSQL", self._connect, CALL_TIMEOUT
+        )
+        self._has_tables = False
+
+    def __repr__(self) -> str:
+        return f"<PostgresStore {self._place}>"
+
+    async def open(self) -> str:
+        store_id = await self._connection.open(self._prepare)
+        self._has_tables = True  # a node that created them again would disturb somebody who restores a backup
+        return store_id
+
+    async def open_read_only(self) -> str:
+        return await self._connection.open(self._check_tables, read_only=True)
+
+    def connect(self, read_only: bool) -> PostgresConnection:
+        """Open a connection of its own, for commands such as ``state copy``. This blocks."""
+        connection = self._connect(read_only)
+        try:
+            self._set_schema(connection)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def migrate(self) -> None:
+        """Create the tables, or bring them to the latest layout, as a node does at its start. This blocks.
+
+        Raises:
+            StoreLayoutError: the layout is newer, or the role may not change the tables.
+        """
+        from casty_trio.stores.postgres_layout import migrate
+
+        with closing(self.connect(read_only=False)) as connection:
+            migrate(connection, MIGRATIONS)
+
+    def migration_script(self) -> str:
+        """Return the SQL of `migrate` for an administrator; empty if the layout is the latest. This blocks.
+
+        The script also grants the role of the connection string the rights that a node needs.
+
+        Raises:
+            StoreLayoutError: the layout is newer.
+        """
+        from casty_trio.stores.postgres_layout import migration_script
+
+        with closing(self.connect(read_only=True)) as connection:
+            return migration_script(connection, MIGRATIONS)
+
+    def _set_schema(self, connection: PostgresConnection) -> None:
+        from casty_trio.stores.postgres_layout import find_schema
+
+        connection.schema = self._schema or find_schema(connection)
+
+    def _prepare(self, connection: PostgresConnection) -> str:
+        """Prepare the database for a node, and return the id of the store."""
+        from casty_trio.stores.postgres_layout import migrate
+
+        if not self._has_tables:
+            self._set_schema(connection)
+            migrate(connection, MIGRATIONS)
+        store_id = self._check_tables(connection)
+        for table in ("casty_message", "casty_deletion"):
+            connection.execute(RAISE_SEQUENCE.format(table=table))
+        return store_id
+
+    def _check_tables(self, connection: PostgresConnection) -> str:
+        """Check the layout, and return the id of the store. From now on, the schema does not change."""
+        from casty_trio.stores.postgres_layout import read_layout
+
+        self._set_schema(connection)
+        check_layout(read_layout(connection), len(MIGRATIONS))
+        self._schema = connection.schema
+        [(store_id,)] = connection.execute("SELECT id FROM casty_store")
+        return str(store_id)
+
+    async def close(self) -> None:
+        self._has_tables = False  # another system may use this store, with new tables
+        await self._connection.close()
+
+    async def servers(self) -> Sequence[str]:
+        from casty_trio.stores.postgres_connection import servers_of
+
+        return await RealEnv().run_sync(partial(servers_of, parse_dsn(self._dsn)))
+
+    def duplicate(self) -> PostgresStore:
+        return PostgresStore(self._dsn, schema=self._schema)
+
+    def is_refusal(self, error: Exception) -> bool:
+        from psycopg import DataError
+
+        code = getattr(error, "sqlstate", None) or ""  # psycopg's own errors have none
+        return isinstance(error, DataError | UnicodeError) or code.startswith(REFUSALS)
+
+    async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
+        given = [(c.kind, c.entity_id, c.cluster, *c.token, c.number, c.former, c.member) for c in claims]
+        rows = await self._execute(CLAIM, *_columns(8, given), CLAIM_BYTES // max(1, len(claims)))
+        found: dict[int, StoredState] = {n: claimed_state(*stored) for n, _, *stored in rows}
+        if large := {int(n): found.pop(n) for n, is_large, *_ in rows if is_large}:
+            keys = [(n, claims[n].kind, claims[n].entity_id, claims[n].number, row.revision) for n, row in large.items()]
+            states = await self._execute(CLAIMED_STATES, *_columns(5, keys))  # without rows that have the next owner by now
+            found |= {n: replace(large[n], state=state) for n, state in states}
+        return [found.get(n) for n in range(len(claims))]
+
+    async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
+        changes = [(n, *_row_change(commit)) for n, commit in enumerate(commits)]
+        answers = [(n, a.ask_id, a.reply, a.keep, a.message) for n, c in enumerate(commits) for a in c.answers]
+        change_rows, values = (CHANGE_ONE_ROW, changes[0]) if len(commits) == 1 else (CHANGE_ROWS, _columns(11, changes))
+        statement = LIST_ANSWERS + change_rows + (ADD_ANSWERS if answers else "")
+        arguments: list[Any] = [*_columns(5, answers), *values]
+        events = [
+            (n, c.revision - len(c.events) + place, c.at, event, tags)
+            for n, c in enumerate(commits)
+            for place, (event, tags) in enumerate(zip(c.events, c.tags, strict=True), 1)
+        ]
+        if events:
+            statement += ADD_EVENTS
+            arguments += _columns(5, [(m, *event[:-1]) for m, event in enumerate(events)])
+            arguments += _columns(2, [(m, tag) for m, event in enumerate(events) for tag in event[-1]])
+        if any(c.messages or c.handled or c.failed or c.cancelled for c in commits):
+            statement += CHANGE_MESSAGES
+            sent = [  # psycopg refuses a list with integers and floats
+                (n, each.kind, each.entity_id, each.message, each.name, float(each.delay))
+                for n, c in enumerate(commits)
+                for each in c.messages
+            ]
+            own = [(n, position, False) for n, c in enumerate(commits) for position in c.handled]
+            own += [(n, position, True) for n, c in enumerate(commits) for position in c.failed]
+            arguments += _columns(3, own)
+            arguments += _columns(2, [(n, name) for n, c in enumerate(commits) for name in c.cancelled])
+            arguments += [RETRY_DELAY, list(range(len(sent))), *_columns(6, sent)]
+        if any(c.started or c.stopped for c in commits):
+            statement += CHANGE_RUNNING
+            arguments += _columns(3, [(n, each, hash_of(each)) for n, c in enumerate(commits) for each in c.started])
+            arguments += _columns(2, [(n, each) for n, c in enumerate(commits) for each in c.stopped])
+        if deleted := [(n, c.erases_until) for n, c in enumerate(commits) if c.erases_until or c.cancels_timers]:
+            statement += LIST_DELETED + _literal(ERASE)
+            arguments += _columns(2, deleted)
+        change_index, index_arguments = _index_change(commits)
+        accepted = {
+            n
+            for (n,) in await self._execute(f"{statement}{change_index}SELECT n FROM accepted", *arguments, *index_arguments)
+        }
+        return [n in accepted for n in range(len(commits))]
+
+    async def extend_index(self, kind: str, additions: Sequence[tuple[UnindexedState, IndexValues]]) -> None:
+        rows = [
+            (n, row.entity_id, row.revision, field_list(row.fields), field_list([*row.fields, *dict(values)]))
+            for n, (row, values) in enumerate(additions)
+        ]
+        added = [(n, *each) for n, (row, values) in enumerate(additions) for each in entries(kind, row.entity_id, values)]
+        await self._execute(EXTEND_INDEX, *_columns(5, rows), kind, *_columns(3, added))
+
+    async def release(self, claims: Sequence[StateClaim]) -> None:
+        await self._execute(RELEASE, *_columns(3, [(claim.kind, claim.entity_id, claim.number) for claim in claims]))
+
+    async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
+        rows = await self._execute(MESSAGES, *_columns(2, keys), MOST_FAILURES, limit, MOST_FAILURES, 2 * limit)
+        return in_order(rows, limit)
+
+    async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
+        query = (
+            "SELECT (SELECT reply FROM casty_answer WHERE ask = w.ask) "
+            "FROM unnest(?::text[]) WITH ORDINALITY w(ask, place) ORDER BY place"
+        )
+        return [reply for (reply,) in await self._execute(query, list(ask_ids))]
+
+    async def covered_events(self, kind: str, ids: Sequence[str], limit: int) -> list[CoveredEvent]:
+        return [CoveredEvent(*row) for row in await self._execute(COVERED_EVENTS, kind, list(ids), limit)]
+
+    async def delete_events(self, positions: Sequence[int]) -> int:
+        [(count,)] = await self._execute(DELETE_EVENTS, list(positions))
+        return int(count)
+
+    async def events(self, tag: str | None, after: int, limit: int) -> list[StoredEvent]:
+        if tag is None:
+            return await super().events(tag, after, limit)
+        return [StoredEvent(*row) for row in await self._execute(TAGGED_EVENTS, tag, after, limit)]
+
+    async def change_members(self, system: str, change: MemberChange) -> bool:
+        counters = len(change.counters), *_columns(2, change.counters)
+        added = _columns(8, [member_values(system, change.row)] if change.row is not None else [])
+        return bool(
+            await self._execute(CHANGE_MEMBERS, *cluster_values(system, change), *counters, [*change.removed], *added)
+        )
+
+    async def forget_answers(self, age: float) -> None:
+        while await self._execute(FORGET, age, MOST_FORGOTTEN) == [(MOST_FORGOTTEN,)]:
+            pass
+
+    async def delete(self, kind: str, entity_id: str) -> bool:
+        was_found = bool(await self._execute_script(_literal(DELETE), kind=kind, id=entity_id))
+        await self._finish_erasures()
+        return was_found
+
+    async def remove_empty(self, age: int, limit: int) -> int:
+        await self._finish_erasures()
+        await self._execute(REMOVE_DELETIONS, age, limit)
+        [(examined,)] = await self._execute(REMOVE_EMPTY, age, limit)
+        return int(examined)
+
+    async def _execute(self, statement: LiteralString, *arguments: object) -> list[tuple[Any, ...]]:
+        return await self._connection.run(lambda connection: connection.execute(statement, arguments))
+
+    async def _execute_script(self, script: LiteralString, **arguments: object) -> list[tuple[Any, ...]]:
+        return await self._connection.run(lambda connection: connection.execute_script(script, arguments))
+
+
+def _literal(statement: str) -> LiteralString:
+    """Mark a constant of this module as safe. Type checkers cannot see that, because it contains formatted numbers."""
+    return statement  # pyright: ignore[reportReturnType] # see the docstring
+
+
+def _columns(count: int, rows: Sequence[tuple[Any, ...]]) -> list[list[Any]]:
+    """The columns of rows, for ``unnest``. There may be no rows."""
+    return [[row[place] for row in rows] for place in range(count)]
+
+
+def _row_change(commit: StateCommit) -> tuple[Any, ...]:
+    """The values of a commit for `ROW_COLUMNS`, from ``kind`` on."""
+    claim = commit.claim
+    state = commit.revision, commit.number, commit.state, commit.state_revision, commit.last_commit
+    return claim.kind, claim.entity_id, claim.number, *state, claim.member, commit.index_fields
+
+
+def _index_change(commits: Sequence[StateCommit]) -> tuple[LiteralString, list[list[Any]]]:
+    """The part of a commit's statement that changes ``casty_index``, and its arguments. Most commits need none."""
+    changed = [(n, c) for n, c in enumerate(commits) if c.state_revision != UNCHANGED and (c.index or c.state is None)]
+    if not changed:
+        return "", []
+    added = [(n, *each) for n, c in changed for each in entries(c.claim.kind, c.claim.entity_id, c.index)]
+    return SET_ENTRIES + REMOVE_ENTRIES, _columns(3, added) + _columns(2, [(n, c.index_fields or "") for n, c in changed])

@@ -1,0 +1,786 @@
+"""Keeps the state of durable actors in SQLite: `SqliteStore` in a file, for all nodes of one machine, and `MemoryStore` in
+memory, for tests and simulations.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sqlite3
+import weakref
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from functools import partial
+from os import PathLike, fspath
+from pathlib import Path
+from typing import IO, Any, Final, LiteralString, TypeVar
+
+from anyio import current_time
+from anyio.lowlevel import checkpoint, current_token
+from msgspec.structs import astuple
+
+from casty_trio.connection_strings import may_contain_password, safe_repr
+from casty_trio.env import RealEnv
+from casty_trio.errors import SettingsError, StoreLayoutError
+from casty_trio.model.entity import hash_of
+from casty_trio.model.member_table import MemberChange
+from casty_trio.stores.age import AGE_COUNTER
+from casty_trio.stores.layout import check_layout, refuse_unknown_layout
+from casty_trio.stores.message_order import in_order
+from casty_trio.stores.sqlite_guard import FileGuard
+from casty_trio.stores.state_index import IndexValues, UnindexedState, entries, field_list
+from casty_trio.stores.state_store import (
+    FIRST_DUE,
+    IS_SET_ASIDE,
+    KEEP_FIRST_DUE,
+    LAST_POSITION,
+    MOST_ERASED,
+    MOST_FAILURES,
+    MOST_FORGOTTEN,
+    OLD_ANSWERS,
+    REMOVE_DELETIONS,
+    REMOVED_REVISION,
+    RETRY_DELAY,
+    UNCHANGED,
+    CoveredEvent,
+    DatabaseConnection,
+    SqlStore,
+    StateClaim,
+    StateCommit,
+    StoredAnswer,
+    StoredMessage,
+    StoredState,
+    claimed_state,
+    cluster_values,
+    member_values,
+)
+from casty_trio.validation import refuse
+
+try:
+    import fcntl
+except ImportError:  # Windows: SQLite's own lock is enough there, although it is less fair
+    fcntl = None  # type: ignore[assignment]
+
+T = TypeVar("T")
+
+MEMORY: Final = ":memory:"
+"""The path of a database without a file."""
+
+NO_PATHS: Final = {
+    r"\A(none|null|undefined|)\Z": "is empty, or the name of a missing value",
+    r"\A[\s'\"`]|[\s'\"`]\Z": "has spaces or quotes around it",
+    r"[\x00-\x1f\ufeff]": "contains control characters",
+    r"\$[\w{(]|%[a-z_]\w*%|\{.*\}|\A~": "contains a variable or ~ that was not expanded",
+    r"://|\A[^/\\]*[:=@]|\A(postgres(ql)?(//.*)?|sqlite)\Z": "looks like a connection string",
+}
+"""Patterns of texts that were probably not meant as paths, with the reasons. A new, empty file would hide the mistake."""
+
+BUSY_TIMEOUT: Final = 10.0
+"""Seconds that a transaction waits for another process. A process that is stopped inside a transaction blocks the others."""
+
+LOG_PAGES: Final = 200
+"""Pages of the log after which SQLite copies them into the database. A commit takes twice as long while the log grows."""
+
+MOST_VALUES: Final = 50
+"""Answers in one statement. Each number of them needs another statement in the cache of the connection."""
+
+CALL_TIMEOUT: Final = 30.0
+"""Seconds after which a call is given up, because the disk hangs."""
+
+STORE_TABLE: Final = (
+    """CREATE TABLE IF NOT EXISTS casty_store (
+        one INTEGER PRIMARY KEY CHECK (one = 1), id TEXT NOT NULL, layout INTEGER NOT NULL
+    )""",
+    "INSERT OR IGNORE INTO casty_store (one, id, layout) VALUES (1, lower(hex(randomblob(16))), 0)",
+)
+
+TABLES: Final = (
+    """CREATE TABLE IF NOT EXISTS casty_entity (
+        kind TEXT, id TEXT, cluster INTEGER NOT NULL, term INTEGER NOT NULL, number INTEGER NOT NULL, claim INTEGER NOT NULL,
+        revision INTEGER NOT NULL DEFAULT 0, last_commit INTEGER NOT NULL DEFAULT 0,
+        state BLOB, state_revision INTEGER NOT NULL DEFAULT 0, interrupted INTEGER NOT NULL DEFAULT 0,
+        origin INTEGER NOT NULL DEFAULT 0, empty_since INTEGER, index_fields TEXT,
+        PRIMARY KEY (kind, id)
+    ) WITHOUT ROWID""",
+    "CREATE INDEX IF NOT EXISTS casty_entity_empty ON casty_entity (empty_since) WHERE empty_since IS NOT NULL",
+    "CREATE INDEX IF NOT EXISTS casty_entity_fields ON casty_entity (kind, index_fields, id) WHERE index_fields IS NOT NULL",
+    """CREATE TABLE IF NOT EXISTS casty_index (
+        kind TEXT, id TEXT, field TEXT, entry BLOB NOT NULL, PRIMARY KEY (kind, id, field)
+    ) WITHOUT ROWID""",
+    "CREATE INDEX IF NOT EXISTS casty_index_entry ON casty_index (entry)",
+    "CREATE TABLE IF NOT EXISTS casty_removed (id INTEGER PRIMARY KEY, revision INTEGER NOT NULL)",
+    """CREATE TABLE IF NOT EXISTS casty_deletion (
+        position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL,
+        at INTEGER NOT NULL
+    )""",
+    """CREATE TABLE IF NOT EXISTS casty_erasure (
+        kind TEXT, id TEXT, revision INTEGER NOT NULL, has_rest INTEGER NOT NULL, PRIMARY KEY (kind, id)
+    ) WITHOUT ROWID""",
+    "CREATE INDEX IF NOT EXISTS casty_erasure_rest ON casty_erasure (kind, id) WHERE has_rest = 1",
+    "CREATE INDEX IF NOT EXISTS casty_deletion_at ON casty_deletion (at)",
+    """CREATE TABLE IF NOT EXISTS casty_event (
+        position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL,
+        at REAL NOT NULL, event BLOB NOT NULL,
+        UNIQUE (kind, id, revision)
+    )""",
+    "CREATE TABLE IF NOT EXISTS casty_tag (tag TEXT, position INTEGER, PRIMARY KEY (tag, position)) WITHOUT ROWID",
+    "CREATE INDEX IF NOT EXISTS casty_tag_position ON casty_tag (position)",
+    """CREATE TABLE IF NOT EXISTS casty_message (
+        position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, message BLOB NOT NULL,
+        name TEXT NOT NULL, due REAL NOT NULL, failures INTEGER NOT NULL DEFAULT 0, attempts INTEGER NOT NULL DEFAULT 0,
+        first_due REAL
+    )""",
+    "CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, name, position)",
+    "CREATE INDEX IF NOT EXISTS casty_message_due ON casty_message (due) WHERE name = ''",
+    "CREATE INDEX IF NOT EXISTS casty_message_timer_due ON casty_message (due) WHERE name <> ''",
+    f"CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, {FIRST_DUE}) WHERE name <> ''",
+    f"CREATE INDEX IF NOT EXISTS casty_message_set_aside ON casty_message (position) WHERE {IS_SET_ASIDE}",
+    """CREATE TABLE IF NOT EXISTS casty_answer (
+        ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL, message INTEGER NOT NULL DEFAULT 0
+    ) WITHOUT ROWID""",
+    "CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at)",
+    "CREATE TABLE IF NOT EXISTS casty_age (id INTEGER PRIMARY KEY, seconds INTEGER NOT NULL)",
+    """CREATE TABLE IF NOT EXISTS casty_cluster (
+        system TEXT PRIMARY KEY, version INTEGER NOT NULL, id INTEGER NOT NULL, secrets TEXT NOT NULL
+    ) WITHOUT ROWID""",
+    """CREATE TABLE IF NOT EXISTS casty_member (
+        uid INTEGER PRIMARY KEY, system TEXT NOT NULL, host TEXT NOT NULL, port INTEGER NOT NULL, node_id TEXT NOT NULL,
+        roles TEXT NOT NULL, joined INTEGER NOT NULL, counter INTEGER NOT NULL
+    )""",
+    # The ids of remembered entities:
+    """CREATE TABLE IF NOT EXISTS casty_running (
+        kind TEXT, id TEXT, hash INTEGER NOT NULL, PRIMARY KEY (kind, id)
+    ) WITHOUT ROWID""",
+)
+
+MIGRATIONS: Final[Sequence[Sequence[str]]] = (TABLES,)
+"""See `stores.layout`."""
+
+CLAIM: Final = f"""
+INSERT INTO casty_entity AS e (kind, id, cluster, term, number, claim, revision, state_revision, origin, empty_since)
+SELECT ?, ?, ?, ?, ?, ?, origin, origin, origin, {AGE_COUNTER} FROM (SELECT {REMOVED_REVISION} AS origin) WHERE true
+ON CONFLICT (kind, id) DO UPDATE
+SET cluster = excluded.cluster, term = excluded.term, number = excluded.number, claim = excluded.claim,
+    interrupted = e.claim <> 0, empty_since = CASE WHEN e.empty_since IS NOT NULL THEN excluded.empty_since END
+WHERE (e.cluster <> excluded.cluster OR (e.term, e.number) <= (excluded.term, excluded.number))
+    AND (? IN (0, e.claim) OR e.claim = excluded.claim)
+RETURNING revision, last_commit, state, state_revision, interrupted,
+    EXISTS (SELECT 1 FROM casty_message m WHERE m.kind = casty_entity.kind AND m.id = casty_entity.id)
+"""
+
+OLD_ROWS: Final = f"""
+SELECT kind, id, revision,
+    kind LIKE '%/%' OR EXISTS (SELECT 1 FROM casty_event v WHERE v.kind = e.kind AND v.id = e.id) AS is_needed
+FROM casty_entity e WHERE empty_since < {AGE_COUNTER} - ? LIMIT ?
+"""
+
+OWN_MESSAGES: Final = f"""
+SELECT {FIRST_DUE}, kind, id, message, name, max(0.0, round(due - :now, 6)), position, failures, attempts
+FROM casty_message WHERE kind = :kind AND id = :id AND failures < {MOST_FAILURES}
+"""
+
+MESSAGES: Final = f"""
+SELECT * FROM ({OWN_MESSAGES} AND name = '' ORDER BY position LIMIT :limit)
+UNION ALL SELECT * FROM ({OWN_MESSAGES} AND name <> '' ORDER BY {FIRST_DUE}, position LIMIT 2 * :limit)
+"""
+"""Delays are rounded. Otherwise, a rounding error could leave a tiny delay when a timer is due. The clock of a test would
+never pass it, because such a clock advances only while all tasks sleep."""
+
+COVERED_EVENTS: Final = """
+SELECT position, id, at FROM casty_event
+WHERE kind = :kind AND id = :id AND revision <= (SELECT state_revision FROM casty_entity WHERE kind = :kind AND id = :id)
+ORDER BY revision LIMIT :limit
+"""
+
+SET_ENTRY: Final = """
+INSERT INTO casty_index VALUES (?, ?, ?, ?) ON CONFLICT DO UPDATE SET entry = excluded.entry WHERE entry <> excluded.entry
+"""
+
+RECORD_DELETED: Final = """
+INSERT INTO casty_erasure AS x SELECT kind, id, revision, 0 FROM casty_event WHERE position = ?
+ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision)
+"""
+
+RECORD_ERASED: Final = f"""
+INSERT INTO casty_erasure AS x
+SELECT kind, id, revision, EXISTS (SELECT 1 FROM casty_event WHERE kind = :kind AND id = :id LIMIT 1 OFFSET {MOST_ERASED})
+FROM casty_event WHERE kind = :kind AND id = :id ORDER BY revision DESC LIMIT 1
+ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision), has_rest = excluded.has_rest
+"""
+
+
+class SqliteTables(SqlStore):
+    """Reads and writes the tables of a database, for both stores."""
+
+    _DELAY = "due - now()"
+
+    @abstractmethod
+    async def _run(self, work: Callable[[Database], T]) -> T:
+        """Call a function with the open database."""
+
+    def is_refusal(self, error: Exception) -> bool:
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the higher bits contain details
+        is_too_large = code == sqlite3.SQLITE_TOOBIG or isinstance(error, OverflowError)
+        return is_too_large or code in (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_CORRUPT)
+
+    async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
+        return await self._transaction(lambda database: [_claim(database, claim) for claim in claims])
+
+    async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
+        return await self._transaction(lambda database: _commit_all(database, commits))
+
+    async def release(self, claims: Sequence[StateClaim]) -> None:
+        await self._transaction(lambda database: _release(database, claims))
+
+    async def covered_events(self, kind: str, ids: Sequence[str], limit: int) -> list[CoveredEvent]:
+        given = [{"kind": kind, "id": entity_id, "limit": limit} for entity_id in ids]
+
+        def select(database: Database) -> list[CoveredEvent]:
+            return [CoveredEvent(*row) for each in given for row in database.connection.execute(COVERED_EVENTS, each)]
+
+        return await self._read(select)
+
+    async def delete_events(self, positions: Sequence[int]) -> int:
+        rows = [(position,) for position in positions]
+
+        def delete(database: sqlite3.Connection) -> int:
+            database.executemany(RECORD_DELETED, rows)
+            database.executemany("DELETE FROM casty_tag WHERE position = ?", rows)
+            return database.executemany("DELETE FROM casty_event WHERE position = ?", rows).rowcount
+
+        return await self._transaction(delete)
+
+    async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
+        def select(database: Database) -> list[tuple[Any, ...]]:
+            now = database.now()
+            given = [{"kind": kind, "id": entity_id, "limit": limit, "now": now} for kind, entity_id in keys]
+            return [row for each in given for row in database.connection.execute(MESSAGES, each)]
+
+        return in_order(await self._read(select), limit)
+
+    async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
+        query = f"SELECT ask, reply FROM casty_answer WHERE ask IN ({', '.join('?' * len(ask_ids))})"
+        found = dict(await self._read(lambda database: database.connection.execute(query, ask_ids).fetchall()))
+        return [found.get(ask_id) for ask_id in ask_ids]
+
+    async def forget_answers(self, age: float) -> None:
+        forget = f"DELETE FROM casty_answer WHERE ask IN ({OLD_ANSWERS}) RETURNING 1"
+        while len(await self._execute(forget, age, MOST_FORGOTTEN)) == MOST_FORGOTTEN:
+            pass
+
+    async def extend_index(self, kind: str, additions: Sequence[tuple[UnindexedState, IndexValues]]) -> None:
+        await self._transaction(lambda database: _extend_index(database, kind, additions))
+
+    async def delete(self, kind: str, entity_id: str) -> bool:
+        was_found = await self._transaction(lambda database: _delete(database, kind, entity_id))
+        await self._finish_erasures()
+        return was_found
+
+    async def change_members(self, system: str, change: MemberChange) -> bool:
+        return await self._transaction(lambda database: _change_members(database, system, change))
+
+    async def remove_empty(self, age: int, limit: int) -> int:
+        await self._finish_erasures()
+        return await self._transaction(lambda database: _remove_empty(database, age, limit))
+
+    async def _read(self, work: Callable[[Database], T]) -> T:
+        return await self._run(lambda database: database.read(work))
+
+    async def _transaction(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        return await self._run(lambda database: database.transact(work))
+
+    async def _execute(self, statement: LiteralString, *arguments: object) -> list[tuple[Any, ...]]:
+        def execute(connection: sqlite3.Connection) -> list[tuple[Any, ...]]:
+            return connection.execute(statement, arguments).fetchall()
+
+        if statement.lstrip().startswith("SELECT"):  # only changes wait for other processes
+            return await self._read(lambda database: execute(database.connection))
+        return await self._transaction(execute)
+
+    async def _execute_script(self, script: LiteralString, **arguments: object) -> list[tuple[Any, ...]]:
+        statements = (script % {name: f":{name}" for name in arguments}).split(";")
+        return await self._transaction(lambda database: [database.execute(s, arguments).fetchall() for s in statements][-1])
+
+
+class SqliteStore(SqliteTables):
+    """Keeps state in a file. It needs no server, and serves all processes of one machine.
+
+    Each commit waits until the disk has it (``synchronous = FULL``), so a confirmed change survives a power failure. For
+    nodes on several machines, use `PostgresStore`: SQLite does not work on network drives.
+
+    Parameters:
+        path: path of the file; the system creates it. Up to three more files with the same beginning appear beside it.
+
+    Raises:
+        SettingsError: the path looks like a mistake, such as a connection string or ``$DATABASE_URL``.
+
+    Examples:
+        >>> async with ActorSystem("bank", store=SqliteStore("bank.db")) as system:
+        ...     system.spawn(account("ann"), "ann")
+    """
+
+    def __init__(self, path: str | PathLike[str]) -> None:
+        _check_path(path)
+        self._path = fspath(path)
+        self._connection: DatabaseConnection[Database] = DatabaseConnection(
+            self._path, partial(Database, self._path, RealEnv().wall_time), CALL_TIMEOUT
+        )
+
+    def __repr__(self) -> str:
+        return f"SqliteStore({self._path!r})"
+
+    async def open(self) -> str:
+        return await self._connection.open(Database.create_tables)
+
+    async def open_read_only(self) -> str:
+        return await self._connection.open(Database.check_tables, read_only=True)
+
+    def connect(self, read_only: bool) -> Database:
+        """Open a connection of its own, for commands such as ``state copy``. This blocks."""
+        return Database(self._path, RealEnv().wall_time, read_only)
+
+    def migrate(self) -> None:
+        """Create the tables, or bring them to the latest layout, as a node does at its start. This blocks.
+
+        Raises:
+            StoreLayoutError: the layout is newer.
+        """
+        with closing(self.connect(read_only=False)) as database:
+            database.create_tables()
+
+    def migration_script(self) -> str:
+        """Return the SQL of `migrate`; empty if the layout is the latest. This blocks.
+
+        Raises:
+            StoreLayoutError: the layout is newer.
+        """
+        found = 0
+        if Path(self._path).exists():
+            with closing(self.connect(read_only=True)) as database:
+                found = read_layout(database.connection)
+        statements = _missing_migrations(found)
+        return "".join(f"{each};\n" for each in ("BEGIN IMMEDIATE", *statements, "COMMIT")) if statements else ""
+
+    async def close(self) -> None:
+        await self._connection.close()
+
+    def duplicate(self) -> SqliteStore:
+        return SqliteStore(self._path)
+
+    async def _run(self, work: Callable[[Database], T]) -> T:
+        return await self._connection.run(work)
+
+
+reach_memory_store: ContextVar[Callable[[], Awaitable[None]]] = ContextVar("reach", default=checkpoint)
+"""Called before each access to a `MemoryStore`. On a simulated host that has crashed or lost the store, it raises."""
+
+
+class MemoryStore(SqliteTables):
+    """Keeps all state in this process. It is lost when the process ends.
+
+    Several systems of one process can share it, so tests can restart a system, or run a whole simulated cluster.
+
+    Examples:
+        >>> store = MemoryStore()
+        >>> async with ActorSystem("bank", store=store) as system:
+        ...     system.spawn(account("ann"), "ann")
+    """
+
+    def __init__(self) -> None:
+        self._clock = self._new_clock()
+        self._database = Database(MEMORY, self._clock.now)
+        self._identity = self._database.create_tables()
+        weakref.finalize(self, self._database.close)
+
+    def _new_clock(self) -> MemoryClock:
+        return MemoryClock()
+
+    def __repr__(self) -> str:
+        [(actors,)] = self._database.connection.execute("SELECT count(*) FROM casty_entity")
+        return f"<MemoryStore of {actors} actors>"
+
+    async def open(self) -> str:
+        await reach_memory_store.get()()
+        return self._identity
+
+    async def close(self) -> None:
+        await checkpoint()
+
+    async def _run(self, work: Callable[[Database], T]) -> T:
+        await reach_memory_store.get()()
+        return work(self._database)
+
+
+def _check_path(path: str | PathLike[str]) -> None:
+    if not isinstance(path, str | PathLike) or not isinstance(text := fspath(path), str):
+        refuse("path", path, "a path")
+    if text == MEMORY:
+        refuse("path", path, "the path of a file; MemoryStore keeps state in memory")
+    name = text.removeprefix(Path(text).drive)
+    reasons = [reason for pattern, reason in NO_PATHS.items() if re.search(pattern, name, re.IGNORECASE)]
+    if reasons or may_contain_password(name):
+        raise SettingsError(
+            f"the store {safe_repr(text):.200} {reasons[0] if reasons else 'looks like a connection string'}. For SQLite, "
+            "write the path of a file, such as 'shop.db' or './name=unusual.db'. For PostgreSQL, pass store= a text such "
+            "as 'postgresql://user@host/database'."
+        )
+
+
+class MemoryClock:
+    """The clock of a `MemoryStore`. It continues from one event loop to the next, while each loop has its own start.
+
+    It does not refer to the store, because the database is closed when nothing refers to the store any more.
+    """
+
+    def __init__(self) -> None:
+        self._offsets = weakref.WeakKeyDictionary[object, float]()
+        self._latest = self._skipped = 0.0
+
+    def now(self) -> float:
+        """Return the seconds since the first call."""
+        time = current_time()
+        self._latest = time + self._offsets.setdefault(current_token().native_token, self._latest - time)
+        return self._latest + self._skipped
+
+    def skip(self, seconds: float) -> None:
+        """Move the clock forward."""
+        self._skipped += seconds
+
+
+class Database:
+    """An open database of SQLite.
+
+    Parameters:
+        path: path of the file, or `MEMORY`.
+        now: returns the time in seconds. Statements can call it, too.
+        read_only: whether to refuse all changes, and to create no file.
+    """
+
+    def __init__(self, path: str, now: Callable[[], float], read_only: bool = False) -> None:
+        self.now: Callable[[], float] = now
+        self._lock_file: IO[bytes] | None = None
+        self._guard: FileGuard | None = None
+        if read_only:
+            if not Path(path).is_file():
+                raise StoreLayoutError(f"{path}: there is no such file")
+        elif path != MEMORY:
+            # Create the file for its owner alone. SQLite gives its other files the same permissions.
+            with suppress(OSError), open(path, "xb", opener=partial(os.open, mode=0o600)):
+                pass  # an error means that the file exists, or SQLite reports the reason
+        self.connection: sqlite3.Connection = sqlite3.connect(
+            path, timeout=BUSY_TIMEOUT, isolation_level=None, check_same_thread=False
+        )
+        self.connection.create_function("now", 0, now)
+        try:
+            if read_only:  # with mode=ro, SQLite would leave the files of its log behind
+                self.connection.execute("PRAGMA query_only = ON")
+                self._guard_files()
+                return
+            self._open_lock_file()
+            with self._turn():  # SQLite does not wait if another connection changes the mode of a new file, too
+                self.connection.execute("PRAGMA journal_mode = WAL")
+            self.connection.execute("PRAGMA synchronous = FULL")
+            self.connection.execute("PRAGMA fullfsync = ON")  # macOS otherwise leaves the data in the cache of the disk
+            self.connection.execute("PRAGMA secure_delete = ON")  # deleted values otherwise stay in free pages
+            self.connection.execute(f"PRAGMA wal_autocheckpoint = {LOG_PAGES}")
+            self._guard_files()
+        except BaseException:
+            self.close()
+            raise
+
+    def _real_path(self) -> str:
+        """The path of the database without links; empty in memory."""
+        [(_, _, path), *_] = self.connection.execute("PRAGMA database_list")
+        return str(path)
+
+    def _open_lock_file(self) -> None:
+        if fcntl is not None and (path := self._real_path()):
+            opener = partial(os.open, mode=Path(path).stat().st_mode & 0o777)
+            self._lock_file = open(f"{path}-lock", "ab", opener=opener)  # noqa: SIM115 - `close` closes it
+
+    def _guard_files(self) -> None:
+        """Create the guard if there is a log."""
+        self.connection.execute("PRAGMA schema_version").fetchall()  # opens the log
+        if self.connection.execute("PRAGMA journal_mode").fetchall() == [("wal",)]:
+            self._guard = FileGuard(self._real_path())
+
+    def close(self) -> None:
+        guard, self._guard = self._guard, None
+        with ExitStack() as stack:
+            for resource in (self._lock_file, guard, self.connection):
+                if resource is not None:
+                    stack.callback(resource.close)
+            if guard is not None and guard.changed_files():
+                self._save_log(guard)  # the guard keeps its locks, so that SQLite leaves the new files alone
+            elif guard is not None:
+                guard.release()
+
+    def _save_log(self, guard: FileGuard) -> None:
+        """Copy confirmed changes from a log that no new connection would find into the database."""
+        with self._turn(), suppress(self.connection.Error):
+            if guard.has_orphaned_log():
+                [(is_busy, _, _)] = self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+                if not is_busy:
+                    guard.remove_log_of_moved_database()
+
+    def create_tables(self) -> str:
+        """Apply the missing migrations, and return the id of the store."""
+
+        def migrate(connection: sqlite3.Connection) -> None:
+            if self._guard is not None:
+                self._guard.check_index()
+            for statement in _missing_migrations(read_layout(connection)):
+                connection.execute(statement)
+
+        self.transact(migrate)
+        return self.check_tables()
+
+    def check_tables(self) -> str:
+        """Check the layout, and return the id of the store."""
+        check_layout(read_layout(self.connection), len(MIGRATIONS))
+        [(identity,)] = self.connection.execute("SELECT id FROM casty_store")
+        return str(identity)
+
+    def read(self, work: Callable[[Database], T]) -> T:
+        """Run a function that changes nothing. It does not wait for other processes."""
+        with self._watch():
+            return work(self)
+
+    def transact(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        """Run a function in one transaction. Only one runs at a time, so positions follow the order of the commits."""
+        with self._turn(), self._watch():
+            try:
+                self.connection.execute("BEGIN IMMEDIATE")
+                result = work(self.connection)
+                self.connection.execute("COMMIT")
+            except BaseException:
+                with suppress(self.connection.Error):  # there may be no transaction any more
+                    self.connection.execute("ROLLBACK")
+                raise
+        return result
+
+    def _watch(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._guard is None else self._guard.watch()
+
+    @contextmanager
+    def _turn(self) -> Generator[None]:
+        """Wait in the queue of a lock. SQLite itself retries after growing delays, and may starve a process."""
+        if fcntl is None or self._lock_file is None:
+            yield
+            return
+        fcntl.flock(self._lock_file, fcntl.LOCK_EX)
+        try:
+            yield
+        finally:
+            fcntl.flock(self._lock_file, fcntl.LOCK_UN)
+
+
+def _change_members(database: sqlite3.Connection, system: str, change: MemberChange) -> bool:
+    [(version,)] = database.execute("SELECT coalesce(max(version), 0) FROM casty_cluster WHERE system = ?", (system,))
+    counters = set(database.execute("SELECT uid, counter FROM casty_member WHERE system = ?", (system,)))
+    if version != change.version or not counters.issuperset(change.counters):
+        return False
+    database.execute("INSERT OR REPLACE INTO casty_cluster VALUES (?, ?, ?, ?)", cluster_values(system, change))
+    database.executemany("DELETE FROM casty_member WHERE uid = ?", [(uid,) for uid in change.removed])
+    if change.row is not None:
+        insert = "INSERT INTO casty_member VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+        database.execute(f"{insert} ON CONFLICT DO UPDATE SET joined = excluded.joined", member_values(system, change.row))
+    return True
+
+
+def _is_down(database: sqlite3.Connection, member: int) -> bool:
+    return member != 0 and database.execute("SELECT 1 FROM casty_member WHERE uid = ?", (member,)).fetchone() is None
+
+
+def read_layout(database: sqlite3.Connection) -> int:
+    """The layout of the tables; 0 if they are missing or emptied."""
+    if not database.execute("SELECT 1 FROM sqlite_master WHERE name = 'casty_store'").fetchall():
+        return 0
+    [(layout,)] = database.execute("SELECT coalesce(max(layout), 0) FROM casty_store")
+    return int(layout)
+
+
+def _missing_migrations(found: int) -> list[str]:
+    """The statements that bring tables from a layout to the latest one."""
+    refuse_unknown_layout(found, len(MIGRATIONS))
+    statements = [*STORE_TABLE] if found == 0 else []
+    for layout, migration in enumerate(MIGRATIONS[found:], found + 1):
+        statements += [*migration, f"UPDATE casty_store SET layout = {layout}"]
+    return statements
+
+
+def _claim(database: sqlite3.Connection, claim: StateClaim) -> StoredState | None:
+    if _is_down(database, claim.member):
+        return None
+    has_row = "SELECT 1 FROM casty_entity WHERE kind = ? AND id = ?"
+    if claim.former and not database.execute(has_row, (claim.kind, claim.entity_id)).fetchone():
+        return None
+    values = (claim.kind, claim.entity_id, claim.cluster, *claim.token, claim.number, claim.former)
+    rows = database.execute(CLAIM, values).fetchall()
+    return claimed_state(*rows[0]) if rows else None
+
+
+def _release(database: sqlite3.Connection, claims: Sequence[StateClaim]) -> None:
+    rows = [(claim.kind, claim.entity_id, claim.number) for claim in claims]
+    is_claimed = "kind = ? AND id = ? AND claim = ?"
+    database.executemany(f"DELETE FROM casty_entity WHERE {is_claimed} AND revision = origin AND last_commit = 0", rows)
+    database.executemany(f"UPDATE casty_entity SET claim = 0 WHERE {is_claimed}", rows)
+
+
+def _commit_all(database: sqlite3.Connection, commits: Sequence[StateCommit]) -> list[bool]:
+    """Store the changes that are accepted. This takes few statements, because each has to wait for Python's lock again."""
+    down = {member for member in {commit.claim.member for commit in commits} if _is_down(database, member)}
+    asks = [answer.ask_id for commit in commits for answer in commit.answers]
+    answered: set[str] = set()
+    for part in _parts(asks):
+        query = f"SELECT ask FROM casty_answer WHERE ask IN ({', '.join('?' * len(part))})"
+        answered.update(ask_id for (ask_id,) in database.execute(query, part))
+    accepted: list[bool] = []
+    answers: list[StoredAnswer] = []
+    for commit in commits:
+        is_repeated = any(answer.ask_id in answered for answer in commit.answers)
+        accepted.append(commit.claim.member not in down and not is_repeated and _commit(database, commit))
+        if accepted[-1]:
+            answers += commit.answers
+            answered.update(answer.ask_id for answer in commit.answers)
+    for rows in _parts(answers):
+        marks = ", ".join(["(?, ?, ?, ?)"] * len(rows))
+        values = f"SELECT column1, column2, {AGE_COUNTER} + column3, column4 FROM (VALUES {marks})"
+        database.execute(f"INSERT INTO casty_answer {values}", [value for answer in rows for value in astuple(answer)])
+    return accepted
+
+
+def _parts(items: list[T]) -> list[list[T]]:
+    return [items[start : start + MOST_VALUES] for start in range(0, len(items), MOST_VALUES)]
+
+
+def _change_row(database: sqlite3.Connection, commit: StateCommit) -> bool:
+    """Change the row of an actor and its index. Returns whether the commit is accepted."""
+    claim = commit.claim
+    key = (claim.kind, claim.entity_id)
+    is_empty = "? AND (? OR (revision = ? AND empty_since IS NOT NULL))"
+    changes = f"revision = ?, last_commit = ?, empty_since = CASE WHEN {is_empty} THEN {AGE_COUNTER} END"
+    sets_state = commit.state_revision == commit.revision
+    values: list[object] = [commit.revision, commit.number, commit.state is None, sets_state, commit.revision]
+    is_owner = "kind = ? AND id = ? AND claim = ? AND ? IN (-1, last_commit)"
+    owner = *key, claim.number, commit.last_commit
+    if commit.state_revision == UNCHANGED:
+        return bool(database.execute(f"UPDATE casty_entity SET {changes} WHERE {is_owner}", (*values, *owner)).rowcount)
+    update = f"UPDATE casty_entity SET {changes}, state = ?, state_revision = ?"
+    values += [commit.state, commit.state_revision]
+    fields = commit.index_fields
+    # SQLite writes an index again if a statement sets its column, even to the same value.
+    if not database.execute(f"{update} WHERE {is_owner} AND index_fields IS ?", (*values, *owner, fields)).rowcount:
+        if not database.execute(f"{update}, index_fields = ? WHERE {is_owner}", (*values, fields, *owner)).rowcount:
+            return False
+        database.execute("DELETE FROM casty_index WHERE kind = ? AND id = ?", key)
+    if commit.index:
+        _set_entries(database, key, commit.index)
+    return True
+
+
+def _set_entries(database: sqlite3.Connection, key: tuple[str, str], values: IndexValues) -> None:
+    database.executemany(SET_ENTRY, [(*key, *entry) for entry in entries(*key, values)])
+
+
+def _extend_index(database: sqlite3.Connection, kind: str, additions: Sequence[tuple[UnindexedState, IndexValues]]) -> None:
+    update = "UPDATE casty_entity SET index_fields = ? WHERE kind = ? AND id = ? AND revision = ? AND index_fields = ?"
+    for row, values in additions:
+        fields = field_list([*row.fields, *dict(values)])
+        if database.execute(update, (fields, kind, row.entity_id, row.revision, field_list(row.fields))).rowcount:
+            _set_entries(database, (kind, row.entity_id), values)
+
+
+def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
+    key = (commit.claim.kind, commit.claim.entity_id)
+    if not _change_row(database, commit):
+        return False
+    if commit.erases_until:
+        _erase(database, key, commit.erases_until)
+    first = commit.revision - len(commit.events) + 1
+    for revision, (event, tags) in enumerate(zip(commit.events, commit.tags, strict=True), first):
+        insert = "INSERT INTO casty_event (kind, id, revision, at, event) VALUES (?, ?, ?, ?, ?)"
+        position = database.execute(insert, (*key, revision, commit.at, event)).lastrowid
+        database.executemany("INSERT OR IGNORE INTO casty_tag VALUES (?, ?)", [(tag, position) for tag in tags])
+    _commit_messages(database, commit)
+    _commit_running(database, commit)
+    return True
+
+
+def _commit_running(database: sqlite3.Connection, commit: StateCommit) -> None:
+    claim = commit.claim
+    if commit.started:
+        started = [(claim.kind, each, hash_of(each)) for each in commit.started]
+        database.executemany("INSERT OR IGNORE INTO casty_running VALUES (?, ?, ?)", started)
+    if commit.stopped:
+        database.executemany(
+            "DELETE FROM casty_running WHERE kind = ? AND id = ?", [(claim.kind, each) for each in commit.stopped]
+        )
+
+
+def _commit_messages(database: sqlite3.Connection, commit: StateCommit) -> None:
+    key = (commit.claim.kind, commit.claim.entity_id)
+    if commit.handled:
+        delete = "DELETE FROM casty_message WHERE position = ? AND kind = ? AND id = ?"
+        database.executemany(delete, [(position, *key) for position in commit.handled])
+    if commit.failed:
+        update = (
+            f"UPDATE casty_message SET failures = failures + 1, due = now() + ?, {KEEP_FIRST_DUE} "
+            "WHERE position = ? AND kind = ? AND id = ?"
+        )
+        database.executemany(update, [(RETRY_DELAY, position, *key) for position in commit.failed])
+    if commit.cancels_timers:
+        database.execute("DELETE FROM casty_message WHERE kind = ? AND id = ? AND name <> ''", key)
+    if commit.cancelled:
+        delete = "DELETE FROM casty_message WHERE kind = ? AND id = ? AND name = ?"
+        database.executemany(delete, [(*key, name) for name in commit.cancelled])
+    if commit.messages:
+        insert = "INSERT INTO casty_message (kind, id, message, name, due) VALUES (?, ?, ?, ?, now() + ?)"
+        database.executemany(insert, [(m.kind, m.entity_id, m.message, m.name, m.delay) for m in commit.messages])
+
+
+def _erase(database: sqlite3.Connection, key: tuple[str, str], until: int) -> bool:
+    """See `StateCommit.erases_until`. Returns whether there was anything."""
+    before = database.total_changes
+    is_erased = "name <> '' OR failures >= ? OR position <= ?"
+    database.execute(f"DELETE FROM casty_message WHERE kind = ? AND id = ? AND ({is_erased})", (*key, MOST_FAILURES, until))
+    database.execute(RECORD_ERASED, {"kind": key[0], "id": key[1]})
+    events = f"SELECT position FROM casty_event WHERE kind = ? AND id = ? ORDER BY revision LIMIT {MOST_ERASED}"
+    database.execute(f"DELETE FROM casty_tag WHERE position IN ({events})", key)
+    database.execute(f"DELETE FROM casty_event WHERE position IN ({events})", key)
+    return database.total_changes > before
+
+
+def _delete(database: sqlite3.Connection, kind: str, entity_id: str) -> bool:
+    key = (kind, entity_id)
+    was_erased = _erase(database, key, LAST_POSITION)
+    was_remembered = database.execute("DELETE FROM casty_running WHERE kind = ? || '/running' AND id = ?", key).rowcount
+    query = "SELECT claim, revision + 1, empty_since IS NULL FROM casty_entity WHERE kind = ? AND id = ?"
+    claim, revision, has_state = database.execute(query, key).fetchone() or (0, 0, False)
+    if not (was_erased or was_remembered or has_state):
+        return False
+    database.execute(
+        "UPDATE casty_entity SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, index_fields = NULL, "
+        f"state_revision = revision + 1, empty_since = {AGE_COUNTER} WHERE kind = ? AND id = ?",
+        key,
+    )
+    database.execute("DELETE FROM casty_index WHERE kind = ? AND id = ?", key)
+    if claim or was_remembered:
+        insert = f"INSERT INTO casty_deletion (kind, id, revision, at) VALUES (?, ?, ?, {AGE_COUNTER})"
+        database.execute(insert, (*key, revision))
+    return True
+
+
+def _remove_empty(database: sqlite3.Connection, age: int, limit: int) -> int:
+    database.execute(REMOVE_DELETIONS, (age, limit)).fetchall()
+    old = database.execute(OLD_ROWS, (age, limit)).fetchall()
+    kept = [(kind, entity_id) for kind, entity_id, _, is_needed in old if is_needed]
+    removed = {(kind, entity_id): revision for kind, entity_id, revision, is_needed in old if not is_needed}
+    database.executemany(f"UPDATE casty_entity SET empty_since = {AGE_COUNTER} WHERE kind = ? AND id = ?", kept)
+    if removed:
+        database.executemany("DELETE FROM casty_entity WHERE kind = ? AND id = ?", list(removed))
+        database.executemany("DELETE FROM casty_erasure WHERE kind = ? AND id = ?", list(removed))
+        database.execute(f"REPLACE INTO casty_removed VALUES (1, max(?, {REMOVED_REVISION}))", (max(removed.values()),))
+    return len(old)

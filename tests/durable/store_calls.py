@@ -1,0 +1,14 @@
+"""A record of the calls of a store."""
+
+from __future__ import annotations
+
+from casty_trio import ActorSystem
+from casty_trio.durable.service import PersistenceService
+from casty_trio.durable.store_calls import StoreCalls
+from tests.internals import runtime_of
+
+
+def store_calls(system: ActorSystem) -> StoreCalls:
+    actors = runtime_of(system).persistence
+    assert isinstance(actors, PersistenceService)
+    return actors.calls

@@ -1,0 +1,142 @@
+"""Errors of real databases: only those about the data are refusals, and all others let the actors wait (D4, D5)."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import Any, LiteralString
+
+import anyio
+import psycopg
+import pytest
+
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, PostgresStore, SqliteStore
+from casty_trio.events import DeadLetter
+from casty_trio.serialization.state_codec import encode
+from casty_trio.stores import StateClaim, StateCommit, StateStore, StoredMessage
+from tests.event_loops import long_on_asyncio
+from tests.stores.postgres import new_database
+
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
+
+CLAIM = StateClaim("", "diary", 1)
+
+
+async def is_refused(store: StateStore, state: bytes = b"1") -> bool:
+    """Whether the error of a commit is a refusal."""
+    with pytest.raises((sqlite3.Error, psycopg.Error)) as caught:
+        await store.commit([StateCommit(CLAIM, 1, 1, state, 1)])
+    return store.is_refusal(caught.value)
+
+
+RAISE: LiteralString = """
+CREATE OR REPLACE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE USING ERRCODE = TG_ARGV[0]; END $$;
+CREATE OR REPLACE TRIGGER fail BEFORE UPDATE ON casty_entity FOR EACH ROW EXECUTE FUNCTION fail(%s)
+"""
+
+CONDITIONS = {
+    "lock_not_available": False,
+    "deadlock_detected": False,
+    "serialization_failure": False,
+    "query_canceled": False,
+    "disk_full": False,
+    "out_of_memory": False,
+    "read_only_sql_transaction": False,
+    "insufficient_privilege": False,
+    "connection_failure": False,
+    "admin_shutdown": False,
+    "io_error": False,
+    "internal_error": False,
+    "check_violation": True,
+    "untranslatable_character": True,
+    "program_limit_exceeded": True,
+    "raise_exception": True,
+    "data_corrupted": True,
+}
+
+
+@pytest.mark.slow
+async def test_only_errors_of_postgres_about_data_are_refusals() -> None:
+    database, found = new_database(), dict[str, bool]()
+    store = PostgresStore(database)
+    await store.open()
+    await store.claim([CLAIM])
+    with psycopg.connect(database, autocommit=True) as connection:
+        for condition in CONDITIONS:
+            psycopg.ClientCursor(connection).execute(RAISE, (condition,))
+            await store.open()
+            found[condition] = await is_refused(store)
+    await store.close()
+    assert found == CONDITIONS
+
+
+@pytest.mark.parametrize(
+    ("statement", "is_refusal"),
+    [
+        ("PRAGMA max_page_count = 1", False),
+        ("PRAGMA query_only = ON", False),
+        ("DROP TABLE casty_entity", False),
+        ("CREATE TRIGGER fail BEFORE UPDATE ON casty_entity BEGIN SELECT raise(ABORT, 'no'); END", True),
+        ("CREATE TRIGGER fail BEFORE UPDATE ON casty_entity BEGIN SELECT zeroblob(2e9); END", True),
+    ],
+    ids=["full", "read-only", "no table", "trigger", "too large"],
+)
+async def test_only_errors_of_sqlite_about_data_are_refusals(tmp_path: Path, statement: str, *, is_refusal: bool) -> None:
+    store = SqliteStore(tmp_path / "state.db")
+    await store.open()
+    await store.claim([CLAIM])
+    await store._run(lambda database: database.connection.execute(statement).fetchall())
+    assert await is_refused(store, bytes(100_000)) == is_refusal
+    await store.close()
+
+
+def diary() -> Behavior[str | ActorRef[str]]:
+    def on_command(ctx: ActorContext[str | ActorRef[str]], text: str, message: str | ActorRef[str]) -> str:
+        if isinstance(message, str):
+            return text + message
+        message.tell(text)
+        return text
+
+    return Behaviors.durable_state(initial_state="", on_command=on_command, entity_id="diary")
+
+
+def limit_states_in_sqlite(folder: Path) -> None:
+    with closing(sqlite3.connect(folder / "state.db")) as connection:
+        connection.execute(
+            "CREATE TRIGGER small BEFORE UPDATE ON casty_entity WHEN length(new.state) > 100 "
+            "BEGIN SELECT raise(ABORT, 'small'); END"
+        )
+
+
+@pytest.mark.parametrize("timer", ["", "reminder"], ids=["message", "timer"])
+@pytest.mark.parametrize("kind", ["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+async def test_stored_message_whose_change_is_refused_is_set_aside(
+    kind: str, timer: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """D4: the messages before and after it take effect."""
+    database = new_database() if kind == "postgres" else ""
+    store = PostgresStore(database) if database else SqliteStore(tmp_path / "state.db")
+    await store.open()
+    await store.claim([CLAIM])
+    texts = {"a": "", "x" * 100: timer, "b": ""}
+    messages = tuple(StoredMessage("", "diary", encode(("str", 1, text)), name) for text, name in texts.items())
+    await store.commit([StateCommit(CLAIM, 0, 1, messages=messages)])
+    await store.release([CLAIM])
+    if database:
+        with psycopg.connect(database) as connection:
+            connection.execute("ALTER TABLE casty_entity ADD CONSTRAINT small CHECK (length(state) <= 100)")
+    else:
+        limit_states_in_sqlite(tmp_path)
+    with anyio.fail_after(30):
+        async with ActorSystem(store=store) as system, system.events(DeadLetter) as letters:
+            await system.wait_stopped(system.spawn(diary()))
+            letter: Any = await anext(letters)
+            assert letter.message == "x" * 100
+            assert await system.ask(system.spawn(diary()), lambda reply_to: reply_to, timeout=30) == "ab"
+            [aside] = await store.set_aside(0, 10)
+    [error] = [text for text in caplog.messages if "is set aside" in text]
+    assert "str) is set aside, because the store refuses its change" in error
+    assert "small" in error
+    assert f"state retry STORE {aside.position}" in error
+    assert "is unavailable" not in caplog.text  # so the node has kept its connection

@@ -1,0 +1,144 @@
+"""Confirmed changes survive a program that opens, deletes or replaces the files of SQLite."""
+
+from __future__ import annotations
+
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Generator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from casty_trio import ActorSystem, SqliteStore
+from casty_trio.stores import StateClaim, StateCommit
+from tests.durable.accounts import Balance, account, deposit
+from tests.long_cases import long_after
+
+pytestmark = pytest.mark.anyio
+
+CLAIM = StateClaim("account", "ann", 1)
+
+READ = """
+import sqlite3, sys
+connection = sqlite3.connect(sys.argv[1])
+print(connection.execute("SELECT max(revision) FROM casty_entity").fetchone()[0], flush=True)
+sys.stdin.read()
+connection.close()
+"""
+
+
+@contextmanager
+def other_process(path: Path) -> Generator[int]:
+    """Keep the database open in another process, and yield the revision that it has read."""
+    command = [sys.executable, "-S", "-c", READ, str(path)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        yield int(process.stdout.readline())
+
+
+def revision_for_other_process(path: Path) -> int:
+    with other_process(path) as revision:
+        return revision
+
+
+def files_in(folder: Path) -> list[Path]:
+    return sorted(folder.resolve().iterdir())
+
+
+async def open_store(path: Path) -> SqliteStore:
+    store = SqliteStore(path)
+    await store.open()
+    await store.claim([CLAIM])
+    await store.commit([StateCommit(CLAIM, 1, 1)])
+    return store
+
+
+@pytest.mark.parametrize("name", ["bank.db", "link.db"])
+async def test_commits_stay_visible_after_the_program_has_read_all_files(tmp_path: Path, name: str) -> None:
+    """D3."""
+    path = tmp_path / "bank.db"
+    path.touch()
+    (tmp_path / "link.db").symlink_to(path)
+    store = await open_store(tmp_path / name)
+    for revision in (2, 3, 4):
+        for file in files_in(tmp_path):
+            file.read_bytes()
+        assert await store.commit([StateCommit(CLAIM, revision, revision)]) == [True]
+        assert revision_for_other_process(path) == revision
+    await store.close()
+
+
+async def test_store_that_is_closed_leaves_the_locks_of_other_connections(tmp_path: Path) -> None:
+    path = tmp_path / "bank.db"
+    store = await open_store(path)
+    with closing(sqlite3.connect(path, isolation_level=None)) as own:
+        own.execute("UPDATE casty_entity SET revision = 2")
+        await store.close()
+        assert revision_for_other_process(path) == 2
+        own.execute("UPDATE casty_entity SET revision = 3")
+        assert revision_for_other_process(path) == 3
+
+
+async def test_closed_store_leaves_no_log_and_no_descriptor(tmp_path: Path) -> None:
+    store = await open_store(tmp_path / "bank.db")
+    await store.close()
+    assert [path.name for path in files_in(tmp_path)] == ["bank.db", "bank.db-lock"]
+    assert not [each for each in files_in(Path("/dev/fd")) if each.resolve().parent == tmp_path]
+
+
+async def test_transaction_that_has_lost_its_locks_fails_only_if_another_process_could_write(tmp_path: Path) -> None:
+    store = await open_store(tmp_path / "bank.db")
+
+    async def read_index_in_transaction() -> None:
+        await store._transaction(lambda connection: (tmp_path / "bank.db-shm").read_bytes())
+
+    await read_index_in_transaction()
+    with other_process(tmp_path / "bank.db"), pytest.raises(ConnectionError, match="has ended SQLite's locks"):
+        await read_index_in_transaction()
+    await store.close()
+
+
+@pytest.mark.parametrize("suffix", ["", "-wal", "-shm"])
+async def test_commit_is_not_confirmed_if_a_file_is_deleted_meanwhile(tmp_path: Path, suffix: str) -> None:
+    store = await open_store(tmp_path / "bank.db")
+    with pytest.raises(ConnectionError, match=f"bank.db{suffix} was deleted or replaced"):
+        await store._transaction(lambda connection: (tmp_path / f"bank.db{suffix}").unlink())
+    await store.close()
+
+
+@pytest.mark.parametrize("suffixes", long_after(1, [["-wal"], ["-shm"], ["-wal", "-shm"]]), ids="".join)
+async def test_no_change_is_lost_if_the_log_is_deleted(tmp_path: Path, suffixes: list[str]) -> None:
+    """Two systems use the database."""
+    path = tmp_path / "bank.db"
+    async with ActorSystem(store=SqliteStore(path)) as one, ActorSystem(store=SqliteStore(path)) as other:
+        accounts = [(one, one.spawn(account("ann"))), (other, other.spawn(account("bob")))]
+        for balance in (1, 2, 3):
+            for system, ref in accounts:
+                assert await system.ask(ref, deposit(1), timeout=30) == balance
+            assert revision_for_other_process(path) == balance
+            for suffix in suffixes:
+                (tmp_path / f"bank.db{suffix}").unlink()
+    async with ActorSystem(store=SqliteStore(path)) as system:
+        assert [await system.ask(system.spawn(account(name)), Balance, timeout=30) for name in ("ann", "bob")] == [3, 3]
+
+
+async def test_store_does_not_join_a_connection_whose_index_was_replaced(tmp_path: Path) -> None:
+    former, store = await open_store(tmp_path / "bank.db"), SqliteStore(tmp_path / "bank.db")
+    (tmp_path / "bank.db-shm").unlink()
+    with other_process(tmp_path / "bank.db"):
+        with pytest.raises(ConnectionError, match="this program still has a connection"):
+            await store.open()
+        await former.close()
+        await store.open()
+    await store.close()
+
+
+async def test_database_that_is_moved_keeps_the_changes_of_its_log(tmp_path: Path) -> None:
+    store = await open_store(tmp_path / "bank.db")
+    (tmp_path / "bank.db").rename(tmp_path / "moved.db")
+    with pytest.raises(ConnectionError, match="was deleted or replaced"):
+        await store.commit([StateCommit(CLAIM, 2, 2)])
+    await store.close()
+    assert revision_for_other_process(tmp_path / "moved.db") == 1
