@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from typing import Final, cast
 
 import anyio
@@ -33,13 +33,6 @@ OPEN_SCOPE: Final = (
 """The errors of Trio and anyio for scopes that do not end in the order of their nesting, and the advice."""
 
 
-def is_cancelled() -> bool:
-    """Whether the running task is cancelled."""
-    with suppress(RuntimeError):  # `BehaviorTestKit` runs without an event loop
-        return running_loop().is_cancelled()
-    return False
-
-
 def as_failure(error: BaseException) -> Exception | None:
     """Return an exception of the program's code as a failure, or None if it cancels its task or ends the process.
 
@@ -50,7 +43,7 @@ def as_failure(error: BaseException) -> Exception | None:
     if isinstance(error, Exception):
         _add_advice(error)
         return error
-    if ends_program(error) or (is_cancelled() and has_cancellation(error, anyio.get_cancelled_exc_class())):
+    if ends_program(error) or (running_loop().is_cancelled() and has_cancellation(error, anyio.get_cancelled_exc_class())):
         return None
     failure = RuntimeError(f"neither an Exception nor a cancellation of this task: {describe_error(error)}")
     failure.__cause__ = error
@@ -60,10 +53,9 @@ def as_failure(error: BaseException) -> Exception | None:
 def _add_advice(error: Exception) -> None:
     """Add a note to an error of the event loop whose text does not tell the author of an actor what to do."""
     if type(error) in (RuntimeError, TypeError) and not hasattr(error, "__notes__"):
-        with suppress(RuntimeError):  # `BehaviorTestKit` runs without an event loop
-            for pattern, note in (OTHER_LOOP[running_loop().name], OPEN_SCOPE):
-                if re.match(pattern, describe_error(error).partition(": ")[2]):
-                    error.add_note(note)
+        for pattern, note in (OTHER_LOOP[running_loop().name], OPEN_SCOPE):
+            if re.match(pattern, describe_error(error).partition(": ")[2]):
+                error.add_note(note)
 
 
 def split_failure(error: BaseException) -> tuple[Exception | None, BaseException | None]:

@@ -11,7 +11,7 @@ from hypothesis import given, strategies as st
 
 from casty_trio import ActorContext, ActorSystem, Behavior, Behaviors
 from casty_trio.logs import LOG_PERIOD, MAX_MESSAGE, MAX_TRACEBACK, MAX_WARNINGS, LossLog, ThrottledLogger, library_logger
-from casty_trio.testing import BehaviorTestKit, Simulation, simulate
+from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import Get, counter
 from tests.sim.shop import make_client, make_node
 
@@ -51,13 +51,6 @@ async def test_actor_can_log_with_every_argument_of_logging(caplog: pytest.LogCa
     async with ActorSystem("t") as system:
         system.spawn(log_all_variants(done), "a").tell(1)
         await trio.testing.wait_all_tasks_blocked()
-    assert done == [1]
-    check_log(caplog, "/a")
-
-
-def test_behavior_in_a_kit_can_log_with_every_argument_of_logging(caplog: pytest.LogCaptureFixture) -> None:
-    done = list[int]()
-    BehaviorTestKit(log_all_variants(done), name="a").run(1)
     assert done == [1]
     check_log(caplog, "/a")
 

@@ -27,7 +27,6 @@ from casty_trio.held_calls import (
 from casty_trio.logs import PrefixedLog, library_logger
 from casty_trio.model.behavior import NO_WRAPPERS, Blueprint
 from casty_trio.model.context import ActorContext, Mailbox, System
-from casty_trio.model.failures import no_child_error
 from casty_trio.settings import ASK_TIMEOUT
 from casty_trio.validation import check_awaitable, check_callable, check_instance
 
@@ -83,7 +82,9 @@ class Context(ActorContext[M]):
 
     def stop(self, ref: ActorRef[Any]) -> None:
         if not (isinstance(ref, LocalRef) and ref.cell.parent is self._cell.children):
-            raise no_child_error(ref, self._cell.path)
+            raise UsageError(
+                f"{ref!r} is no child of {self._cell.path}. To stop itself, an actor returns Behaviors.stopped()"
+            )
         self._cell.runtime.check_thread()
         grace = self._cell.runtime.settings.grace
         if not hold(ref.cell.stop, grace):

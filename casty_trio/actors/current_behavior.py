@@ -1,7 +1,4 @@
-"""The behaviour of one actor: its present handler, its wrappers, and the effect of each result of a handler.
-
-Nothing here needs an event loop, so `ActorCell` and `BehaviorTestKit` both use it.
-"""
+"""The behaviour of one actor: its present handler, its wrappers, and the effect of each result of a handler."""
 
 from __future__ import annotations
 
@@ -49,7 +46,7 @@ Guard: TypeAlias = Callable[[], AbstractContextManager[object]]
 
 
 class BehaviorHost(Protocol):
-    """The members of `ActorRuntime` that a behaviour needs; see there. `BehaviorTestKit` has its own."""
+    """The members of `ActorRuntime` that a behaviour needs; see there."""
 
     @property
     def clock(self) -> Callable[[], float]: ...

@@ -22,7 +22,7 @@ If the store refuses a commit, its changes are committed one by one, to find the
 
 A message that may have been under way during a crash passes through `Attempts`, because it may be the reason.
 
-`DurableState` and `ChangeQueue` are state machines without I/O. `BehaviorTestKit` uses the first one, too.
+`DurableState` and `ChangeQueue` are state machines without I/O.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Behaviours: values that tell an actor how to handle its next message.
 
-`Behaviors` creates them and checks the arguments. `ActorCell` and `BehaviorTestKit` run them.
+`Behaviors` creates them and checks the arguments. `ActorCell` runs them.
 
 A behaviour is a frozen value, and state is in the closure of its handler. A handler returns the behaviour for the next
 message, so a handler that raises or is cancelled has changed nothing. Behaviours are msgspec structs because an actor with

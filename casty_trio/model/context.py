@@ -1,6 +1,6 @@
 """`ActorContext`, the interfaces that an actor reaches through it, and the limit of an actor's mailbox.
 
-`casty_trio.actors` and the test kit implement them.
+`casty_trio.actors` implements them.
 """
 
 from __future__ import annotations
@@ -375,21 +375,13 @@ class System(Asker):
     def event_stream(self) -> EventStream:
         """The stream that sends events to actors."""
 
+    @abstractmethod
     def statistics(self) -> SystemStatistics:
-        """Return the numbers of actors, messages and asks; see `ActorSystem.statistics`.
+        """Return the numbers of actors, messages and asks; see `ActorSystem.statistics`."""
 
-        Raises:
-            UsageError: the actor runs in a `BehaviorTestKit`.
-        """
-        raise UsageError(f"{self.name} has no statistics: run the actor in an ActorSystem")
-
+    @abstractmethod
     def tree(self) -> str:
-        """Return the running actors as text; see `ActorSystem.tree`.
-
-        Raises:
-            UsageError: the actor runs in a `BehaviorTestKit`.
-        """
-        raise UsageError(f"{self.name} has no tree of actors: run the actor in an ActorSystem")
+        """Return the running actors as text; see `ActorSystem.tree`."""
 
     @property
     def pubsub(self) -> PubSub:

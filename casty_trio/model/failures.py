@@ -28,7 +28,6 @@ from casty_trio.errors import (
     SettingsError,
     SystemClosedError,
     UnknownActorError,
-    UsageError,
 )
 from casty_trio.model.ref import ActorRef
 
@@ -133,11 +132,6 @@ def circular_ask_error(paths: list[str]) -> CircularAskError:
         "asking back, or ask in a task of ctx.start_soon(...), for which the handler does not wait. In the method of an "
         "entity, use self.ctx.tell(...)"
     )
-
-
-def no_child_error(ref: ActorRef[Any], path: str) -> UsageError:
-    """Create the error for ``ctx.stop`` in the actor at a path, which has no such child."""
-    return UsageError(f"{ref!r} is no child of {path}. To stop itself, an actor returns Behaviors.stopped()")
 
 
 def no_actor_error(place: str, path: str, incarnation: int) -> AskError:

@@ -9,7 +9,6 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from casty_trio.errors import UsageError
 from casty_trio.model.events import Lagged
 from casty_trio.model.ref import ActorRef
 from casty_trio.settings import ASK_TIMEOUT
@@ -106,6 +105,7 @@ class PubSub(ABC):
     def unsubscribe(self, topic: Topic[M] | str, ref: ActorRef[M], *, group: str | None = None) -> None:
         """End a subscription. Do nothing if there is none."""
 
+    @abstractmethod
     def follow(
         self, topic: Topic[M] | str, *message_types: type[M], capacity: int = 1024
     ) -> AbstractAsyncContextManager[AsyncIterator[M | Lagged]]:
@@ -121,14 +121,12 @@ class PubSub(ABC):
 
         Raises:
             SettingsError: the name of the topic is not allowed, or the capacity is less than 1.
-            UsageError: the caller runs in a `BehaviorTestKit`.
 
         Examples:
             >>> async with system.pubsub.follow("prices", Price) as prices:
             ...     async for price in prices:
             ...         print(price)
         """
-        raise UsageError("only a node can follow a topic: run the actor in a ClusteredActorSystem")
 
     @abstractmethod
     def publish(self, topic: Topic[M] | str, message: M) -> int:

@@ -1,12 +1,12 @@
 """Test kit for actors and clusters.
 
-`BehaviorTestKit` runs one behaviour without a system. `TestProbe` is an actor that records what it receives.
+`TestProbe` is an actor that records what it receives.
 `TestSystem` runs entities without ports, and moves their time. `simulate` runs whole systems in one thread on a virtual
 clock and an in-memory network. `run_plan` does this with a cluster and injects faults. `check_workflow` crashes a
 workflow at every point. See docs/how-to/test-actors.md and docs/how-to/simulate-a-cluster.md.
 """
 
-from casty_trio.testing import effects as effects, faults as faults
+from casty_trio.testing import faults as faults
 from casty_trio.testing.crashing_system import CrashingSystem as CrashingSystem
 from casty_trio.testing.event_loops import virtual_time as virtual_time, wait_all_tasks_blocked as wait_all_tasks_blocked
 from casty_trio.testing.failures import (
@@ -17,13 +17,10 @@ from casty_trio.testing.failures import (
     NestedSimulationError as NestedSimulationError,
     NodeFailedError as NodeFailedError,
     SimulationTimeoutError as SimulationTimeoutError,
-    StateChangedError as StateChangedError,
     UnexpectedFailureError as UnexpectedFailureError,
     UnsupportedTrioError as UnsupportedTrioError,
     WorkflowCheckError as WorkflowCheckError,
-    WouldWaitError as WouldWaitError,
 )
-from casty_trio.testing.kit import BehaviorTestKit as BehaviorTestKit, RecordingRef as RecordingRef
 from casty_trio.testing.network import (
     Conditions as Conditions,
     Network as Network,

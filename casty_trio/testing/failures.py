@@ -32,18 +32,7 @@ class DeadlockError(CastyError):
 
 
 class LivelockError(CastyError):
-    """Tasks of a simulation keep running while no virtual time passes. The notes say where each task is.
-
-    `BehaviorTestKit` raises this if a behaviour does not come to rest.
-    """
-
-
-class WouldWaitError(UsageError, RuntimeError):
-    """A behaviour in a `BehaviorTestKit` waits for something, but the kit has no event loop."""
-
-
-class StateChangedError(UsageError, AssertionError):
-    """A durable handler in a `BehaviorTestKit` has changed the state object, instead of returning a new one."""
+    """Tasks of a simulation keep running while no virtual time passes. The notes say where each task is."""
 
 
 class NodeFailedError(CastyError):

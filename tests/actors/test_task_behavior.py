@@ -25,7 +25,7 @@ from casty_trio.errors import CircularAskError, DeathPactError, SelfAskError
 from casty_trio.events import ActorFailed, ActorStarted, ActorStopped, DeadLetter
 from casty_trio.model.behavior import behavior_message_types
 from casty_trio.settings import ActorSettings
-from casty_trio.testing import BehaviorTestKit, WouldWaitError, wait_all_tasks_blocked
+from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, Ref, ask_into, recorder, silent
 from tests.actors.supervised_actors import checked_system, collect_events
 from tests.event_loops import only_on_asyncio
@@ -509,11 +509,6 @@ async def test_channel_that_outlives_its_function_gets_no_message(log: Log) -> N
         await wait_all_tasks_blocked()
         with pytest.raises(anyio.EndOfStream):
             await log[0].receive()
-
-
-def test_kit_refuses_a_task_and_names_the_remedy() -> None:
-    with pytest.raises(WouldWaitError, match="test it in an ActorSystem"):
-        BehaviorTestKit(scripted([]))
 
 
 def test_message_types_are_read_from_the_annotation_of_the_channel() -> None:

@@ -17,7 +17,7 @@ from casty_trio.serialization.state_codec import encode
 from casty_trio.settings import EntitySettings
 from casty_trio.stores import StateClaim, StateCommit, StoredMessage
 from casty_trio.stores.state_store import MOST_ATTEMPTS
-from casty_trio.testing import BehaviorTestKit, Simulation, effects, simulate
+from casty_trio.testing import Simulation, simulate
 from tests.durable.accounts import FaultyStore
 from tests.durable.notes import Do, Notes, ask, with_events, with_state
 from tests.long_cases import long_after
@@ -297,13 +297,6 @@ def test_changes_that_wait_for_one_commit_are_erased_in_their_order() -> None:
             assert [each.event async for each in system.persisted_events(str, follow=False)] == ["d"]
 
     simulate(scenario, 1)
-
-
-def test_kit_shows_whether_events_are_deleted() -> None:
-    kit = BehaviorTestKit(with_events("main"))
-    for command in ("delete", "erase"):
-        kit.run(Do((command,)))
-    assert list(kit.effects()) == [effects.StateDeleted(), effects.StateDeleted(events=True)]
 
 
 # --- Removal of rows --------------------------------------------------------------------------------------------------
