@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import anyio
 
 from casty_trio.cli.cluster_options import address
-from casty_trio.env import Env
+from casty_trio.env import LOOPBACK, Env
 from casty_trio.errors import SettingsError
 from casty_trio.logs import Log, library_logger
 from casty_trio.model.address import format_address
@@ -20,7 +20,7 @@ from casty_trio.system import ClusteredActorSystem
 from casty_trio.validation import import_extra
 
 if TYPE_CHECKING:
-    from starlette.types import ASGIApp, Receive, Scope, Send
+    from casty_trio.web.admin.tokens import Tokens
 
 TOKEN_VARIABLE: Final = "CASTY_HTTP_TOKEN"
 
@@ -30,13 +30,16 @@ CLOSE_TIMEOUT: Final = 0.5
 RESTART_DELAY: Final = 0.1
 """Seconds between a failure of the server and its next start."""
 
+LOOPBACK_OF: Final = {"0.0.0.0": LOOPBACK, "::": "::1"}
+"""Browsers do not open the addresses that stand for all interfaces."""
+
 log: Log = library_logger("web")
 
 
 def add_http_options(parser: argparse.ArgumentParser) -> None:
     served = "serve probes, metrics and the dashboard, such as at 127.0.0.1:8558; needs casty-trio[admin]"
     parser.add_argument("--http", type=_address, metavar="HOST:PORT", help=served)
-    token = f"file with the token of the dashboard (default: the variable {TOKEN_VARIABLE}; without one, only on loopback)"
+    token = f"file with the token of the dashboard (default: the variable {TOKEN_VARIABLE}; without one, a link is printed)"
     parser.add_argument("--http-token-file", type=Path, metavar="FILE", help=token)
     actions = "let the dashboard and the JSON API retry and discard messages, resume and cancel workflows, and remove nodes"
     parser.add_argument("--http-actions", action="store_true", help=actions)
@@ -72,7 +75,8 @@ class HttpServer:
         if token is not None and token.strip() in map(str.strip, secrets):
             # Browsers send the token in plain HTTP, and whoever has the secret can join as a node.
             raise SettingsError("the token of --http is the secret of the cluster: 'casty-trio secret' prints another one")
-        self._app: ASGIApp = admin_app(system, token=token, actions=options.http_actions, is_ready=is_ready)
+        # With a function for the system, the app logs no link before it has an address.
+        self._app = admin_app(lambda: system, token=token, actions=options.http_actions, is_ready=is_ready)
         self._address: tuple[str, int] = options.http
 
     def listen(self) -> socket.socket:
@@ -89,11 +93,18 @@ class HttpServer:
     def url(self) -> str:
         return f"http://{format_address(*self._address)}/"
 
+    def announce_link(self, announce: Callable[[str], object], system: ClusteredActorSystem) -> None:
+        """Print the link with a generated token. The system has to run, because the token may depend on its store."""
+        tokens: Tokens = self._app.state.tokens
+        host, port = self._address
+        if tokens.are_generated:
+            announce(tokens.invitation(system, f"http://{format_address(LOOPBACK_OF.get(host, host), port)}/"))
+
     async def serve(self, listener: socket.socket, has_ended: anyio.Event) -> None:
         """Answer requests until the event is set. A failure of the server does not end the node."""
         while not has_ended.is_set():
             try:
-                await self._worker.serve(self._answer, self._config(listener), shutdown_trigger=has_ended.wait, mode="asgi")
+                await self._worker.serve(self._app, self._config(listener), shutdown_trigger=has_ended.wait, mode="asgi")
             except Exception:  # on Trio, an error in one connection ends the server
                 log.exception("the HTTP server has failed, and starts again")
                 await anyio.sleep(RESTART_DELAY)
@@ -106,7 +117,3 @@ class HttpServer:
         config.errorlog = logging.getLogger("hypercorn.error")
         config.errorlog.setLevel(logging.WARNING)
         return config
-
-    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
-        # hypercorn reports the address of the connection. That is loopback for a local proxy, even with --http 0.0.0.0.
-        await self._app({**scope, "server": self._address}, receive, send)

@@ -126,9 +126,12 @@ def _node(options: argparse.Namespace, env: Env) -> int:
     announce = set_up_logging(options.log_format)  # after the program, which may add handlers
     credentials = read_credentials(options, env)
     system = _create_system(options, env, credentials)
-    node = NodeProcess(system, programs, env, announce, ready_file=options.ready_file, must_join=options.store is not None)
     secrets: list[str] = credentials["secret"] or []
     http = None if options.http is None else HttpServer(system, options, env, lambda: node.has_started, secrets)
+    if http is not None:
+        programs = {"--http": partial(http.announce_link, announce), **programs}
+    must_join = options.store is not None
+    node: NodeProcess = NodeProcess(system, programs, env, announce, ready_file=options.ready_file, must_join=must_join)
     if options.workers is not None:
         if number is None:
             return run_on("trio", lambda: Supervisor(options.arguments, options.workers, env).run())

@@ -87,7 +87,7 @@ class ClientRuntime:
         self.events.add_listener(DeadLetter, self._on_dead_letter)
         self.asks: ClientAsks = ClientAsks(self.actors)
         self._nursery = ServiceNursery("casty_trio client")
-        self._connector = connector
+        self.connector: Connector = connector
         self._directory = directory
         self.failure: str = ""
         self.dropped: int = 0
@@ -158,7 +158,7 @@ class ClientRuntime:
         unless ``any_cluster`` is set. If the node refuses the stored secret, that may have been replaced.
         """
         admit = None if any_cluster else self._refuse_stranger
-        dial = partial(self._connector.dial, self.identity, *address, admit, Dial(int(address in self.direct)))
+        dial = partial(self.connector.dial, self.identity, *address, admit, Dial(int(address in self.direct)))
         if self._directory is not None:
             secrets = self._directory.secrets
             try:

@@ -665,12 +665,13 @@ class Connector:
         check_instance("tls", tls, Config)
         if tls is not None:
             tls.check_own(system, role, node_id)
-        self._stored = stored if tls is None and secret is None else None
-        needs_stored = self._stored is not None and self._stored.is_required
+        self._stored = stored
+        stored = stored if tls is None and secret is None else None
+        needs_stored = stored is not None and stored.is_required
         self.authenticated: bool = tls is not None or secret is not None or needs_stored
         self._secrets_read = anyio.Event() if needs_stored else None  # None if there is nothing to wait for
         self._tls = tls
-        self._authenticator = (self._stored or Authenticator()) if secret is None else SharedSecret(secret)
+        self._authenticator = (stored or Authenticator()) if secret is None else SharedSecret(secret)
         self._env = env
         self._limits = limits
         self._address_map = checked_address_map(address_map)
@@ -681,12 +682,17 @@ class Connector:
         return self._tls.expires_at if self._tls is not None else None
 
     def use_stored_secrets(self, secrets: Sequence[str]) -> None:
-        """Use the secrets that were read from the store, unless the program has passed a certificate or a secret."""
+        """Keep the secrets that were read from the store. Handshakes use them if there is no certificate or other secret."""
         if self._stored is not None:
             self._stored.update(secrets)
         if secrets and self._secrets_read is not None:
             self._secrets_read.set()
             self._secrets_read = None
+
+    def derive_tokens(self) -> list[str]:
+        """Tokens that all nodes and clients with the same secret or store share; none before the store was read."""
+        secret = self._authenticator if isinstance(self._authenticator, SharedSecret) else self._stored
+        return [] if secret is None else secret.derive_tokens()
 
     async def wait_for_secrets(self) -> None:
         """Wait until the stored secrets have been read, if peers need them."""

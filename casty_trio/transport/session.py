@@ -284,6 +284,13 @@ class SharedSecret(Authenticator):
         expected = _split_proof(self.prove(transcript, side))
         return any(hmac.compare_digest(ours, theirs) for ours in expected for theirs in _split_proof(proof))
 
+    def derive_tokens(self) -> list[str]:
+        """A token for each secret, for the admin app. It reveals no secret, and its label differs from that of a proof."""
+        macs = [keyed.copy() for keyed in self._keyed]
+        for mac in macs:
+            mac.update(b"casty_trio token of the admin app")
+        return [mac.hexdigest()[:48] for mac in macs]
+
 
 class StoredSecret(SharedSecret):
     """The secrets in the `MemberTable` of a store. Until `update` has set them, no proof is right.

@@ -1,4 +1,4 @@
-"""Starts three nodes of a shop and some customers, and prints the address of the dashboard. Ctrl-C ends it.
+"""Starts three nodes of a shop and some customers, and prints a link to the dashboard. Ctrl-C ends it.
 
     python examples/dashboard/run.py
     python examples/dashboard/run.py --incident stuck --incident failing
@@ -9,6 +9,7 @@ It needs `pip install 'casty-trio[admin]'`.
 import argparse
 import os
 import random
+import secrets
 import signal
 import subprocess
 import sys
@@ -28,6 +29,7 @@ sys.path.insert(0, str(ROOT))  # the nodes and the client import the entities by
 from examples.dashboard.entities import PRICES, Cart, Complaint, Refund, Returned, Supplier  # noqa: E402
 
 PROGRAM = [f"examples.dashboard.entities:{name}" for name in ("Cart", "Order", "Refund", "Stock", "Supplier")]
+TOKEN = os.environ.setdefault("CASTY_HTTP_TOKEN", secrets.token_hex(16))  # the nodes inherit the variable
 NAMES = ["ann", "bob", "carla", "dev", "emil", "fatima", "goran", "hana", "ivo", "jun"]
 
 
@@ -133,7 +135,7 @@ async def main(store: Path, options: argparse.Namespace) -> str | None:
             incidents = [INCIDENTS[name] for name in options.incident]
             for activity in [shop] * options.customers + [buy_supplies, complain] + incidents:
                 tasks.start_soon(repeat, activity, client)
-            print(f"Dashboard:    http://127.0.0.1:{options.ports[0]}/")
+            print(f"Dashboard:    http://127.0.0.1:{options.ports[0]}/?token={TOKEN}")
             print(f"Command line: python -m casty_trio top --system shop --store {store}")
             print(f"Logs:         {store.parent}")
             print("Press Ctrl-C to stop.", flush=True)

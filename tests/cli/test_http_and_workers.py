@@ -79,6 +79,10 @@ class Node:
     def ports(self, count: int = 1) -> list[str]:
         return self.logged(r"are at http://[\d.]+:(\d+)/", count)
 
+    def bearer(self) -> str:
+        """The header with the token in the first link that was printed."""
+        return "Bearer " + self.logged(r"dashboard at http://127.0.0.1:\d+/\?token=([\w-]+)")[0]
+
     def get(self, path: str, port: str = "", **headers: str) -> tuple[int, str]:
         response = self.http.get(f"http://127.0.0.1:{port or self.ports()[0]}{path}", headers=headers)
         return response.status_code, response.text.strip()
@@ -108,7 +112,7 @@ def test_probes_are_answered_from_the_start_to_the_end_of_the_leave(node: Node, 
     (node.folder / "start").touch()
     node.wait_until_ready()
     assert "casty_node_info" in node.get("/metrics")[1]
-    assert json.loads(node.get("/api/cluster")[1])["name"] == "shop"
+    assert json.loads(node.get("/api/cluster", authorization=node.bearer())[1])["name"] == "shop"
     node.process.terminate()
     eventually(lambda: node.get("/ready") == (503, "leaving"))
     assert node.get("/live") == (200, "live")
@@ -147,11 +151,11 @@ def test_broken_and_unfinished_requests_neither_end_a_node_nor_hold_it_up(node: 
 
 
 @pytest.mark.long
-def test_node_on_all_addresses_without_a_token_serves_only_probes_and_metrics(node: Node) -> None:
+def test_node_without_a_token_prints_a_link_and_requires_its_token(node: Node) -> None:
     node.start("--port=0", "--http=0.0.0.0:0")
     node.wait_until_ready()
-    status, text = node.get("/api/cluster")
-    assert (status, "--http-token-file" in text) == (403, True)
+    assert node.get("/api/cluster", authorization=node.bearer())[0] == 200
+    assert node.get("/api/cluster")[0] == 401
 
 
 @pytest.mark.long
@@ -167,7 +171,9 @@ def test_token_comes_from_a_file_and_is_not_logged(node: Node) -> None:
 @pytest.mark.long
 def test_workers_form_a_cluster_and_one_that_is_killed_starts_again(node: Node) -> None:
     first, second = node.start_workers()
-    assert [each["node"] for each in json.loads(node.get("/api/cluster")[1])["members"]] == ["n-0", "n-1"]
+    for port in node.ports(2):  # both accept the token that one has printed
+        members = json.loads(node.get("/api/cluster", port, authorization=node.bearer())[1])["members"]
+        assert [each["node"] for each in members] == ["n-0", "n-1"]
     os.kill(second, signal.SIGKILL)
     node.logged("worker 1 has ended by signal 9, and starts again in 0.5 s")
     node.wait_until_ready(node.ports(3)[2])

@@ -16,6 +16,8 @@ from casty_trio import ClusterClient
 from tests.cluster.chaos.processes import reserve_ports
 from tests.web.server import PATIENCE, ROOT
 
+TOKEN = "a-token-of-enough-characters"
+
 
 @dataclass
 class Nodes:
@@ -28,16 +30,17 @@ class Nodes:
 
 
 @contextmanager
-def running_nodes(folder: Path, count: int, **variables: str) -> Generator[Nodes]:
+def running_nodes(folder: Path, count: int) -> Generator[Nodes]:
     """Start the nodes n1, n2 and so on, with actions. The block begins when all are ready."""
     store, processes, urls = str(folder / "store.db"), {}, {}
+    variables = {**os.environ, "CASTY_HTTP_TOKEN": TOKEN}
     with ExitStack() as stack:
         for number, port in enumerate(stack.enter_context(reserve_ports(count, Random())), 1):
             node = f"n{number}"
             command = [sys.executable, "-m", "casty_trio", "node", "tests.dashboard.program:Note", "--system=notes"]
             command += [f"--store={store}", f"--node-id={node}", f"--ready-file={folder / node}"]
             command += [f"--http=127.0.0.1:{port}", "--http-actions"]
-            processes[node] = stack.enter_context(subprocess.Popen(command, cwd=ROOT, env={**os.environ, **variables}))
+            processes[node] = stack.enter_context(subprocess.Popen(command, cwd=ROOT, env=variables))
             stack.callback(processes[node].kill)
             urls[node] = f"http://127.0.0.1:{port}/"
         deadline = time.monotonic() + PATIENCE

@@ -15,6 +15,7 @@ from random import Random
 from playwright.sync_api import sync_playwright
 
 from tests.cluster.chaos.processes import reserve_ports
+from tests.dashboard.nodes import TOKEN
 from tests.web.server import ROOT
 
 PICTURE = ROOT / "docs" / "pictures/dashboard.webp"
@@ -34,10 +35,10 @@ def take_picture(url: str) -> None:
 def main(seconds: float) -> None:
     with reserve_ports(3, Random()) as ports:
         command = [sys.executable, "examples/dashboard/run.py", "--incident=stuck", "--ports", *map(str, ports)]
-        with subprocess.Popen(command, cwd=ROOT, env={**os.environ, "CASTY_HTTP_ACTIONS": "true"}) as example:
+        with subprocess.Popen(command, cwd=ROOT, env={**os.environ, "CASTY_HTTP_TOKEN": TOKEN}) as example:
             try:
                 time.sleep(seconds)
-                take_picture(f"http://127.0.0.1:{ports[0]}/")
+                take_picture(f"http://127.0.0.1:{ports[0]}/?token={TOKEN}")
             finally:
                 example.terminate()
 

@@ -11,7 +11,7 @@ from playwright.sync_api import Page, expect
 
 from casty_trio.errors import ActorFailedError
 from tests.browser import page as page
-from tests.dashboard.nodes import Nodes, running_nodes
+from tests.dashboard.nodes import TOKEN, Nodes, running_nodes
 from tests.dashboard.program import HOSTILE_IDS, Note
 
 pytestmark = [pytest.mark.slow, pytest.mark.servers]
@@ -21,15 +21,22 @@ OVERFLOW = "[...document.querySelectorAll('html, .scroll')].some(each => each.sc
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Nodes]:
+def node(tmp_path: Path, page: Page) -> Iterator[Nodes]:
     with running_nodes(tmp_path, 1) as running:
+        log_in(page, running)
         yield running
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
+def nodes(tmp_path: Path, page: Page) -> Iterator[Nodes]:
     with running_nodes(tmp_path, 3) as running:
+        log_in(page, running)
         yield running
+
+
+def log_in(page: Page, nodes: Nodes) -> None:
+    """Get the cookie, without opening a page."""
+    page.request.get(f"{nodes.urls['n1']}?token={TOKEN}")
 
 
 def write(nodes: Nodes, entity_id: str, line: str) -> None:
@@ -140,13 +147,20 @@ def test_the_theme_follows_the_system_until_it_is_switched(node: Nodes, page: Pa
 
 
 def test_the_login_leads_to_the_page_and_returns_when_it_has_expired(tmp_path: Path, page: Page) -> None:
-    token = "a token of enough characters"
-    with running_nodes(tmp_path, 1, CASTY_HTTP_TOKEN=token) as node:
+    with running_nodes(tmp_path, 1) as node:
         findings = watch(page, node.urls["n1"])
         page.goto(f"{node.urls['n1']}store")
-        page.get_by_label("Admin token").fill(token)
+        page.get_by_label("Admin token").fill(TOKEN)
         page.get_by_role("button", name="Log in").click()
         expect(page.locator("h1")).to_have_text("Store")
         page.context.clear_cookies()
         expect(page.get_by_label("Admin token")).to_be_visible()
     assert [each for each in findings if "401" not in each] == []
+
+
+def test_a_link_on_another_site_logs_in_and_leaves_no_token_in_the_address(node: Nodes, page: Page) -> None:
+    page.context.clear_cookies()
+    page.set_content(f'<a href="{node.urls["n1"]}store?token={TOKEN}">link</a>')
+    page.get_by_role("link").click()
+    expect(page.locator("h1")).to_have_text("Store")
+    assert page.url == f"{node.urls['n1']}store"

@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from casty_trio import ClusterClient
-from tests.dashboard.nodes import running_nodes
+from tests.dashboard.nodes import TOKEN, running_nodes
 from tests.dashboard.program import Note
 
 ENTITIES = 100_000
@@ -30,6 +30,7 @@ async def start_entities(client: ClusterClient) -> None:
 @pytest.mark.timeout(600)
 def test_each_page_answers_within_a_second_with_100_000_running_entities(tmp_path: Path) -> None:
     with running_nodes(tmp_path, 1) as node, httpx.Client(base_url=node.urls["n1"], trust_env=False) as http:
+        http.headers["Authorization"] = f"Bearer {TOKEN}"
         node.portal.call(start_entities, node.client)
         slowest = {}
         for address in ("", "type?name=Note", "entities", "entity?type=Note&id=99999", "actors", "messages", "store"):

@@ -28,7 +28,8 @@ from tests.stores.postgres import postgres_server
 ROOT = Path(__file__).parents[2]
 COMMAND = [sys.executable, "-m", "casty_trio"]
 SECRET = "c2VjcmV0LW9mLXRoZS10ZXN0cy1vZi1pbmNpZGVudHM"
-VARIABLES = {**os.environ, "CASTY_SECRET": SECRET}
+TOKEN = "a-token-of-enough-characters"
+VARIABLES = {**os.environ, "CASTY_SECRET": SECRET, "CASTY_HTTP_TOKEN": TOKEN}
 
 
 class WatchedCluster:
@@ -108,7 +109,8 @@ class WatchedCluster:
 
     def page(self, path: str) -> str:
         """A page of the first node."""
-        return httpx.get(f"http://{self.addresses['node-1']}{path}", timeout=30, trust_env=False).raise_for_status().text
+        url, headers = f"http://{self.addresses['node-1']}{path}", {"Authorization": f"Bearer {TOKEN}"}
+        return httpx.get(url, headers=headers, timeout=30, trust_env=False).raise_for_status().text
 
     def _wait_until(self, condition: Callable[[], object], seconds: float) -> Any:
         deadline = time.monotonic() + seconds

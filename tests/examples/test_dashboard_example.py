@@ -30,9 +30,10 @@ def test_example_prints_the_address_of_its_dashboard_and_ends_at_ctrl_c(loop: st
             assert example.stdout is not None
             try:
                 lines = [example.stdout.readline() for _ in range(4)]
-                assert lines[0].split() == ["Dashboard:", f"http://127.0.0.1:{ports[0]}/"], lines
+                assert lines[0].startswith(f"Dashboard:    http://127.0.0.1:{ports[0]}/?token="), lines
+                link = lines[0].split()[1]
                 deadline = time.monotonic() + 30
-                while "failing Cart/mallory" not in httpx.get(lines[0].split()[1], timeout=30, trust_env=False).text:
+                while "failing Cart/mallory" not in httpx.get(link, timeout=30, trust_env=False, follow_redirects=True).text:
                     assert time.monotonic() < deadline, "the dashboard does not show the incident"
                     time.sleep(0.2)
             finally:

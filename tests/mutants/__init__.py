@@ -869,9 +869,9 @@ MUTANTS = [
     ),
     _mutant(
         "M3-http",
-        "the admin app without a token answers other machines",
+        "the admin app accepts requests without the token",
         "web/test_admin_app.py::test_strangers_get_only_probes_and_metrics_without_ids_and_states",
-        ("Guard.__call__", "not self._protected", "False"),
+        ("Login.intercept", "self._has_cookie(request, key)", "True"),
     ),
     _mutant(
         "M3-silent",

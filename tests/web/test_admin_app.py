@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from typing import Any
 
 import anyio
@@ -10,18 +12,20 @@ import pytest
 from fastapi import FastAPI
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from casty_trio import Entity, web
+from casty_trio import ClusterClient, ClusteredActorSystem, Entity, web
 from casty_trio.env import RealEnv
 from casty_trio.errors import SettingsError
 from casty_trio.testing import TestSystem
 from casty_trio.web.admin.json_api import ACTIONS, QUESTIONS
 from casty_trio.web.admin.login import SESSION_SECONDS
+from casty_trio.web.admin.tokens import LINK_PERIOD
 
 pytestmark = pytest.mark.anyio
 
 TOKEN = "a-token-of-enough-characters"
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
 REMOTE = "192.0.2.1"
+SECRET, NEW_SECRET = bytes(range(32)), bytes(range(1, 33))
 
 
 class Safe(Entity[str], num_shards=1):
@@ -58,7 +62,7 @@ async def test_probes_follow_the_life_of_a_node() -> None:
 
 
 async def test_app_without_a_system_is_live_and_not_ready() -> None:
-    http = connect(web.admin_app(lambda: None))
+    http = connect(web.admin_app(lambda: None, protected=True))
     responses = [await http.get(path) for path in ("/live", "/ready", "/metrics", "/api/top")]
     assert [each.status_code for each in responses] == [200, 503, 503, 503]
     assert "lifespan" in responses[-1].text
@@ -80,33 +84,94 @@ async def test_strangers_get_only_probes_and_metrics_without_ids_and_states(enti
     entity_system.serve(Safe)
     await entity_system.entity(Safe, "hidden-id").put("hidden-state")
     paths = ["/", "/entity?type=Safe&id=hidden-id", *(f"/api/{name.replace('_', '-')}" for name in QUESTIONS)]
-    for token, status in ((None, 403), (TOKEN, 401)):
-        http = connect(web.admin_app(entity_system, token=token, actions=True), REMOTE)
-        assert {(await http.get(path)).status_code for path in paths} == {status}
-        assert {(await http.post(f"/api/{name}")).status_code for name in ACTIONS} == {status}
+    for token in (None, TOKEN):
+        http = connect(web.admin_app(entity_system, token=token, actions=True))  # from loopback, as a proxy does
+        assert {(await http.get(path)).status_code for path in paths} == {401}
+        assert {(await http.post(f"/api/{name}")).status_code for name in ACTIONS} == {401}
         for path in ("/live", "/ready", "/metrics"):
             response = await http.get(path)
             assert (response.status_code, "hidden" in response.text) == (200, False)
 
 
-@pytest.mark.parametrize(
-    ("peer", "url", "headers", "reason"),
-    [
-        ("127.0.0.1", "http://localhost:1", {}, None),
-        ("::1", "http://[::1]:1", {}, None),
-        ("::ffff:127.0.0.1", "http://127.0.0.1", {}, None),
-        (REMOTE, "http://127.0.0.1:1", {}, "not bound to loopback"),
-        ("127.0.0.1", "http://10.0.0.1:1", {"Host": "localhost"}, "not bound to loopback"),
-        ("127.0.0.1", "http://127.0.0.1:1", {"Host": "localhost.example.com:1"}, "Host"),
-        ("127.0.0.1", "http://127.0.0.1:1", {"Host": "127.0.0.1.example.com"}, "Host"),
-        ("127.0.0.1", "http://127.0.0.1:1", {"X-Forwarded-For": "127.0.0.1"}, "proxy"),
-        ("127.0.0.1", "http://127.0.0.1:1", {"Forwarded": f"for={REMOTE}"}, "proxy"),
-    ],
-)
-async def test_only_local_requests_need_no_token(peer: str, url: str, headers: dict[str, str], reason: str | None) -> None:
-    response = await connect(web.admin_app(), peer, url).get("/api/nothing", headers=headers)
-    assert response.status_code == (403 if reason else 404)
-    assert reason is None or (reason in response.text and "token=" in response.text)
+async def logged_link(app: ASGIApp, caplog: pytest.LogCaptureFixture, path: str = "/") -> str:
+    """The link that an app logs when it refuses a request."""
+    caplog.clear()
+    assert (await connect(app).get(path, headers={"Host": "stranger.example"})).status_code == 401
+    [link] = re.findall(r"dashboard at (\S+)", caplog.text)
+    return str(link)
+
+
+async def accepts(app: ASGIApp, link: str) -> bool:
+    return (await connect(app).get(link)).status_code == 303
+
+
+async def test_app_without_a_token_logs_a_link_that_logs_in(caplog: pytest.LogCaptureFixture) -> None:
+    http = connect(app := mounted())
+    link = await logged_link(app, caplog, "/ops/admin/")
+    assert link.startswith("http://127.0.0.1:8558/ops/admin/?token=")  # not at the host that the stranger has named
+    assert (await http.get(link)).headers["location"] == "/ops/admin/"
+    assert (await http.get("/ops/admin/nothing")).status_code == 404
+
+
+async def test_generated_token_is_a_bearer_token(caplog: pytest.LogCaptureFixture) -> None:
+    token = (await logged_link(app := web.admin_app(), caplog)).partition("=")[2]
+    assert (await connect(app).get("/api/nothing", headers={"Authorization": f"Bearer {token}"})).status_code == 404
+
+
+async def test_app_of_a_running_node_logs_its_token_immediately(
+    entity_system: TestSystem, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = web.admin_app(entity_system)
+    assert await accepts(app, re.findall(r"/\?token=\w+", caplog.text)[0])
+
+
+@pytest.mark.slow
+async def test_nodes_and_clients_of_one_store_generate_one_token(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with (
+        ClusteredActorSystem("shop", store=tmp_path / "db") as first,
+        ClusteredActorSystem("shop", store=tmp_path / "db") as second,
+        ClusterClient(system_name="shop", store=tmp_path / "db") as client,
+        ClusteredActorSystem("shop", store=tmp_path / "other") as other,
+    ):
+        link = await logged_link(web.admin_app(first), caplog)
+        assert [await accepts(web.admin_app(each), link) for each in (second, client, other)] == [True, True, False]
+
+
+async def test_generated_token_is_valid_as_long_as_the_secret(caplog: pytest.LogCaptureFixture) -> None:
+    apps = [web.admin_app(ClusteredActorSystem("shop", secret=each)) for each in (SECRET, [NEW_SECRET, SECRET], NEW_SECRET)]
+    link = await logged_link(apps[0], caplog)
+    assert [await accepts(app, link) for app in apps] == [True, True, False]
+
+
+async def test_process_without_a_secret_says_that_its_token_is_its_own(caplog: pytest.LogCaptureFixture) -> None:
+    link = await logged_link(web.admin_app(ClusteredActorSystem("shop")), caplog)
+    assert "only in this process" in caplog.text
+    assert not await accepts(web.admin_app(ClusteredActorSystem("shop")), link)
+
+
+async def test_given_token_replaces_the_generated_one_and_is_not_logged(
+    entity_system: TestSystem, caplog: pytest.LogCaptureFixture
+) -> None:
+    link = await logged_link(web.admin_app(entity_system), caplog)
+    caplog.clear()
+    assert not await accepts(web.admin_app(entity_system, token=TOKEN), link)
+    assert "dashboard at" not in caplog.text
+
+
+async def test_refused_requests_repeat_the_link_rarely(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    http = connect(web.admin_app())
+    for now in (0, 1, LINK_PERIOD - 1, LINK_PERIOD, LINK_PERIOD + 1):
+        monkeypatch.setattr(RealEnv, "wall_time", lambda _, now=now: now)
+        await http.get("/")
+    assert caplog.text.count("dashboard at") == 2
+
+
+@pytest.mark.parametrize(("page", "target"), [("/entity?id=a%2Fb&", "/entity?id=a%2Fb"), ("//example.org/?", "/")])
+async def test_link_leads_to_its_page_without_the_token(page: str, target: str) -> None:
+    response = await connect(web.admin_app(token=TOKEN)).get(f"http://localhost{page}token={TOKEN}")
+    assert response.headers["location"] == target
 
 
 async def test_protected_app_needs_no_token() -> None:
@@ -176,12 +241,12 @@ async def test_endless_login_form_is_refused() -> None:
 
 
 async def test_actions_are_off_by_default() -> None:
-    response = await connect(web.admin_app()).post("/api/down?node=a")
+    response = await connect(web.admin_app(token=TOKEN)).post("/api/down?node=a", headers=BEARER)
     assert (response.status_code, "actions=True" in response.text) == (403, True)
 
 
 async def test_get_starts_no_action() -> None:
-    assert (await connect(web.admin_app(actions=True)).get("/api/down?node=a")).status_code == 405
+    assert (await connect(web.admin_app(protected=True, actions=True)).get("/api/down?node=a")).status_code == 405
 
 
 @pytest.mark.parametrize(
@@ -198,7 +263,7 @@ async def test_get_starts_no_action() -> None:
     ],
 )
 async def test_pages_of_other_sites_can_only_link(method: str, headers: dict[str, str], is_refused: bool) -> None:
-    response = await connect(web.admin_app(actions=True)).request(method, "/api/nothing", headers=headers)
+    response = await connect(web.admin_app(protected=True, actions=True)).request(method, "/api/nothing", headers=headers)
     assert response.status_code == (403 if is_refused else 404)
 
 
@@ -212,7 +277,7 @@ async def test_responses_forbid_inline_scripts_frames_and_caches() -> None:
 async def test_api_answers_each_question_of_the_inspector(entity_system: TestSystem) -> None:
     entity_system.serve(Safe)
     await entity_system.entity(Safe, "../a/b?<c>").put("gold")
-    http = connect(mounted(system=entity_system))
+    http = connect(mounted(system=entity_system, protected=True))
     entity = await http.get("/ops/admin/api/entity", params={"type": "Safe", "id": "../a/b?<c>"})
     assert entity.json()["state"]["json"] == "gold"
     for path in ("cluster", "history", "top?limit=3&type=Safe", "tree", "dead-letters", "set-aside?after=1", "store"):
@@ -230,6 +295,7 @@ async def test_api_answers_each_question_of_the_inspector(entity_system: TestSys
 )
 async def test_api_explains_wrong_arguments(entity_system: TestSystem, request_line: str, status: int, advice: str) -> None:
     method, path = request_line.split()
+    http = connect(web.admin_app(entity_system, protected=True, actions=True))
     with anyio.fail_after(10):
-        response = await connect(web.admin_app(entity_system, actions=True)).request(method, f"/api/{path}")
+        response = await http.request(method, f"/api/{path}")
     assert (response.status_code, advice in response.text) == (status, True)

@@ -11,12 +11,16 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import BaseRoute, Mount, Route
 
 from casty_trio.errors import CastyError, RequestRefusedError, SettingsError
+from casty_trio.logs import Log, library_logger
 from casty_trio.validation import check_flag, import_extra, refuse
 from casty_trio.web.admin.context import Admin, Observed
 from casty_trio.web.admin.guard import Guard
 from casty_trio.web.admin.headers import AddHeaders
 from casty_trio.web.admin.json_api import api_routes
 from casty_trio.web.admin.login import Login
+from casty_trio.web.admin.tokens import Tokens
+
+log: Log = library_logger("web")
 
 
 def admin_app(
@@ -29,15 +33,17 @@ def admin_app(
 ) -> Starlette:
     """Create an ASGI app with probes, metrics, a JSON API and the dashboard. It needs ``casty-trio[admin]``.
 
-    ``/live``, ``/ready`` and ``/metrics`` are open to everybody. Without ``token`` and ``protected``, the other routes
-    answer only requests from this machine to a loopback address. See [the routes](metrics.md#the-admin-app).
+    ``/live``, ``/ready`` and ``/metrics`` are open to everybody. The other routes need a token, also on loopback. See
+    [the routes](metrics.md#the-admin-app).
 
     Parameters:
         system: the node or client, or a function that returns it, or None while there is none. By default, the app takes it
             from the state that the lifespan of your app yields.
-        token: a random text of at least 16 characters. Programs send it as a bearer token, and browsers log in with it.
-        protected: whether your program or a proxy checks the users. Dependencies of FastAPI do not apply to a mounted app;
-            middleware does.
+        token: a random string of at least 16 characters. Programs send it as a bearer token, and browsers log in with it.
+            By default, the app generates one, and logs a link with it when it refuses a request. All workers and nodes
+            with the same store or secret generate the same token.
+        protected: whether your program or a proxy checks the users, so that the app generates no token. Dependencies of
+            FastAPI do not apply to a mounted app; middleware does.
         actions: whether users may retry and discard messages, resume and cancel workflows, and drain and down nodes.
         is_ready: a further condition for ``/ready``.
 
@@ -47,7 +53,7 @@ def admin_app(
     Examples:
         ```python
         app = FastAPI(lifespan=lifespan)  # it yields {"system": system}
-        app.mount("/admin", web.admin_app(token=os.environ["ADMIN_TOKEN"]))
+        app.mount("/admin", web.admin_app())
         ```
     """
     import_extra("admin", "prometheus_client")
@@ -59,13 +65,18 @@ def admin_app(
     check_flag("actions", actions)
     if is_ready is not None and not callable(is_ready):
         refuse("is_ready", is_ready, "a function that returns a bool")
-    admin, login = Admin(system, actions), None if token is None else Login(token)
+    admin, tokens = Admin(system, actions), Tokens(token)
+    login = None if protected and token is None else Login(admin, tokens)
     routes = probe_routes(admin, is_ready)
     if login is not None:
         routes.append(Route("/login", login.log_in, methods=["POST"]))
-    guard = Middleware(Guard, login=login, protected=protected, actions=actions)
+        if isinstance(system, Observed) and tokens.of_cluster(system):
+            log.warning("%s", tokens.invitation(system, "<its address>/"))  # only a request reveals the address
+    guard = Middleware(Guard, login=login, actions=actions)
     routes.append(Mount("", routes=_guarded_routes(admin), middleware=[guard]))
-    return Starlette(routes=routes, middleware=[Middleware(AddHeaders)], exception_handlers={CastyError: _explain})
+    app = Starlette(routes=routes, middleware=[Middleware(AddHeaders)], exception_handlers={CastyError: _explain})
+    app.state.tokens = tokens  # ``node --http`` prints the link at its start
+    return app
 
 
 async def _explain(request: Request, error: Exception) -> Response:

@@ -1,4 +1,4 @@
-"""The token of the admin app, and the page at which a browser exchanges it for a cookie.
+"""Checks the token of the admin app. A browser exchanges it for a cookie, by a link or at the login page.
 
 The cookie contains its expiry, signed with the token. So every node with the same token accepts it, no node keeps
 sessions, and a new token ends all of them.
@@ -12,20 +12,18 @@ from contextlib import aclosing, suppress
 from hashlib import sha256
 from html import escape
 from typing import Final
-from urllib.parse import parse_qsl, quote
+from urllib.parse import parse_qsl, quote, urlencode
 
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, HTTPConnection, Request
-from starlette.responses import HTMLResponse, RedirectResponse, Response
+from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 
 from casty_trio.env import RealEnv
-from casty_trio.errors import SettingsError
-from casty_trio.web.admin.context import base_path
+from casty_trio.model.address import format_address
+from casty_trio.web.admin.context import Admin, base_path
 from casty_trio.web.admin.headers import BASE_POLICY
-from casty_trio.web.admin.origins import is_from_other_site
-
-SHORTEST_TOKEN: Final = 16
-"""Characters. Nothing limits the attempts, so a token must be too long to guess."""
+from casty_trio.web.admin.origins import READING, is_from_other_site
+from casty_trio.web.admin.tokens import Tokens
 
 SESSION_SECONDS: Final = 12 * 3_600
 
@@ -33,6 +31,12 @@ MAX_FORM: Final = 16_384
 """Bytes of a login form."""
 
 CHALLENGE: Final = {"WWW-Authenticate": "Bearer"}
+
+WRONG_TOKEN: Final = "the token is missing or wrong: send the header 'Authorization: Bearer TOKEN', or log in with a browser"
+
+GIVEN_HINT: Final = "The nodes got this token at their start."
+
+GENERATED_HINT: Final = "The log of this server shows a link with the token."
 
 OTHER_SITE: Final = "the request comes from a page of another site: open the dashboard itself"
 
@@ -70,63 +74,90 @@ _PAGE: Final = """<!doctype html>
 <input name="next" type="hidden" value="{target}">
 <p role="alert">{error}</p>
 <button>Log in</button>
-</form><p>The nodes got this token at their start.</p></main></html>
+</form><p>{hint}</p></main></html>
 """
 
 
 class Login:
-    """Checks the token in a header, in a cookie, or in the form of the login page."""
+    """Checks the token in a header, in a cookie, in a link, or in the form of the login page."""
 
-    def __init__(self, token: object) -> None:
-        if not isinstance(token, str) or len(token.strip()) < SHORTEST_TOKEN:
-            raise SettingsError(
-                f"the admin token must be a text of at least {SHORTEST_TOKEN} characters: 'casty-trio secret' prints one"
-            )
-        self._key = _digest(token)
-        self._cookie = f"casty_admin_{self._sign('name')[:8]}"  # browsers share cookies between the ports of a host
+    def __init__(self, admin: Admin, tokens: Tokens) -> None:
+        self._admin = admin
+        self._tokens = tokens
+        self._hint = GENERATED_HINT if tokens.are_generated else GIVEN_HINT
         self._env = RealEnv()
 
-    def accepts(self, request: HTTPConnection) -> bool:
-        """Whether a request has the token, or a cookie that has not expired."""
+    def intercept(self, request: HTTPConnection) -> Response | None:
+        """The response to a request that must not reach its route; None if it has the token or a valid cookie."""
+        system, is_reading = self._admin.find_system(request), request.scope.get("method") in READING
+        keys = self._keys(request)
+        if is_reading and (key := _matching(keys, request.query_params.get("token", ""))):
+            return self._admit(request, key, _own_address(request))  # the token leaves the address bar
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        if scheme.lower() == "bearer" and self._is_token(token):
-            return True
-        expiry, _, signature = request.cookies.get(self._cookie, "").partition(".")
-        return hmac.compare_digest(signature.encode(), self._sign(expiry).encode()) and int(expiry) > self._env.wall_time()
+        if (scheme.lower() == "bearer" and _matching(keys, token)) or any(self._has_cookie(request, key) for key in keys):
+            return None
+        self._tokens.log_invitation(system, _url_of_socket(request))
+        if is_reading and "text/html" in request.headers.get("accept", ""):
+            return self._page(request, _own_address(request), "")
+        return PlainTextResponse(f"{WRONG_TOKEN}. {self._hint}", 401, CHALLENGE)
 
     async def log_in(self, request: Request) -> Response:
         """Answer the form of the login page."""
         if is_from_other_site(request):
             raise HTTPException(403, OTHER_SITE)
-        form, base = await _read_form(request), base_path(request)
-        target = form.get("next", "")
+        form = await _read_form(request)
+        key, target = _matching(self._keys(request), form.get("token", "")), form.get("next", "")
+        return self._page(request, target, "This is not the token.") if key is None else self._admit(request, key, target)
+
+    def _keys(self, request: HTTPConnection) -> list[bytes]:
+        return [_digest(token) for token in self._tokens.valid(self._admin.find_system(request))]
+
+    def _has_cookie(self, request: HTTPConnection, key: bytes) -> bool:
+        expiry, _, signature = request.cookies.get(_cookie_name(key), "").partition(".")
+        return hmac.compare_digest(signature.encode(), _sign(key, expiry).encode()) and int(expiry) > self._env.wall_time()
+
+    def _admit(self, request: HTTPConnection, key: bytes, target: str) -> Response:
+        """Set the cookie, and redirect to a page of the app."""
+        base = base_path(request)
         if not target.startswith(f"{base}/") or target.startswith("//"):  # browsers take //name for another site
             target = f"{base}/"
-        if not self._is_token(form.get("token", "")):
-            return _page(base, target, "This is not the token.")
         expiry = str(int(self._env.wall_time()) + SESSION_SECONDS)
         is_https = request.scope["scheme"] == "https" or request.headers.get("origin", "").startswith("https:")
         response = RedirectResponse(target, 303)
-        value = f"{expiry}.{self._sign(expiry)}"
-        response.set_cookie(self._cookie, value, SESSION_SECONDS, path=base or "/", secure=is_https, httponly=True)
+        value = f"{expiry}.{_sign(key, expiry)}"
+        response.set_cookie(_cookie_name(key), value, SESSION_SECONDS, path=base or "/", secure=is_https, httponly=True)
         return response
 
-    def _is_token(self, text: str) -> bool:
-        return hmac.compare_digest(_digest(text), self._key)
-
-    def _sign(self, text: str) -> str:
-        return hmac.new(self._key, text.encode(), sha256).hexdigest()
-
-
-def login_page(request: HTTPConnection) -> Response:
-    """The form that leads to the page of a request."""
-    query = request.scope["query_string"].decode("latin-1")
-    return _page(base_path(request), quote(request.scope["path"]) + (f"?{query}" if query else ""), "")
+    def _page(self, request: HTTPConnection, target: str, error: str) -> Response:
+        base = escape(base_path(request))
+        page = _PAGE.format(style=_STYLE, base=base, target=escape(target), error=error, hint=self._hint)
+        return HTMLResponse(page, 401, {**CHALLENGE, "Content-Security-Policy": _POLICY})
 
 
-def _page(base: str, target: str, error: str) -> Response:
-    page = _PAGE.format(style=_STYLE, base=escape(base), target=escape(target), error=error)
-    return HTMLResponse(page, 401, {**CHALLENGE, "Content-Security-Policy": _POLICY})
+def _own_address(request: HTTPConnection) -> str:
+    """The path and the query of a request, without a token."""
+    query = urlencode([(name, value) for name, value in request.query_params.multi_items() if name != "token"])
+    return quote(request.scope["path"]) + (f"?{query}" if query else "")
+
+
+def _url_of_socket(request: HTTPConnection) -> str:
+    """The address of the dashboard at the socket of the server. For a Unix socket, it is only the path."""
+    host, port = request.scope.get("server") or ("", None)
+    scheme = "https" if request.scope["scheme"] == "https" else "http"
+    return (f"{scheme}://{format_address(host, port)}" if port else "") + f"{base_path(request)}/"
+
+
+def _matching(keys: list[bytes], token: str) -> bytes | None:
+    return next((key for key in keys if hmac.compare_digest(_digest(token), key)), None)
+
+
+def _sign(key: bytes, text: str) -> str:
+    return hmac.new(key, text.encode(), sha256).hexdigest()
+
+
+def _cookie_name(key: bytes) -> str:
+    """Each token has its own cookie, because browsers share cookies between the ports of a host."""
+    return f"casty_admin_{_sign(key, 'name')[:8]}"
 
 
 def _digest(token: str) -> bytes:
