@@ -7,7 +7,7 @@ update, each version of the program uses only its own snapshots.
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -18,6 +18,7 @@ from casty_trio.serialization.state_codec import StateCodec, StoredValue, decode
 from casty_trio.serialization.type_inspection import class_of
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.serialization.value_checks import all_parts
+from casty_trio.serialization.zoned_times import loses_zone
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
@@ -83,16 +84,11 @@ def encode_snapshot(codec: StateCodec, behavior: Durable[Any], state: object, or
     encoded, copy = codec.encode_with_copy(state)
     parts = all_parts(state)
     classes = set(map(type, parts))
-    if datetime in classes and any(type(part) is datetime and _has_zone(part) for part in parts):
-        raise EncodeError("the state contains a datetime whose time zone would be lost: keep it in UTC")
+    if datetime in classes and any(type(part) is datetime and loses_zone(part) for part in parts):
+        raise EncodeError("the state contains a datetime whose time zone would be lost: use a ZoneInfo")
     names = tuple(sorted(wire_name(cls) for cls in classes if codec.codec.class_named(wire_name(cls)) is cls))
     fingerprint = _fingerprint(codec, behavior, names)
     return encode(Snapshot(*decode_row(encoded), origin, _policy_version(behavior), names, fingerprint)), copy
-
-
-def _has_zone(time: datetime) -> bool:
-    """Whether a time has another zone than UTC."""
-    return time.tzinfo is not None and time.tzinfo.utcoffset(None) != UTC.utcoffset(None)
 
 
 def _policy_version(behavior: Durable[Any]) -> int:

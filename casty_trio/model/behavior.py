@@ -577,7 +577,7 @@ class Behaviors:
                 `same()`, `stopped()`, `deleted()` or `unhandled()`.
             on_event: returns the state after an event. It is called for new events, and for stored ones when the actor
                 starts, so it must depend on nothing else. It also gets a new event as it is read from the store. For
-                example, a datetime with a time zone is in UTC.
+                example, a list in a field for a tuple has become a tuple.
             entity_id: see `durable_state`.
             snapshot_policy: when to store the state itself, so that fewer events are replayed; never by default.
             tags: returns the tags of an event, under which readers find it. They are stored with the event, so a new or

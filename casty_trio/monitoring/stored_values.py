@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from typing import Any, Final, cast
+from zoneinfo import ZoneInfo
 
 import msgspec
 
@@ -15,6 +16,7 @@ from casty_trio.model.failures import shortened
 from casty_trio.monitoring.details import MessageDetail, Value
 from casty_trio.serialization import refs, state_codec
 from casty_trio.serialization.type_names import wire_name
+from casty_trio.serialization.zoned_times import unpack_time
 from casty_trio.stores.state_store import MOST_ATTEMPTS, MOST_FAILURES, StoredMessage
 
 CALL: Final = wire_name(Call)
@@ -108,7 +110,10 @@ def _call_text(method: str, arguments: dict[str, Any]) -> str:
     return f"{method}({', '.join(f'{name}={json.dumps(each, ensure_ascii=False)}' for name, each in arguments.items())})"
 
 
-def _show_ref(code: int, payload: memoryview) -> str:
+def _show_extension(code: int, payload: memoryview) -> str:
+    if code == refs.ZONED_TIME:
+        time = unpack_time(payload)
+        return time.isoformat() + (f"[{time.tzinfo.key}]" if isinstance(time.tzinfo, ZoneInfo) else "")
     if code == refs.ENTITY:
         return "/".join(refs.unpack_entity(payload))
     if code == refs.BROADCAST:
@@ -117,7 +122,7 @@ def _show_ref(code: int, payload: memoryview) -> str:
     return address.uri
 
 
-_decode: Final = msgspec.msgpack.Decoder(ext_hook=_show_ref).decode
+_decode: Final = msgspec.msgpack.Decoder(ext_hook=_show_extension).decode
 
 
 def _as_json(value: Any) -> Any:

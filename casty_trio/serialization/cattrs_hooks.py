@@ -8,6 +8,9 @@ For each such type there are a *writer*, which turns values into plain ones for 
 decoding malformed bytes stops at the first wrong item, without using much memory. A *tagged* value, such as that of a union,
 is a pair of wire name and body, and the body is decoded after the name was checked. Writers keep refs: `Codec` encodes them.
 
+msgspec refuses a body with a zoned time (see `zoned_times`). Such a body is decoded again as the *bare* wire type, which
+leaves all extensions undecoded. The extensions are then resolved, and `msgspec.convert` creates the native parts.
+
 Types with user hooks are decoded untyped and go through cattrs. The types inside them come back to this module. cattrs' own
 hooks for classes and containers are not used for other types, because they skip the hooks of `Any`, accept subclasses, and
 need untyped values.
@@ -46,6 +49,7 @@ from casty_trio.serialization.type_inspection import (
 )
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.serialization.value_checks import check_size
+from casty_trio.serialization.zoned_times import BareArray, ZoneTests, convert_bare, hide_zoned_times, may_have_zones
 
 Write = Callable[[Any], Any]
 Read = Callable[[Any], Any]
@@ -83,6 +87,10 @@ class TypeDirectory(Protocol):
         """Create a decoder for a wire type that also decodes refs."""
         ...
 
+    def read_extension(self, code: int, payload: memoryview) -> Any:
+        """Decode a ref or a zoned time."""
+        ...
+
     def recode(self, value: Any, decode: Callable[[bytes], Any]) -> Any:
         """Encode and decode a plain value, but keep its refs."""
         ...
@@ -109,6 +117,8 @@ class CattrsHooks:
         self._cached: dict[Any, tuple[Write, Read]] = {}
         self._bytes_left: int | None = None  # that may be scanned, while a message is decoded
         self._is_in_hook = False
+        self._is_bare = False  # whether the readers get values of a bare wire type
+        self._zone_tests = ZoneTests(inspector)
         self.checks_models: bool = False
         self.has_checked: bool = False
         # Used for the parts that a user's hook passes to its converter.
@@ -125,13 +135,13 @@ class CattrsHooks:
 
     def body_reader(self, annotation: Any) -> Callable[[Any], Any]:
         """Return a function that decodes the body of a message or of a tagged value."""
-        decode = self._directory.decoder(self.wire(annotation)).decode
+        decode = self._whole_reader(annotation)
         if not self._inspector.native(annotation):
-            decode = self._parts_reader(decode, self.reader(annotation))
+            decode = self._parts_reader(decode)
         if not self._inspector.holds_refs(annotation):
             return decode
         # The hook is only called for refs in the keys of dicts.
-        check = Decoder(self.wire(annotation, bare_refs=True), ext_hook=_ignore_ref).decode
+        check = Decoder(self.wire(annotation, bare=True), ext_hook=_ignore_ref).decode
 
         def decode_checked(body: Any) -> Any:
             if len(body) > LARGE:
@@ -140,7 +150,30 @@ class CattrsHooks:
 
         return decode_checked
 
-    def _parts_reader(self, decode: Callable[[Any], Any], read: Read) -> Callable[[Any], Any]:
+    def _whole_reader(self, annotation: Any) -> Callable[[Any], Any]:
+        """Return a function that decodes a body as its wire type, and reads the result."""
+        decode, read = self._directory.decoder(self.wire(annotation)).decode, self.reader(annotation)
+        is_native = self._inspector.native(annotation)
+        if not self._inspector.holds_times(annotation):
+            return decode if is_native else lambda body: read(decode(body))
+        decode_bare = self._directory.decoder(self.wire(annotation, bare=True)).decode
+
+        def decode_with_zones(body: Any) -> Any:
+            try:
+                decoded, is_bare = decode(body), False
+            except msgspec.ValidationError:
+                if not may_have_zones(body):
+                    raise
+                decoded, is_bare = decode_bare(body), True
+            was_bare, self._is_bare = self._is_bare, is_bare
+            try:
+                return read(decoded)
+            finally:
+                self._is_bare = was_bare
+
+        return decode_with_zones
+
+    def _parts_reader(self, decode: Callable[[Any], Any]) -> Callable[[Any], Any]:
         """Return a function that decodes bodies with tagged values. Beyond `MOST_SCANS`, it raises a `DecodeError`."""
 
         def decode_parts(body: Any) -> Any:
@@ -148,10 +181,10 @@ class CattrsHooks:
                 self._bytes_left -= len(body)
                 if self._bytes_left < 0:
                     raise DecodeError("it is nested too deeply for its size")
-                return read(decode(body))
+                return decode(body)
             self._bytes_left = MOST_SCANS * (len(body) + 2**20)
             try:
-                return read(decode(body))
+                return decode(body)
             finally:
                 self._bytes_left = None
 
@@ -160,7 +193,7 @@ class CattrsHooks:
     def _functions(self, annotation: Any) -> tuple[Write, Read]:
         info = self._inspector.info(annotation)
         if self._inspector.native(info.annotation):
-            return identity, identity
+            return self._native_functions(annotation)
         if info.kind is TypeKind.CUSTOM:
             return self._custom_functions(info.annotation)
         if info.annotation not in self._cached:
@@ -174,6 +207,27 @@ class CattrsHooks:
                 raise
             made.extend(functions)
         return self._cached[info.annotation]
+
+    def _native_functions(self, annotation: Any) -> tuple[Write, Read]:
+        if not self._inspector.holds_extensions(annotation):
+            return identity, identity
+
+        def read(value: Any) -> Any:
+            return convert_bare(value, annotation, self._directory.read_extension) if self._is_bare else value
+
+        if not self._inspector.holds_times(annotation):
+            return identity, read
+        has_zones = self._zone_tests.test_for(annotation)
+
+        def write(value: Any) -> Any:
+            try:
+                if not has_zones((value,)):
+                    return value
+            except (AttributeError, LookupError, TypeError):
+                pass  # the value does not fit its annotation, which the encoder or the decoder reports better
+            return hide_zoned_times(value)
+
+        return write, read
 
     def _custom_functions(self, annotation: Any) -> tuple[Write, Read]:
         """Return functions that call the user's hooks. No type limits the plain values, so their size is checked."""
@@ -201,22 +255,22 @@ class CattrsHooks:
 
         return write, read
 
-    def wire(self, annotation: Any, *, bare_refs: bool = False) -> Any:
+    def wire(self, annotation: Any, *, bare: bool = False) -> Any:
         """Return the msgspec type of the encoded form.
 
         Parameters:
             annotation: the type.
-            bare_refs: whether to leave refs undecoded, also in native types. Such a type is used to check the form of large
-                bodies.
+            bare: whether to leave extensions undecoded, also in native types. Such a type is used for bodies with zoned
+                times, and to check the form of large bodies.
         """
         info = self._inspector.info(annotation)
-        if self._inspector.native(info.annotation) and not (bare_refs and self._inspector.holds_refs(info.annotation)):
+        if self._inspector.native(info.annotation) and not (bare and self._inspector.holds_extensions(info.annotation)):
             return annotation
-        key = (info.annotation, bare_refs)
+        key = (info.annotation, bare)
         if key not in self._wires:
             if info.kind is TypeKind.DATA:
-                return self._wire_record(info, bare_refs)
-            self._wires[key] = self._wire_of(info, bare_refs)
+                return self._wire_record(info, bare)
+            self._wires[key] = self._wire_of(info, bare)
         return self._wires[key]
 
     def _serves(self, annotation: Any) -> bool:
@@ -226,15 +280,15 @@ class CattrsHooks:
         except TypeError:
             return False
 
-    def _wire_of(self, info: TypeInfo, bare_refs: bool) -> Any:
+    def _wire_of(self, info: TypeInfo, bare: bool) -> Any:
         if info.kind in (TypeKind.UNION, TypeKind.OPEN) or (
             info.kind is TypeKind.PLAIN_UNION and not self._inspector.native(info.annotation)
         ):
             return Pair
-        inner = [self.wire(part, bare_refs=bare_refs) for part in info.parts]
+        inner = [self.wire(part, bare=bare) for part in info.parts]
         match info.kind:
-            case TypeKind.REF:
-                return Ext
+            case TypeKind.REF | TypeKind.SCALAR:  # only in a bare type, where the scalar is a time
+                return Ext if info.kind is TypeKind.REF else union_of((info.cls, Ext))
             case TypeKind.ENUM:
                 return int if issubclass(info.cls, enum.Flag) else str
             case TypeKind.ITEMS:
@@ -242,7 +296,7 @@ class CattrsHooks:
             case TypeKind.ROW:
                 return tuple[tuple(inner)]  # type: ignore[misc]  # built at run time
             case TypeKind.DICT if self._inspector.simple_keys(info):
-                has_bare_keys = bare_refs and self._inspector.holds_refs(info.parts[0])
+                has_bare_keys = bare and self._inspector.holds_extensions(info.parts[0])
                 keys = Any if has_bare_keys else inner[0]  # `Ext` has no hash
                 return dict[keys, inner[1]]  # type: ignore[valid-type]  # built at run time
             case TypeKind.DICT:
@@ -254,7 +308,7 @@ class CattrsHooks:
             case _:
                 return Any
 
-    def _wire_record(self, info: TypeInfo, bare_refs: bool) -> Any:
+    def _wire_record(self, info: TypeInfo, bare: bool) -> Any:
         native = self._inspector.native(info.annotation)
         if native and _is_array(info.cls):
             return self._wire_array(info)
@@ -266,26 +320,26 @@ class CattrsHooks:
             """The fields of one class on the wire. Only the fields of typed dicts and models can be required."""
 
         record: Any = Record
-        self._wires[info.annotation, bare_refs] = record
-        parts = [(field, self.wire(field.annotation, bare_refs=bare_refs)) for field in info.fields]
+        self._wires[info.annotation, bare] = record
+        parts = [(field, self.wire(field.annotation, bare=bare)) for field in info.fields]
         types = {field.name: part for field, part in parts} | {field.key: part for field, part in parts}
         record.__annotations__ = types
         record.__required_keys__ = frozenset(field.key for field in info.fields if field.required)
         return record
 
     def _wire_array(self, info: TypeInfo) -> Any:
-        """Return the wire type of a class that msgspec encodes as an array. Its refs are not decoded."""
+        """Return the wire type of a class that msgspec encodes as an array. Its extensions are not decoded."""
         is_tagged = issubclass(info.cls, msgspec.Struct) and info.cls.__struct_config__.tag is not None
         parts = (int | str, *info.parts) if is_tagged else info.parts
         names = [f"part{number}" for number in range(len(parts))]
-        array: Any = msgspec.defstruct("Array", [(name, Any, None) for name in names], array_like=True)
+        array: Any = msgspec.defstruct("Array", [(name, Any, msgspec.UNSET) for name in names], bases=(BareArray,))
         self._wires[info.annotation, True] = array  # before its parts are inspected, because a class may contain itself
-        array.__annotations__ = {name: self.wire(part, bare_refs=True) for name, part in zip(names, parts, strict=True)}
+        array.__annotations__ = {name: self.wire(part, bare=True) for name, part in zip(names, parts, strict=True)}
         return array
 
     def _plain_reader(self, annotation: Any) -> Callable[[Any, Any], Any]:
         decode = self.body_reader(annotation)
-        return lambda value, _: self._directory.recode(value, decode)
+        return lambda value, _: self._directory.recode(hide_zoned_times(value), decode)
 
     def _make_functions(self, info: TypeInfo) -> tuple[Write, Read]:
         """Create the writer and the reader of a type that is not native."""
@@ -430,8 +484,8 @@ class CattrsHooks:
                 )
             case TypeKind.DICT if self._inspector.simple_keys(info):
                 return (
-                    lambda value: {key: write_item(item) for key, item in expect(value).items()},
-                    lambda mapping: {key: read_item(item) for key, item in mapping.items()},
+                    lambda value: {write(key): write_item(item) for key, item in expect(value).items()},
+                    lambda mapping: {read(key): read_item(item) for key, item in mapping.items()},
                 )
             case TypeKind.DICT:
                 return (

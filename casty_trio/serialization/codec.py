@@ -29,12 +29,12 @@ from casty_trio.model.keyed_message import AskKey, KeyedMessage
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.snapshots import as_builtin
 from casty_trio.model.traced_message import TracedMessage, bare_message, with_context
-from casty_trio.serialization.cattrs_hooks import CattrsHooks, custom_type_test
+from casty_trio.serialization.cattrs_hooks import CattrsHooks, custom_type_test, identity
 from casty_trio.serialization.encoding_errors import MESSAGE_TYPE, name_of, unsupported_type
 from casty_trio.serialization.fingerprints import fingerprint
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
 from casty_trio.serialization.pydantic_models import generic_origin, is_from_pydantic
-from casty_trio.serialization.refs import EncodedMessage, RefReader, RefWriter
+from casty_trio.serialization.refs import ZONED_TIME, EncodedMessage, RefReader, RefWriter
 from casty_trio.serialization.type_inspection import (
     TypeInfo,
     TypeInspector,
@@ -48,6 +48,7 @@ from casty_trio.serialization.type_inspection import (
 )
 from casty_trio.serialization.type_names import BUILTINS, named_class, wire_name
 from casty_trio.serialization.value_checks import MAX_DEPTH, TOO_DEEP, check_classes, check_copy, check_size, named_parts
+from casty_trio.serialization.zoned_times import LateValue, unpack_time
 from casty_trio.validation import check_given
 
 HANDLER_EXAMPLE: Final = (
@@ -365,7 +366,11 @@ class Codec:
 
     def decoder(self, wire: Any) -> Decoder[Any]:
         """Create a decoder for a wire type. It decodes refs with the ``read_ref`` of the running `decode`."""
-        return Decoder(wire, ext_hook=lambda code, payload: self._read_ref(code, payload))
+        return Decoder(wire, ext_hook=self.read_extension)
+
+    def read_extension(self, code: int, payload: memoryview) -> Any:
+        """Decode a zoned time, or a ref with the ``read_ref`` of the running `decode`."""
+        return unpack_time(payload) if code == ZONED_TIME else self._read_ref(code, payload)
 
     def recode(self, value: Any, decode: Callable[[bytes], Any]) -> Any:
         """Encode and decode a plain value, but keep its refs."""
@@ -426,6 +431,8 @@ class Codec:
         cls = class_of(value)
         if ActorRef in cls.__mro__:
             return Ext(*self._write_ref(value))
+        if cls is LateValue:
+            return value.value
         if (builtin := as_builtin(value)) is not value:
             return builtin
         raise EncodeError(f"the type of its field does not allow a {name_of(cls)}: correct the value or the annotation")
@@ -484,9 +491,7 @@ class Codec:
 
     def _prepare(self, cls: type, annotation: Any) -> RegisteredType:
         write, encode = self._hooks.writer(annotation), self._encoder.encode
-        encode_value: Callable[[Any], bytes] = (
-            encode if self._inspector.native(annotation) else lambda value: encode(write(value))
-        )
+        encode_value: Callable[[Any], bytes] = encode if write is identity else lambda value: encode(write(value))
         untagged = frozenset(self._inspector.untagged_classes(annotation))
         kinds = {info.kind for info in self._inspector.reach(annotation)}
         may_use_hooks = TypeKind.CUSTOM in kinds or (TypeKind.OPEN in kinds and self._has_converter)

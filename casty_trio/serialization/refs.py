@@ -140,6 +140,9 @@ RefReader: TypeAlias = Callable[[int, memoryview], ActorRef[Any]]
 """Decodes a ref from one connection, by extension code and payload. It raises `DecodeError` for a malformed ref."""
 
 TIMESTAMP: Final = -1
+ZONED_TIME: Final = 16
+"""Extension code of a time with a zone; see `zoned_times`. Like a timestamp, it is no ref."""
+
 KEPT_REF: Final = 127
 """Extension code of refs while `EncodedMessage.decode` runs. The payload is an index in `EncodedMessage.refs`."""
 
@@ -242,7 +245,7 @@ def _extensions(body: bytes) -> list[tuple[int, int, int, int]]:
         if payload + length > size:
             break
         code = int.from_bytes(body[payload - 1 : payload], "big", signed=True)
-        if code != TIMESTAMP:
+        if code not in (TIMESTAMP, ZONED_TIME):
             found.append((position, code, payload, payload + length))
         position = payload + length
     if position != size:

@@ -24,6 +24,7 @@ from casty_trio.model.snapshots import as_builtin
 from casty_trio.model.traced_message import bare_message, split_context, with_context
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.encoding_errors import name_of
+from casty_trio.serialization.plain_values import decode_plain, encode_plain
 from casty_trio.serialization.refs import RefReader
 from casty_trio.serialization.type_inspection import class_of, runtime_class
 from casty_trio.serialization.type_names import Upcaster, named_class, upcasters_of, wire_name
@@ -191,6 +192,10 @@ class StateCodec:
             StateVersionError: a newer version of the program has stored it.
             DecodeError: its type is unknown here, or the value does not match it.
         """
+        return self.codec.decode(*self.upcast(stored, expected), self.read_ref, stored=True)
+
+    def upcast(self, stored: bytes, expected: Any = None) -> tuple[str, bytes]:
+        """Return the wire name and the body of a stored value, in the version of this program. See `decode` for errors."""
         try:
             name, version, body = decode_row(stored)
         except (msgspec.MsgspecError, RecursionError) as error:
@@ -204,7 +209,7 @@ class StateCodec:
                 "update this node before others store the new version, and never remove an upcaster"
             )
         if version <= len(upcasters):
-            fields = msgspec.msgpack.decode(body)
+            fields = decode_plain(body)
             for number, upcast in enumerate(upcasters[version - 1 :], version):
                 try:
                     fields = upcast(fields)
@@ -216,8 +221,8 @@ class StateCodec:
                     raise DecodeError(
                         f"{name}: the upcaster from version {number} to {number + 1} returned None: return the fields"
                     )
-            return self.codec.decode(name, encode(fields), self.read_ref, stored=True)
-        return self.codec.decode(name, bytes(body), self.read_ref, stored=True)
+            return name, encode_plain(fields)
+        return name, bytes(body)
 
     def _upcasters(self, name: str) -> tuple[Upcaster, ...]:
         """The upcasters of the class that this system knows under a name. A reload may have defined a newer one."""

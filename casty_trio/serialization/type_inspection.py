@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import collections.abc as abc
 import dataclasses
+import datetime
 import enum
 import inspect
 import sys
@@ -344,6 +345,15 @@ class TypeInspector:
     def holds_refs(self, annotation: Any) -> bool:
         """Whether values of a type can contain refs that msgspec decodes."""
         return any(info.kind is TypeKind.REF for info in self.reach(annotation))
+
+    def holds_times(self, annotation: Any) -> bool:
+        """Whether values of a type can contain a `datetime` or a `time` that msgspec encodes."""
+        scalars = (info.cls for info in self.reach(annotation) if info.kind is TypeKind.SCALAR)
+        return any(cls in (datetime.datetime, datetime.time) for cls in scalars)
+
+    def holds_extensions(self, annotation: Any) -> bool:
+        """Whether values of a type can contain refs or times, which may be extensions of MessagePack."""
+        return self.holds_refs(annotation) or self.holds_times(annotation)
 
     def is_bounded(self, annotation: Any) -> bool:
         """Whether a type limits the depth of its values: no part of it contains itself, or values of any type."""

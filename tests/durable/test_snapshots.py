@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, make_dataclass
-from datetime import UTC, datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from typing import Any, Literal, Optional, TypedDict, Union
 
 import pytest
@@ -123,7 +123,20 @@ async def test_snapshot_is_kept_if_an_earlier_event_is_gone(caplog: pytest.LogCa
     assert "keeps the snapshot of another version" in caplog.text
 
 
-@pytest.mark.parametrize("part", [object(), datetime(2030, 1, 1, tzinfo=TOKYO)], ids=["object", "time zone"])
+class OwnZone(tzinfo):
+    """A zone whose offset depends on the date, like those of dateutil."""
+
+    def utcoffset(self, at: datetime | None) -> timedelta | None:
+        return None if at is None else timedelta(hours=1 + (at.month > 3))
+
+    def dst(self, at: datetime | None) -> None:
+        return None
+
+    def tzname(self, at: datetime | None) -> None:
+        return None
+
+
+@pytest.mark.parametrize("part", [object(), datetime(2030, 1, 1, tzinfo=OwnZone())], ids=["object", "time zone"])
 async def test_events_are_stored_if_the_snapshot_cannot_be_encoded(part: object, caplog: pytest.LogCaptureFixture) -> None:
     store, behavior = MemoryStore(), journal((), lambda state, event: (*state, part))
     await run(store, behavior, 1, 2, 3, 4)

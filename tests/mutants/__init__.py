@@ -521,6 +521,12 @@ MUTANTS = [
         ("Codec.check_copy", "not entry.may_use_hooks", "True"),
     ),
     _mutant(
+        "W10-zone",
+        "a stored time comes back in UTC",
+        "serialization/test_zoned_times.py::test_time_keeps_its_zone_at_any_place",
+        ("_has_zoned_time", "value.tzinfo is not UTC", "False"),
+    ),
+    _mutant(
         "S1",
         "a region follows outdated coordinators",
         "sharding/test_region_assignments.py::test_region_obeys_only_the_coordinator_of_the_highest_term",

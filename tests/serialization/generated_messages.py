@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, NotRequired, Optional, TypedDict, TypeVar
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import attrs
 import msgspec
@@ -289,7 +290,9 @@ class Derived:
 
 
 def aware_datetimes() -> SearchStrategy[dt.datetime]:
-    return st.datetimes(dt.datetime(1, 1, 3), dt.datetime(9999, 12, 29), timezones=st.just(dt.UTC))
+    return st.datetimes(
+        dt.datetime(1, 1, 3), dt.datetime(9999, 12, 29), timezones=st.sampled_from([dt.UTC, ZoneInfo("Europe/Berlin")])
+    )
 
 
 INT = st.integers(-(2**63), 2**63 - 1)

@@ -66,10 +66,9 @@ def test_order_of_registration_does_not_matter(value: Any) -> None:
 
 
 @given(aware_datetimes(), st.integers(-23, 23))
-def test_aware_datetime_keeps_its_instant(at: dt.datetime, hours: int) -> None:
-    """The time zone becomes UTC."""
+def test_aware_datetime_keeps_its_offset(at: dt.datetime, hours: int) -> None:
     local = at.astimezone(dt.timezone(dt.timedelta(hours=hours)))
-    assert round_trip(CODEC, local) == at
+    assert round_trip(CODEC, local).isoformat() == local.isoformat()
 
 
 @pytest.mark.parametrize(
