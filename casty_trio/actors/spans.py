@@ -13,6 +13,7 @@ The sender puts its message into a `TracedMessage`, which all parts on the way t
 ``wait`` and ``load`` are recorded afterwards, so no span is open while a message waits, moves or is stored.
 
 A trace that is not sampled gets no spans. Its context still travels, so that the spans of handlers are not sampled either.
+The baggage of the sender is a part of that context. A handler starts with it, and with no other.
 """
 
 from __future__ import annotations
@@ -28,13 +29,15 @@ from opentelemetry import context as contexts, trace
 from opentelemetry.context import Context
 from opentelemetry.trace import Link, NonRecordingSpan, Span, SpanContext, SpanKind, StatusCode, TraceFlags, TraceState
 
+from casty_trio.actors.baggage import MAX_ENTRIES, encode_baggage, with_baggage
 from casty_trio.actors.signals import UndecidedFailure
 from casty_trio.errors import ApplicationError
+from casty_trio.logs import Log, library_logger
 from casty_trio.model.entity import ShardEnvelope
 from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.keyed_message import KeyedMessage
 from casty_trio.model.ref import Destination
-from casty_trio.model.traced_message import LAST_TIME, TraceContext, TracedMessage
+from casty_trio.model.traced_message import LAST_TIME, MAX_BAGGAGE, TraceContext, TracedMessage
 from casty_trio.serialization.type_names import wire_name
 
 LONGEST_CHAIN: Final = 60.0
@@ -56,6 +59,8 @@ UNTRACED: Final = trace.set_span_in_context(_SILENT, Context({"suppress_instrume
 
 _STATE_KEY: Final = r"[a-z][a-z0-9_*/-]{0,255}|[a-z0-9][a-z0-9_*/-]{0,240}@[a-z][a-z0-9_*/-]{0,13}"
 _STATE_ENTRY: Final = re.compile("(" + _STATE_KEY + r")=([ -+\--<>-~]{0,255}[!-+\--<>-~])")
+
+log: Log = library_logger("actors")
 
 
 def new_tracer(provider: Any, wall_time: Callable[[], float], node_id: Callable[[], str]) -> Tracer | None:
@@ -169,6 +174,7 @@ class Tracer:
         self._tracer = tracer
         self._wall_time = wall_time
         self._node_id = node_id
+        self._has_dropped_baggage = False
 
     # --- Any work -----------------------------------------------------------------------------------------------------
 
@@ -179,7 +185,9 @@ class Tracer:
 
     def continuing(self, stored: TraceContext | None) -> AbstractContextManager[None]:
         """Run a block under the span of `current`, however old that is; with None, outside of any trace."""
-        return current_context(Context() if stored is None else trace.set_span_in_context(_span_of(stored), Context()))
+        if stored is None:
+            return current_context(Context())
+        return current_context(trace.set_span_in_context(_span_of(stored), with_baggage(Context(), stored.baggage)))
 
     @contextmanager
     def span(self, name: str, cause: TraceContext | None = None, **attributes: str | int) -> Generator[None]:
@@ -238,13 +246,22 @@ class Tracer:
 
     def _context_of(self, span: Span, delay: float = 0.0) -> TraceContext:
         ids, now = span.get_span_context(), self._wall_time()
-        parent = f"00-{ids.trace_id:032x}-{ids.span_id:016x}-{ids.trace_flags:02x}"
+        parent = _traceparent(ids)
         state = ids.trace_state.to_header() if ids.trace_state else ""
         cause = contexts.get_value(_CHAIN)
         since, hops = now, 0
         if isinstance(cause, TraceContext) and cause.parent[:35] == parent[:35]:  # the program may have begun another trace
             since, hops = cause.since, min(cause.hops + 1, MOST_HOPS)
-        return TraceContext(parent, state if len(state) <= 512 else "", min(now + max(delay, 0.0), LAST_TIME), since, hops)
+        due, baggage = min(now + max(delay, 0.0), LAST_TIME), encode_baggage(self._report_dropped_baggage)
+        return TraceContext(parent, state if len(state) <= 512 else "", due, since, hops, baggage)
+
+    def _report_dropped_baggage(self, name: str) -> None:
+        if not self._has_dropped_baggage:  # each message of a request has the same baggage
+            self._has_dropped_baggage = True
+            text = (
+                "%s: the baggage entry %r is dropped: keep baggage below %d entries and %d bytes. This is logged only once"
+            )
+            log.warning(text, self._node_id(), name, MAX_ENTRIES, MAX_BAGGAGE)
 
     # --- Receivers ----------------------------------------------------------------------------------------------------
 
@@ -254,7 +271,7 @@ class Tracer:
         loaded, present.loaded = present.loaded, None
         may_link = present.slot is None  # the caller of an ask still waits, so its trace has not ended
         if not _is_traced(parent) or not (_is_sampled(parent) or (may_link and self._is_far(cause))):
-            return self._opened(parent, cause)
+            return self._opened(parent, _context_after(cause))
         name, attributes = self._describe(cell.ref._destination, present.message)
         processing = _with_operation(attributes, "process")
         now = self._wall_time()
@@ -262,9 +279,9 @@ class Tracer:
         if opened.span.is_recording():
             is_new_trace = opened.span.get_span_context().trace_id != parent.get_span_context().trace_id
             parent = opened.span if is_new_trace else parent
-            self._record(f"wait {name}", parent, attributes, min(cause.due, now), now)
+            self._record(f"wait {name}", parent, attributes, opened.context, min(cause.due, now), now)
             if loaded is not None and loaded[1] >= cause.due:
-                self._record(f"load {name}", parent, attributes, *loaded)
+                self._record(f"load {name}", parent, attributes, opened.context, *loaded)
         return opened
 
     def leave_task(self) -> None:
@@ -297,22 +314,34 @@ class Tracer:
         may_link: bool,
     ) -> OpenSpan:
         """Begin a child of a span, or a new trace with a link to the span if its chain of messages is too long."""
+        base = _context_after(cause)
         if cause is None or not (may_link and self._is_far(cause)):
-            return self._opened(self._start(name, kind, parent, attributes) if _is_sampled(parent) else parent, cause)
+            return self._opened(self._start(name, kind, parent, attributes, base) if _is_sampled(parent) else parent, base)
         links, now = [Link(parent.get_span_context())], self._wall_time()
-        span = self._tracer.start_span(name, Context(), kind, attributes, links, _nanoseconds(now))
-        return self._opened(span, TraceContext(self._context_of(span).parent, "", now, now, 0))
+        span = self._tracer.start_span(name, base, kind, attributes, links, _nanoseconds(now))
+        chain = TraceContext(_traceparent(span.get_span_context()), "", now, now, 0)
+        return self._opened(span, contexts.set_value(_CHAIN, chain, base))
 
-    def _opened(self, span: Span, cause: TraceContext | None) -> OpenSpan:
-        base = None if cause is None else Context({_CHAIN: cause})
+    def _opened(self, span: Span, base: Context) -> OpenSpan:
         return OpenSpan(span, trace.set_span_in_context(span, base), self._wall_time)
 
-    def _start(self, name: str, kind: SpanKind, parent: Span, attributes: dict[str, Any], at: float | None = None) -> Span:
-        context, began = trace.set_span_in_context(parent, Context()), self._wall_time() if at is None else at
+    def _start(
+        self,
+        name: str,
+        kind: SpanKind,
+        parent: Span,
+        attributes: dict[str, Any],
+        base: Context | None = None,
+        at: float | None = None,
+    ) -> Span:
+        """Start a span. Samplers and processors see the baggage of ``base``, by default that of the current context."""
+        context, began = trace.set_span_in_context(parent, base), self._wall_time() if at is None else at
         return self._tracer.start_span(name, context, kind, attributes, start_time=_nanoseconds(began))
 
-    def _record(self, name: str, parent: Span, attributes: dict[str, Any], began: float, ended: float) -> None:
-        self._start(name, SpanKind.INTERNAL, parent, attributes, began).end(_nanoseconds(ended))
+    def _record(
+        self, name: str, parent: Span, attributes: dict[str, Any], base: Context, began: float, ended: float
+    ) -> None:
+        self._start(name, SpanKind.INTERNAL, parent, attributes, base, began).end(_nanoseconds(ended))
 
     def _describe(self, destination: Destination, message: Any) -> tuple[str, dict[str, Any]]:
         """The end of a span's name, and its attributes. The name contains no path, because a path may contain ids."""
@@ -338,6 +367,15 @@ def _nanoseconds(seconds: float) -> int:
 
 def _with_operation(attributes: dict[str, Any], operation: str) -> dict[str, Any]:
     return {**attributes, "messaging.operation.name": operation, "messaging.operation.type": operation}
+
+
+def _traceparent(ids: SpanContext) -> str:
+    return f"00-{ids.trace_id:032x}-{ids.span_id:016x}-{ids.trace_flags:02x}"
+
+
+def _context_after(cause: TraceContext | None) -> Context:
+    """The context for the work that a message causes, without its span; the current context if there is no message."""
+    return contexts.get_current() if cause is None else with_baggage(Context({_CHAIN: cause}), cause.baggage)
 
 
 def _is_traced(span: Span) -> bool:

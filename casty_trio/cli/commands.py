@@ -40,7 +40,6 @@ from casty_trio.cli.state_messages import add_message_commands
 from casty_trio.cli.top import add_top_arguments, top
 from casty_trio.cli.workflows import add_workflow_arguments, cancel, list_workflows, resume
 from casty_trio.client.client import ClusterClient
-from casty_trio.connection_strings import safe_repr
 from casty_trio.discovery import from_text
 from casty_trio.discovery.lookups import ask_once
 from casty_trio.env import Env, RealEnv
@@ -344,7 +343,7 @@ def _read_message(options: argparse.Namespace) -> tuple[type, dict[str, Any], st
     except KeyError as error:
         raise SettingsError(f"{cls.__name__} has no field {error}") from error
     except (ValueError, TypeError, msgspec.MsgspecError) as error:  # in older releases, MsgspecError is not a ValueError
-        raise SettingsError(f"{cls.__name__} cannot hold {safe_repr(options.fields):.100}: {error}") from error
+        raise SettingsError(f"{cls.__name__} cannot hold these fields: {error}") from error  # they may contain secrets
     refs = [name for name, hint in hints.items() if name not in fields and runtime_class(hint) is ActorRef]
     return cls, fields, input_name(cls, refs[0]) if refs else None
 

@@ -11,20 +11,21 @@ from typing import TypeAlias
 import msgspec
 
 from casty_trio.model.ref import ActorRef
+from casty_trio.serialization.secret_values import WithEncodedValues
 from casty_trio.serialization.state_codec import encode
 from casty_trio.serialization.type_names import message
 from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
 
 
 @message("casty_trio.Returned")
-class Returned(msgspec.Struct, frozen=True):
+class Returned(WithEncodedValues, frozen=True):
     """The result of a method."""
 
     value: bytes
 
 
 @message("casty_trio.Raised")
-class Raised(msgspec.Struct, frozen=True):
+class Raised(WithEncodedValues, frozen=True):
     """The `ApplicationError` of a method.
 
     Attributes:
@@ -51,7 +52,7 @@ Reply: TypeAlias = Returned | Raised | Refused
 
 
 @message("casty_trio.Call")
-class Call(msgspec.Struct, frozen=True, omit_defaults=True):
+class Call(WithEncodedValues, frozen=True, omit_defaults=True):
     """A call of a method.
 
     Attributes:

@@ -14,11 +14,14 @@ from casty_trio.model.keyed_message import without_key
 LAST_TIME: Final = 2**33
 """The latest time in a `TraceContext`, in seconds since 1970. Spans count nanoseconds in 64 bits."""
 
+MAX_BAGGAGE: Final = 8_192
+"""Characters of the encoded baggage, as the W3C limits it."""
+
 running_tracers: Final[list[object]] = []
 """The tracers of all systems in this process. While there is none, a tell does not look for a span."""
 
 
-class TraceContext(msgspec.Struct, frozen=True, array_like=True):
+class TraceContext(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The span that has caused a message. It can be sent and stored.
 
     Attributes:
@@ -27,6 +30,7 @@ class TraceContext(msgspec.Struct, frozen=True, array_like=True):
         due: the time from which the message waits, in seconds since 1970: when it was sent, or when its timer fires.
         since: when the first message of the trace was sent, of those that have led to this one.
         hops: the number of these messages.
+        baggage: the baggage of the sender; see `actors.baggage`.
     """
 
     parent: Annotated[str, msgspec.Meta(pattern=r"\A00-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}\Z")]
@@ -34,6 +38,7 @@ class TraceContext(msgspec.Struct, frozen=True, array_like=True):
     due: Annotated[float, msgspec.Meta(ge=0, le=LAST_TIME)]
     since: Annotated[float, msgspec.Meta(ge=0, le=LAST_TIME)]
     hops: Annotated[int, msgspec.Meta(ge=0, le=2**31)]
+    baggage: Annotated[str, msgspec.Meta(max_length=MAX_BAGGAGE)] = ""
 
 
 class TracedMessage(msgspec.Struct, frozen=True):

@@ -38,6 +38,7 @@ from casty_trio.model.traced_message import TracedMessage
 from casty_trio.monitoring.details import Activity, Failure, Top, Tree, TreeRow
 from casty_trio.monitoring.stored_values import LONGEST_MESSAGE, call_text
 from casty_trio.serialization.refs import decode_for_logs
+from casty_trio.serialization.secret_values import masked_repr
 from casty_trio.sharding.entities import EntityChildren
 from casty_trio.sharding.held_messages import AcceptedMessage
 
@@ -244,7 +245,7 @@ def message_text(item: object) -> str:
     if isinstance(message, Call):
         return call_text(message)
     with catch_failures(lambda error: None):  # in a `__repr__` of the program
-        return shortened(repr(message), LONGEST_MESSAGE)
+        return shortened(masked_repr(repr(message)), LONGEST_MESSAGE)
     return _name_of(message)
 
 

@@ -1,4 +1,7 @@
-"""Shows stored states, events and messages without the classes of the program: as plain data, or as one line of text."""
+"""Shows stored states, events and messages without the classes of the program: as plain data, or as one line of text.
+
+Secrets are masked. All stored values reach the dashboard, the JSON API and the command line through this module.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ from casty_trio.model.address import ActorAddress
 from casty_trio.model.failures import shortened
 from casty_trio.monitoring.details import MessageDetail, Value
 from casty_trio.serialization import refs, state_codec
+from casty_trio.serialization.secret_values import ENCODED_KEY, MASK, SECRET_KEY
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.serialization.zoned_times import unpack_time
 from casty_trio.stores.state_store import MOST_ATTEMPTS, MOST_FAILURES, StoredMessage
@@ -126,9 +130,13 @@ _decode: Final = msgspec.msgpack.Decoder(ext_hook=_show_extension).decode
 
 
 def _as_json(value: Any) -> Any:
-    """Convert decoded MessagePack to values that JSON has."""
+    """Convert decoded MessagePack to values that JSON has, and mask the secrets."""
+    if type(value) is bytes and ENCODED_KEY in value:  # an encoded value in another one, as in the journal of a workflow
+        return MASK
     if type(value) is dict:
         fields = cast("dict[object, object]", value)
+        if SECRET_KEY in fields:
+            return MASK
         return {key if isinstance(key, str) else json.dumps(_as_json(key)): _as_json(fields[key]) for key in fields}
     if type(value) is list or type(value) is tuple:
         return [_as_json(part) for part in cast("list[Any]", value)]

@@ -8,6 +8,7 @@ import msgspec
 
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.pydantic_models import is_model, parse_model
+from casty_trio.serialization.secret_values import unmarked_type
 from casty_trio.serialization.type_inspection import class_of, runtime_class
 from casty_trio.serialization.wrapped_types import wrapper_of
 
@@ -36,7 +37,7 @@ def _convert_other(annotation: Any, value: Any) -> Any:
     wrapper = None if runtime_class(annotation) is ActorRef else wrapper_of(annotation)
     if wrapper is None:
         return value  # msgspec refuses it, and names both types
-    return wrapper.wrap(from_json(value, wrapper.part))
+    return wrapper.wrap(from_json(value, unmarked_type(wrapper.part)))
 
 
 def _simplify_other(value: Any) -> object:

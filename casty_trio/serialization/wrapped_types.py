@@ -13,6 +13,7 @@ import msgspec
 from casty_trio.errors import EncodeError
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.pydantic_models import is_from_pydantic
+from casty_trio.serialization.secret_values import MarkedSecret, marked_type, unmarked
 
 _TEXTS: Final = (PurePath, ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
 """Classes that `str` and their constructor convert exactly."""
@@ -46,7 +47,7 @@ def _pydantic_wrapper(cls: Any, annotation: Any) -> ValueConversion | None:
     if pydantic.ImportString in cls.__mro__:  # a peer must not be able to import a module
         return None
     if {pydantic.SecretStr, pydantic.SecretBytes, pydantic.Secret}.intersection(cls.__mro__):
-        return _wrapper(cls, _secret_type(annotation, cls), lambda secret: secret.get_secret_value(), cls)
+        return _secret_wrapper(cls, _secret_type(annotation, cls))
     adapter = pydantic.TypeAdapter(annotation)
     return ValueConversion(
         str if is_from_pydantic(cls) and int not in cls.__mro__ else Any,
@@ -62,6 +63,13 @@ def _wrapper(cls: type, part: Any, unwrap: Callable[[Any], Any], wrap: Callable[
         return unwrap(value)
 
     return ValueConversion(part, unwrap_checked, _discreet(cls, wrap))
+
+
+def _secret_wrapper(cls: Any, value_type: Any) -> ValueConversion:
+    def mark(secret: Any) -> MarkedSecret[Any]:
+        return MarkedSecret(secret.get_secret_value())
+
+    return _wrapper(cls, marked_type(value_type), mark, lambda marked: cls(unmarked(marked)))
 
 
 def _secret_type(annotation: Any, cls: type) -> Any:

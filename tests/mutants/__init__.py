@@ -880,6 +880,12 @@ MUTANTS = [
         ("Login.intercept", "self._has_cookie(request, key)", "True"),
     ),
     _mutant(
+        "M4",
+        "a stored secret is shown",
+        "monitoring/test_secrets.py::test_secrets_are_masked_at_any_depth_and_nothing_else_is",
+        ("_as_json", "SECRET_KEY in fields", "False"),
+    ),
+    _mutant(
         "M3-silent",
         "an answer waits for a frozen member",
         "monitoring/test_cluster_inspection.py::test_silent_member_delays_no_answer_and_changes_no_counter",
@@ -896,6 +902,12 @@ MUTANTS = [
         "a stored message loses its trace",
         "monitoring/test_traces_of_entities.py::test_one_trace_leads_from_fastapi_through_two_nodes_and_the_store",
         ("StateCodec.encode_message", "context is None", "True"),
+    ),
+    _mutant(
+        "M2-baggage",
+        "a handler does not get the baggage of its message",
+        "monitoring/test_baggage.py::test_method_sees_the_baggage_of_its_caller_and_passes_it_on",
+        ("_context_after", "cause.baggage", "''"),
     ),
     _mutant(
         "M2-workflow",

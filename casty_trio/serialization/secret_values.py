@@ -1,0 +1,62 @@
+"""Marks the secrets of pydantic in encoded values, so that a reader without the classes of the program can mask them.
+
+A secret is encoded as the map ``{"$secret": value}``. A map, unlike an extension of MessagePack, needs no code in the parts
+that forward messages, convert old versions or keep unknown fields. The value is not encrypted.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, Generic, TypeVar, get_args, get_origin
+
+import msgspec
+
+T = TypeVar("T")
+
+SECRET_KEY: Final = "$secret"
+
+MASK: Final = "**********"
+"""Stands for a secret of any length, as in pydantic."""
+
+ENCODED_KEY: Final = msgspec.msgpack.encode(SECRET_KEY)
+"""All encoded values with a secret contain these bytes, also if they are the bytes in another value."""
+
+_KEY_IN_REPR: Final = repr(ENCODED_KEY)[2:-1]
+
+
+class MarkedSecret(msgspec.Struct, Generic[T], frozen=True, rename={"value": SECRET_KEY}):
+    """The encoded form of a secret."""
+
+    value: T
+
+    def __repr__(self) -> str:
+        return MASK
+
+
+def marked_type(value_type: Any) -> Any:
+    """The type that is encoded for a secret. It accepts an unmarked value, so a stored `str` may become a `SecretStr`."""
+    marked: Any = MarkedSecret
+    return marked[value_type] | value_type if value_type in (str, bytes, int) else marked[value_type]
+
+
+def unmarked_type(annotation: Any) -> Any:
+    """A type that accepts a secret as people write it in JSON, without the mark. Other types stay as they are."""
+    return get_args(annotation)[0] if get_origin(annotation) is MarkedSecret else annotation
+
+
+def unmarked(decoded: Any) -> Any:
+    """The value of a secret, from a value of `marked_type`."""
+    marked: MarkedSecret[Any] = decoded
+    return marked.value if type(marked) is MarkedSecret else decoded
+
+
+def masked_repr(text: str) -> str:
+    """Cut the ``repr`` of an object with encoded values before its first secret."""
+    start, key, _ = text.partition(_KEY_IN_REPR)
+    return f"{start}{MASK}..." if key else text
+
+
+class WithEncodedValues(msgspec.Struct, frozen=True):
+    """A base class for messages with encoded values. Programs see them in dead letters, and may log them."""
+
+    def __repr__(self) -> str:
+        return masked_repr(super().__repr__())
