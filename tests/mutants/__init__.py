@@ -883,7 +883,7 @@ MUTANTS = [
         "M4",
         "a stored secret is shown",
         "monitoring/test_secrets.py::test_secrets_are_masked_at_any_depth_and_nothing_else_is",
-        ("_as_json", "SECRET_KEY in fields", "False"),
+        ("_secret_wrapper", "MarkedSecret(secret.get_secret_value())", "secret.get_secret_value()"),
     ),
     _mutant(
         "M3-silent",
