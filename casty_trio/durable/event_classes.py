@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
-import re
+import sys
+from contextlib import suppress
+from functools import cached_property
 from typing import Any, Final, cast
 
-from casty_trio.serialization.state_codec import StateCodec
-from casty_trio.serialization.type_inspection import fields_of, fits_typed_dict, is_data, runtime_class, subclasses
-from casty_trio.serialization.type_names import wire_name
+from casty_trio.errors import UnsupportedTypeError
+from casty_trio.logs import ThrottledLogger
+from casty_trio.model.failures import escaped
+from casty_trio.serialization.state_codec import StateCodec, decode_row
+from casty_trio.serialization.type_inspection import Field, fields_of, fits_typed_dict, is_data, runtime_class, subclasses
+from casty_trio.serialization.type_names import defined_class, wire_name
 from casty_trio.validation import is_typed_dict
 
 UNKNOWN: Final = "readers skip events stored as %r: none of their classes has this name; see @message if it was renamed"
+UNKNOWN_KEYS: Final = (
+    "readers skip events with the keys %s: none of their typed dicts fits; keep the old one if it was changed"
+)
 
 
 class EventClasses:
@@ -28,6 +36,8 @@ class EventClasses:
             wire_name(each): each for cls in types if is_data(cls) for each in subclasses(cls) if is_data(each)
         }
         self._codec = codec.codec
+        self._decode = codec.decode
+        self._modules = {cls.__module__ for cls in types}
         self._types = tuple(map(runtime_class, types))
         self._typed_dicts = [] if dict in types else [fields_of(each) for each in types if is_typed_dict(each)]
 
@@ -39,10 +49,45 @@ class EventClasses:
             self._codec.register(cls)
         return None if cls is None else issubclass(cls, self._types)
 
-    def may_select(self, name: str) -> bool:
-        """Whether an unknown wire name may stand for a selected class: for a new subclass, or a class that has moved."""
-        is_base = any(cls not in self._types for cls in self._subclasses.values())
-        return is_base or re.split("[:.]", name)[-1] in (cls.__name__ for cls in self._types)
+    def decode(self, stored: bytes, log: ThrottledLogger) -> list[Any]:
+        """Return a stored event in a list, or an empty list if the reader skips it.
+
+        Parameters:
+            stored: the encoded event.
+            log: gets a warning if the event is skipped because this program has no class for it.
+
+        Raises:
+            DecodeError: the event has a selected class, and cannot be read.
+            StateVersionError: a newer version of the program has stored it.
+        """
+        name = decode_row(stored)[0]
+        is_selected = self.selects(name)
+        if is_selected is None and not self._is_other_class(name):
+            log.warning(name, UNKNOWN, name)
+        if not is_selected:
+            return []
+        event = self._decode(stored)
+        if self.fits(event):
+            return [event]
+        if not any(fits_typed_dict(event, each) for each in self._other_typed_dicts):
+            keys = escaped(", ".join(sorted(map(str, event))))
+            log.warning((name, keys), UNKNOWN_KEYS, keys)
+        return []
+
+    def _is_other_class(self, name: str) -> bool:
+        """Whether the program defines a class with this wire name, and the reader has not asked for it."""
+        cls = defined_class(name)
+        return cls is not None and not issubclass(cls, self._types)
+
+    @cached_property
+    def _other_typed_dicts(self) -> list[tuple[Field, ...]]:
+        """The typed dicts in the modules of the selected ones. No stored name shows that an event belongs to them."""
+        found: list[tuple[Field, ...]] = []
+        for module in self._modules:
+            for cls in filter(is_typed_dict, list(getattr(sys.modules.get(module), "__dict__", {}).values())):
+                with suppress(UnsupportedTypeError):
+                    found.append(fields_of(cls))
+        return found
 
     def fits(self, event: Any) -> bool:
         """Whether the reader returns a decoded event. All typed dicts have the same wire name."""

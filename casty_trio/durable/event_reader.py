@@ -13,7 +13,7 @@ from typing import Final, Self, TypeVar
 import anyio
 from anyio.lowlevel import checkpoint
 
-from casty_trio.durable.event_classes import UNKNOWN, EventClasses
+from casty_trio.durable.event_classes import EventClasses
 from casty_trio.durable.store_calls import EVENT_BATCH, StoreCalls, checked_list
 from casty_trio.errors import DecodeError, StateVersionError, SystemClosedError
 from casty_trio.logs import ThrottledLogger
@@ -68,7 +68,6 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
     ) -> None:
         self._classes = EventClasses(codec, types)
         self._calls = calls
-        self._codec = codec
         self._tag = tag
         self._after = after  # the position of the last event that was returned or skipped
         self._follow = follow
@@ -91,16 +90,10 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
                 await self._read_more()
                 continue
             stored = self._found[0]
-            name, _, _ = decode_row(stored.event)
-            is_selected = self._classes.selects(name)
-            if is_selected is None:
-                self._log.warning(name, UNKNOWN, name)
-            if not is_selected:
-                self._take_first()
-                continue
             try:
-                event = self._codec.decode(stored.event)
+                events = self._classes.decode(stored.event, self._log)
             except StateVersionError:  # must not end the node during a rolling deploy
+                name = decode_row(stored.event)[0]
                 self._log.warning(name, NEWER, name)
                 self._found.clear()
                 await anyio.sleep(NEWER_INTERVAL)
@@ -109,9 +102,8 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
                 actor = f"{stored.kind}/{stored.entity_id}"
                 raise DecodeError(f"the event of {actor} at position {stored.position} cannot be read: {error}") from error
             self._take_first()
-            if not self._classes.fits(event):
-                continue
-            return PersistedEvent(event, stored.position, stored.kind, stored.entity_id, stored.revision, stored.at)
+            if events:
+                return PersistedEvent(events[0], stored.position, stored.kind, stored.entity_id, stored.revision, stored.at)
 
     async def _read_more(self) -> None:
         """Read the next events. If there are none, wait a moment.

@@ -14,11 +14,10 @@ from typing import Self, TypeVar
 
 from anyio.lowlevel import checkpoint
 
-from casty_trio.durable.event_classes import UNKNOWN, EventClasses
+from casty_trio.durable.event_classes import EventClasses
 from casty_trio.entities.messages import ReadEvents
 from casty_trio.entities.proxy import EntityTarget
 from casty_trio.errors import DecodeError, EventsDeletedError, SystemClosedError, UnknownActorError
-from casty_trio.serialization.state_codec import decode_row
 from casty_trio.stores.state_store import LAST_POSITION, StoredHistory
 from casty_trio.validation import check_count, check_event_classes
 
@@ -76,15 +75,10 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
 
     def _decode(self, number: int, stored: bytes) -> list[T]:
         """The event in a list, or an empty list if the reader skips it."""
-        gateway, name = self._target.gateway, decode_row(stored)[0]
-        is_selected = self._classes.selects(name)
-        if is_selected is None and self._classes.may_select(name):
-            gateway.log.warning(name, UNKNOWN, name)
         try:
-            found = [gateway.codec.decode(stored)] if is_selected else []
+            return self._classes.decode(stored, self._target.gateway.log)
         except DecodeError as error:
             raise DecodeError(f"the event {number} of {self._name} cannot be read: {error}") from error
-        return [event for event in found if self._classes.fits(event)]
 
     async def _read_page(self) -> None:
         """Ask for the next events. A cancellation or an error changes nothing."""

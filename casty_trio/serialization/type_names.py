@@ -129,6 +129,18 @@ def wire_name(cls: type) -> str:
     return f"{real_module(cls.__module__)}:{cls.__qualname__}" if given is None else given
 
 
+def defined_class(name: str) -> type | None:
+    """Return the class with a wire name from a module that is already imported, or None. No codec needs to know it."""
+    module, _, qualname = name.partition(":")
+    for candidate in (module, "__main__"):
+        found: Any = sys.modules.get(candidate)
+        for part in qualname.split("."):
+            found = getattr(found, "__dict__", {}).get(part)  # `getattr` could import a lazy attribute
+        if isinstance(found, type) and wire_name(found) == name:
+            return found
+    return None
+
+
 def real_module(module: str) -> str:
     """Return the name under which other processes import a module."""
     if module not in ("__main__", "__mp_main__"):  # the latter in processes that multiprocessing has spawned

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import anyio
 import msgspec
@@ -279,10 +279,40 @@ async def test_event_of_a_newer_version_is_not_skipped(system: TestSystem, ann: 
             await anext(events)
 
 
+class Unread(msgspec.Struct):
+    """No codec knows this class."""
+
+
+class Opened(TypedDict):
+    owner: str
+
+
+class Closed(TypedDict):
+    reason: str
+
+
+class Journal(Entity[None]):
+    async def write(self, key: str) -> None:
+        self.ctx.emit({key: "text"})
+
+
+@pytest.mark.parametrize(("key", "warns"), [("holder", True), ("reason", False)])
+async def test_skipped_dict_is_logged_if_no_typed_dict_fits(
+    system: TestSystem, caplog: pytest.LogCaptureFixture, key: str, warns: bool
+) -> None:
+    system.serve(Journal)
+    journal = system.entity(Journal, "a")
+    await journal.write(key)
+    assert await collect(system.history(journal, Opened)) == []
+    assert (f"readers skip events with the keys {key}" in caplog.text) == warns
+
+
 @pytest.mark.parametrize(
-    ("name", "cls", "warns"), [("old:Line", Line, True), ("new:Fee", Entry, True), ("new:Fee", Line, False)]
+    ("name", "cls", "warns"),
+    [("old:Line", Line, True), ("new:Fee", Entry, True), ("new:Fee", Line, True), (f"{__name__}:Unread", Line, False)],
+    ids=["moved", "new subclass", "renamed", "not selected"],
 )
-async def test_unknown_class_that_may_be_selected_is_logged(
+async def test_skipped_event_is_logged_if_the_program_has_no_class_for_it(
     system: TestSystem,
     ann: Statement,
     store: CountingStore,
@@ -291,6 +321,7 @@ async def test_unknown_class_that_may_be_selected_is_logged(
     cls: type,
     warns: bool,
 ) -> None:
+    """E4."""
     await store_event(store, name, 1)
     assert await collect(system.history(ann, cls)) == []
     assert (f"readers skip events stored as {name!r}" in caplog.text) == warns
