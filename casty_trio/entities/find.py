@@ -91,8 +91,9 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
             if not isinstance(text, str) or not is_storable(text):
                 allowed = f"a text of at most {MOST_KEY_BYTES} bytes without NUL characters"
                 raise UnstorableIdError(f"{name} must be {allowed}, not {text!r:.200}")
-        self._fields = ", ".join(fields)
+        self._fields = fields
         self._query: FindQuery | None = FindQuery(self._type.index.wanted_values(fields), prefix, after)  # of the next page
+        self._absent = self._type.index.absent_values(fields)  # the further searches that have not ended
         self._page: deque[tuple[str, bytes]] = deque()
 
     def __aiter__(self) -> Self:
@@ -100,16 +101,28 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
 
     async def __anext__(self) -> tuple[str, S]:
         await checkpoint()
-        while not self._page:
-            query = self._query
-            if query is None:
-                raise StopAsyncIteration
-            found = await self._read(query)
-            if self._query is query:  # otherwise, another task has got this page meanwhile
-                self._page.extend(found.states)
-                self._query = None if found.after is None else replace(query, after=found.after)
-        entity_id, encoded = self._page.popleft()
-        return entity_id, self._decode(entity_id, encoded)
+        while self._page or self._query is not None:
+            if self._page:
+                entity_id, encoded = self._page.popleft()
+                state = self._decode(entity_id, encoded)
+                if self._type.index.matches(state, self._fields):  # a search for an absent field ignores other defaults
+                    return entity_id, state
+            elif self._query is not None:
+                await self._read_next_page(self._query)
+        raise StopAsyncIteration
+
+    async def _read_next_page(self, query: FindQuery) -> None:
+        """Read a page of each search, and merge them as far as all of them reach."""
+        # A commit adds an absent field. The search for the values comes last, so that it finds such an entity.
+        absent = {values: await self._read(replace(query, values=values)) for values in self._absent}
+        pages = [*absent.values(), await self._read(query)]
+        if self._query is not query:  # another task has got this page meanwhile
+            return
+        end = min((page.after for page in pages if page.after is not None), default=None)
+        states = {entity_id: state for page in pages for entity_id, state in page.states if end is None or entity_id <= end}
+        self._page.extend(sorted(states.items()))
+        self._absent = [values for values, page in absent.items() if page.states or page.after is not None]
+        self._query = None if end is None else replace(query, after=end)
 
     async def _read(self, query: FindQuery) -> FoundStates:
         name, any_id = self._type.name, str(zlib.crc32(encode(query)))  # different queries go to different nodes
@@ -120,8 +133,8 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
             for entity_id, encoded in found.states:  # if it cannot be read, waiting does not help
                 self._decode(entity_id, encoded)
             raise IndexNotReadyError(
-                f"some states of {name} were stored without an index for {self._fields}: try again soon. The nodes that "
-                "serve the class with this index= add it in the background"
+                f"some states of {name} were stored without an index for {', '.join(self._fields)}: try again soon. "
+                "The nodes that serve the class with this index= add it in the background"
             )
         raise AskTimeoutError(f"find({name}) has had no answer for {PAGE_TIMEOUT:g} s: the store or a node is unavailable")
 

@@ -1,4 +1,9 @@
-"""The fields in ``index=`` of an entity class, and their values as the store compares them."""
+"""The fields in ``index=`` of an entity class, and their values as the store compares them.
+
+The index never contains a default that the stored state lacks, because the next release may have another default. It has
+`ABSENT` for such a field. A search for the caller's default also reads these entries. So the releases share one index,
+and each one finds the states as it decodes them.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +16,13 @@ from types import NoneType
 from typing import Any, Final, Literal, cast, get_args, get_origin
 from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
+import msgspec
+
 from casty_trio.errors import DecodeError, SettingsError, UnsupportedTypeError, UsageError
 from casty_trio.model.message_types import strip_annotation, union_members
 from casty_trio.serialization.encoding_errors import name_of
+from casty_trio.serialization.field_defaults import NO_DEFAULT, defaults_of
+from casty_trio.serialization.plain_values import decode_plain, field_keys
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import fields_of, is_data, runtime_class
 from casty_trio.serialization.type_names import upcasters_of
@@ -25,6 +34,9 @@ PARAMETERS_OF_FIND: Final = ("prefix", "after")
 
 NO_VALUE: Final = bytes(16)
 """Takes the place of a digest if the state is None."""
+
+ABSENT: Final = b"absent"
+"""Takes the place of a digest if the stored state lacks the field, so that it gets its default when it is decoded."""
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -56,6 +68,10 @@ class EntityIndex:
         self._state_class: Any = runtime_class(self._type_with_fields)
         self._codec = codec
         self._types = {field: self._check_field(field) for field in fields}
+        defaults = defaults_of(self._state_class) if fields else {}
+        self._defaults = {field: defaults[field] for field in fields if field in defaults}
+        is_struct = bool(fields) and issubclass(self._state_class, msgspec.Struct)
+        self._omits_defaults = is_struct and self._state_class.__struct_config__.omit_defaults
         self.stored_names: dict[str, str] = {
             field: f"{field}:{1 + len(upcasters_of(self._state_class))}" for field in fields
         }
@@ -81,8 +97,45 @@ class EntityIndex:
         """The index of a state, for its commit. No search by a field finds the state None."""
         if state is None:
             return tuple((name, NO_VALUE) for name in self.stored_names.values())
-        read: Any = dict[str, Any].get if self._state_class is dict else getattr
-        return tuple((name, _digest(read(state, field))) for field, name in self.stored_names.items())
+        omitted = self._defaults.items() if self._omits_defaults else ()
+        return self._values(state, [field for field, default in omitted if getattr(state, field) is default.value])
+
+    def values_of_stored(self, encoded: bytes) -> IndexValues:
+        """The index of a state that any release has stored. See `decode` for errors."""
+        state = self.decode(encoded)
+        if state is None or not self._defaults:
+            return self.values_of(state)
+        plain = decode_plain(self._codec.upcast(encoded, self._state_type)[1])
+        keys = field_keys(type(state), fields_of(strip_annotation(self._type_with_fields)), plain)
+        stored = plain if isinstance(plain, dict) else range(len(plain))
+        absent = [field for field in self._defaults if keys[field] not in stored]
+        return self._values(state, [field for field in absent if not self._is_computed(field, state, encoded)])
+
+    def _is_computed(self, field: str, state: Any, encoded: bytes) -> bool:
+        """Whether a field that is not stored follows from the other fields, as through ``__post_init__``."""
+        digest = self._digest_of(state, field)
+        return not self._is_default(field, digest) and digest == self._digest_of(self.decode(encoded), field)
+
+    def _is_default(self, field: str, digest: bytes) -> bool:
+        default = self._defaults[field].make() if field in self._defaults else NO_DEFAULT
+        return default is not NO_DEFAULT and _digest(default) == digest
+
+    def _values(self, state: Any, absent: Sequence[str]) -> IndexValues:
+        names = self.stored_names.items()
+        return tuple((name, ABSENT if field in absent else self._digest_of(state, field)) for field, name in names)
+
+    def _digest_of(self, state: Any, field: str) -> bytes:
+        return _digest(state.get(field) if self._state_class is dict else getattr(state, field))
+
+    def matches(self, state: Any, given: Mapping[str, object]) -> bool:
+        """Whether a decoded state has the values in the keywords of a call of ``find``."""
+        return all(state is not None and self._digest_of(state, field) == _digest(value) for field, value in given.items())
+
+    def absent_values(self, given: Mapping[str, object]) -> list[IndexValues]:
+        """Return a further search for each keyword of ``find`` that is a default. It finds the states without this field."""
+        defaults = [field for field, value in given.items() if self._is_default(field, _digest(value))]
+        others = self.wanted_values({field: value for field, value in given.items() if field not in defaults})
+        return [((self.stored_names[field], ABSENT), *others) for field in defaults]
 
     def wanted_values(self, given: Mapping[str, object]) -> IndexValues:
         """Check the keywords of a call of ``find``, and return them for the store.

@@ -79,7 +79,7 @@ class EntityService:
         self.gateway.codec.declare(FindQuery, FoundStates)
         self.answer(name, FindQuery, lambda _, query: read_page(persistence, name, query))
         if fields := list(index.stored_names.values()):
-            persistence.fill_index(name, fields, lambda state: index.values_of(index.decode(state)))
+            persistence.fill_index(name, fields, index.values_of_stored)
 
     def answer(self, name: str, query_class: type[ShardQuery], handler: QueryHandler) -> None:
         """Answer the queries of one class for a served type, from anywhere."""

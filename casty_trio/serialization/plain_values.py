@@ -8,6 +8,7 @@ import msgspec
 from msgspec.msgpack import Decoder, Encoder, Ext
 
 from casty_trio.serialization.refs import ZONED_TIME
+from casty_trio.serialization.type_inspection import Field
 from casty_trio.serialization.zoned_times import LateValue, hide_zoned_times, unpack_time
 
 
@@ -19,6 +20,18 @@ def decode_plain(body: bytes | msgspec.Raw) -> Any:
 def encode_plain(plain: object) -> bytes:
     """Encode a result of `decode_plain`, which the program may have changed."""
     return _encode(hide_zoned_times(plain))
+
+
+def field_keys(cls: Any, fields: tuple[Field, ...], plain: object) -> dict[str, str | int]:
+    """Return the key or the position of each field of a class in one of its plain values, by the name of the field."""
+    if isinstance(plain, dict):
+        return {field.name: field.name if field.name in plain else field.key for field in fields}
+    return {field.name: position for position, field in enumerate(fields, tag_key(cls) is not None)}
+
+
+def tag_key(cls: Any) -> str | None:
+    """Return the key of the tag of a msgspec struct, which is the first item in an array. None for a class without a tag."""
+    return cls.__struct_config__.tag_field if issubclass(cls, msgspec.Struct) else None
 
 
 class _EncodedRef:

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import enum
 from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
+from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any, Literal, TypeVar, assert_type
 from uuid import UUID
 
 import anyio
+import msgspec
 import pytest
 
 from casty_trio import (
@@ -386,3 +389,77 @@ async def test_index_has_the_values_of_a_new_upcaster(autojump_clock: object) ->
         system.serve(new := order_class(lambda fields: {"status": fields["status"].upper()}))
         await anyio.sleep(0.1)
         assert await ids(system.find(new, status="OPEN")) == ["1"]
+
+
+# --- Defaults ---------------------------------------------------------------------------------------------------------
+
+
+def user_class(make_class: Callable[..., Any] = make_dataclass, **defaults: Any) -> Any:
+    """One release of an entity class. Each keyword is an indexed field with its default."""
+    fields = [("visits", int, 0), *((name, str, default) for name, default in defaults.items())]
+    profile: Any = make_class("Profile", fields)
+
+    class User(Entity[profile], index=list(defaults)):  # type: ignore[valid-type] # each release has its own class
+        async def visit(self, values: dict[str, str]) -> None:
+            for name, value in {"visits": 1, **values}.items():
+                setattr(self.state, name, value)
+
+    return User
+
+
+async def run_release(store: StateStore, cls: Any, **visits: dict[str, str]) -> None:
+    async with TestSystem(store=store) as system:
+        system.serve(cls)
+        for user, values in visits.items():
+            await system.entity(cls, user).visit(values)
+        await anyio.sleep(0.1)  # of virtual time, in which the index is filled
+
+
+async def found_by(store: StateStore, cls: Any, **values: str) -> list[str]:
+    async with TestSystem(store=store) as system:
+        system.serve(cls)
+        return await ids(system.find(cls, **values))
+
+
+@pytest.mark.parametrize("default", [str, lambda tier: field(default_factory=lambda: tier)], ids=["value", "factory"])
+async def test_each_release_finds_a_state_without_the_field_by_its_own_default(
+    default: Callable[[str], Any], autojump_clock: object
+) -> None:
+    """E5. No release fills the index again, so they can also run together."""
+    store = MemoryStore()
+    await run_release(store, user_class(), b={})
+    await run_release(store, user_class(tier=default("free")), a={}, c={"tier": "basic"})
+    assert await found_by(store, user_class(tier=default("basic")), tier="basic") == ["b", "c"]
+    assert await found_by(store, user_class(tier=default("basic")), tier="free") == ["a"]
+    assert await found_by(store, user_class(tier=default("free")), tier="free") == ["a", "b"]
+
+
+async def test_states_with_and_without_fields_are_merged_over_several_pages(autojump_clock: object) -> None:
+    store, users = MemoryStore(), [f"{number:03}" for number in range(330)]
+    await run_release(store, user_class(), **{user: {} for user in users[::3]})
+    await run_release(store, user_class(tier="free"), **{user: {} for user in users[1::3]}, other={"tier": "gold"})
+    await run_release(store, user_class(tier="free", city="Rome"), **{user: {} for user in users[2::3]})
+    assert await found_by(store, user_class(tier="free", city="Rome"), tier="free", city="Rome") == users
+
+
+async def test_value_that_a_factory_makes_up_is_not_indexed(autojump_clock: object) -> None:
+    store, numbers = MemoryStore(), count()
+    await run_release(store, user_class(), a={})
+    await run_release(store, user_class(token=field(default_factory=lambda: str(next(numbers)))))
+    assert await found_by(store, user_class(token="none"), token="none") == ["a"]
+
+
+async def test_field_that_post_init_computes_is_indexed_with_its_value(autojump_clock: object) -> None:
+    def compute(profile: Any) -> None:
+        profile.tier = profile.tier or f"after {profile.visits}"
+
+    store, computing = MemoryStore(), partial(make_dataclass, namespace={"__post_init__": compute})
+    await run_release(store, user_class(), a={})
+    await run_release(store, user_class(computing, tier=""))
+    assert await found_by(store, user_class(computing, tier=""), tier="after 1") == ["a"]
+
+
+async def test_default_that_a_struct_omits_is_not_indexed(autojump_clock: object) -> None:
+    store, struct = MemoryStore(), partial(msgspec.defstruct, omit_defaults=True)
+    await run_release(store, user_class(struct, tier="free"), a={})
+    assert await found_by(store, user_class(struct, tier="basic"), tier="basic") == ["a"]

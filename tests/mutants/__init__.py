@@ -828,6 +828,18 @@ MUTANTS = [
         ("EntityEvents._check_complete", "self._after < page.deleted", "False"),
     ),
     _mutant(
+        "E4-unknown",
+        "an event of a renamed class is skipped in silence",
+        "entities/test_history.py::test_skipped_event_is_logged_if_the_program_has_no_class_for_it",
+        ("EventClasses.decode", "not self._is_other_class(name)", "False"),
+    ),
+    _mutant(
+        "E5-default",
+        "the index keeps the default of a previous release",
+        "entities/test_find.py::test_each_release_finds_a_state_without_the_field_by_its_own_default",
+        ("EntityIndex.values_of_stored", "keys[field] not in stored", "False"),
+    ),
+    _mutant(
         "E4-removed",
         "a follower continues behind the events of a removed row",
         "entities/test_history.py::test_reader_raises_also_after_the_row_was_removed",
