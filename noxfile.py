@@ -98,7 +98,7 @@ def matrix(session: nox.Session) -> None:
 
 @nox.session(default=False)
 def servers(session: nox.Session) -> None:
-    """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer, Prometheus or Chromium."""
+    """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer, Prometheus, Chromium or real web servers."""
     install(session, "test")
     paths = ["tests/cli", "tests/dashboard", "tests/deploy", "tests/discovery", "tests/durable", "tests/examples"]
     paths += ["tests/stores", "tests/web", "tests/test_leases.py", "tests/test_kubernetes_leases.py"]

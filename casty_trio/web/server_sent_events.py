@@ -3,13 +3,14 @@
 A browser connects again whenever a stream ends, but gives up after any status except 200. So the response begins at once,
 before any reply of the cluster, and a failure only ends the stream.
 
-sse-starlette sends the heartbeats, notices that the browser has gone, and ends the stream when uvicorn begins to stop.
+sse-starlette sends the heartbeats, and notices that the browser has gone. It notices the stop of a server only for uvicorn,
+so `server_stop` does that.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, aclosing
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from typing import Any, Final
 
 import anyio
@@ -29,6 +30,7 @@ from casty_trio.model.failures import describe_error
 from casty_trio.stores.state_store import LAST_POSITION
 from casty_trio.validation import check_given, check_seconds, refuse
 from casty_trio.web.json_values import to_json
+from casty_trio.web.server_stop import wait_for_server_stop
 
 log: Log = library_logger("web")
 
@@ -37,6 +39,9 @@ RETRY: Final = 1_000
 
 RETRY_AFTER_FAILURE: Final = 10_000
 """The same after a failure, which may last until the program is corrected."""
+
+END_TIMEOUT: Final = 2.0
+"""Seconds in which a browser has to take the last message after the server has started to stop."""
 
 Events = AsyncIterator[tuple[int, object]]
 LiveValues = AbstractAsyncContextManager[AsyncIterator[object]]
@@ -56,7 +61,7 @@ def event_stream(
     Each message has the number of the event as its id, the name of its class as its type, and the event as JSON. A browser
     that connects again continues after its last event, on any server. If the entity is deleted, or events that the browser
     has not got, it gets a message of the type ``reset``, and then all events that still exist. The stream ends when the
-    server stops.
+    server stops or reloads.
 
     Parameters:
         request: the request, whose header ``Last-Event-ID`` takes precedence over ``after``.
@@ -88,14 +93,13 @@ def event_stream(
         return EntityEvents[object](target, event_types, number, follows=True, reports_deletion=True)
 
     events = follow(_last_event_id(request, after))  # here, so that a wrong argument fails before the response begins
-    messages = _messages(events, follow, request.scope["path"])
-    return EventSourceResponse(messages, ping=heartbeat) if live is None else _MergedResponse(messages, live, heartbeat)
+    return _EventResponse(_messages(events, follow, request.scope["path"]), live, heartbeat)
 
 
-class _MergedResponse(EventSourceResponse):
-    """A stream of events and of the values of a topic. It ends when one of the two ends."""
+class _EventResponse(EventSourceResponse):
+    """A stream of events and of the values of a topic. It ends when one of the two ends, or when the server stops."""
 
-    def __init__(self, messages: AsyncGenerator[ServerSentEvent], live: LiveValues, heartbeat: float) -> None:
+    def __init__(self, messages: AsyncGenerator[ServerSentEvent], live: LiveValues | None, heartbeat: float) -> None:
         super().__init__(messages, ping=heartbeat)  # pyright: ignore[reportUnknownMemberType] # it has a bare dict
         self._messages = messages
         self._live = live
@@ -103,9 +107,21 @@ class _MergedResponse(EventSourceResponse):
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         merged, receiver = anyio.create_memory_object_stream[ServerSentEvent]()
         self.body_iterator = receiver
+
+        async def end_with_server() -> None:
+            await wait_for_server_stop(scope)
+            merging.cancel()  # the response then ends properly, after its current message
+            tasks.cancel_scope.deadline = anyio.current_time() + END_TIMEOUT
+
+        async def merge() -> None:
+            with merged, merging:
+                await self._merge(merged, scope["path"])
+
+        merging = anyio.CancelScope()
         with merged, receiver:
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self._merge, merged, scope["path"])
+                tasks.start_soon(merge)
+                tasks.start_soon(end_with_server)
                 await super().__call__(scope, receive, send)
                 tasks.cancel_scope.cancel()
 
@@ -116,8 +132,9 @@ class _MergedResponse(EventSourceResponse):
             scope.cancel()
 
         try:  # the topic is followed first, so a page that has got an event misses no later value
-            async with merged, self._live as values, aclosing(self._messages), anyio.create_task_group() as tasks:
-                tasks.start_soon(send_values, values, tasks.cancel_scope)
+            async with self._live or nullcontext() as values, aclosing(self._messages), anyio.create_task_group() as tasks:
+                if values is not None:
+                    tasks.start_soon(send_values, values, tasks.cancel_scope)
                 async for message in self._messages:
                     await merged.send(message)
                 tasks.cancel_scope.cancel()

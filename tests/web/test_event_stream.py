@@ -3,6 +3,7 @@
 import asyncio
 import json
 import math
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -75,14 +76,16 @@ class Browser:
         return fields["id"], fields["event"], json.loads(fields["data"])
 
 
-def request_with(last_id: str | None) -> Request:
+def request_with(last_id: str | None, server: tuple[str, int] = ("test", 80)) -> Request:
     headers = [] if last_id is None else [(b"last-event-id", last_id.encode("latin-1"))]
-    return Request({"type": "http", "method": "GET", "path": "/room", "headers": headers})
+    return Request({"type": "http", "method": "GET", "path": "/room", "headers": headers, "server": server})
 
 
 @asynccontextmanager
-async def connect(room: Room, *types: type, last_id: str | None = None, **options: Any) -> AsyncIterator[Browser]:
-    request = request_with(last_id)
+async def connect(
+    room: Room, *types: type, last_id: str | None = None, server: tuple[str, int] = ("test", 80), **options: Any
+) -> AsyncIterator[Browser]:
+    request = request_with(last_id, server)
     response = web.event_stream(request, room, *types, **options)
     sender, sent = anyio.create_memory_object_stream[Message](math.inf)
     browser = Browser(sent)
@@ -210,6 +213,30 @@ async def test_stream_ends_with_its_system(room: Room) -> None:
 
     async with anyio.create_task_group() as tasks, connect(await tasks.start(run_system), Said) as browser:
         assert await browser.fields() == {}
+
+
+async def test_all_streams_end_when_their_server_stops_listening(room: Room) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = listener.getsockname()
+        async with connect(room, Said, server=address) as one, connect(room, Said, server=address) as other:
+            listener.close()
+            assert (await one.fields(), await other.fields()) == ({}, {})
+
+
+async def test_stream_continues_when_another_listener_is_closed(room: Room) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other, socket.create_server(("127.0.0.1", 0)) as listener:
+        async with connect(room, Said, server=listener.getsockname()) as browser:
+            other.close()
+            assert list(await browser.fields()) == [""]  # a heartbeat
+
+
+async def test_stream_that_starts_after_the_stop_of_its_server_ends(room: Room) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(address := listener.getsockname()):
+        connection, _ = listener.accept()
+        listener.close()
+        with connection:
+            async with connect(room, Said, server=address) as browser:
+                assert await browser.fields() == {}
 
 
 async def test_wrong_arguments_fail_before_the_response_begins(room: Room) -> None:

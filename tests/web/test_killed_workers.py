@@ -19,7 +19,7 @@ from examples.web_api.app import PRICES, Cart, CartChanged, OrderChanged
 from tests.stores.postgres import new_database
 from tests.web.server import STARTED, Server, uvicorn
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 WORKERS = 3
 KILLS = (1, 1, 2, 1, 3)  # how many workers are killed at once in each round
@@ -136,7 +136,9 @@ async def check(user: User, http: httpx.AsyncClient, client: ClusterClient) -> N
     assert sorted(changes) == sorted((key, status) for key in user.orders for status in ("open", "shipped"))
 
 
-@pytest.mark.parametrize("store", ["sqlite", "postgres"])
+@pytest.mark.parametrize(  # CI runs `servers` for each change, and `long` only once a week
+    "store", [pytest.param("sqlite", marks=pytest.mark.long), pytest.param("postgres", marks=pytest.mark.servers)]
+)
 def test_killed_workers_lose_and_repeat_no_order_and_no_event(tmp_path: Path, store: str) -> None:
     location = new_database() if store == "postgres" else str(tmp_path / "shop.db")
 
