@@ -100,8 +100,8 @@ def matrix(session: nox.Session) -> None:
 def servers(session: nox.Session) -> None:
     """Run the tests that need etcd, Kubernetes, Azurite, PgBouncer, Prometheus, Chromium or real web servers."""
     install(session, "test")
-    paths = ["tests/cli", "tests/dashboard", "tests/deploy", "tests/discovery", "tests/durable", "tests/examples"]
-    paths += ["tests/stores", "tests/web", "tests/test_leases.py", "tests/test_kubernetes_leases.py"]
+    paths = ["tests/cli", "tests/client", "tests/dashboard", "tests/deploy", "tests/discovery", "tests/durable"]
+    paths += ["tests/examples", "tests/stores", "tests/web", "tests/test_leases.py", "tests/test_kubernetes_leases.py"]
     one_api_server = ["--dist", "loadgroup"]  # one process runs all tests that need Kubernetes, and one those of Prometheus
     pytest(session, "-m", "servers", *one_api_server, *paths, *session.posargs)
 

@@ -19,6 +19,7 @@ from casty_trio.actors.mailbox_sides import MailboxSendChannel, open_mailbox
 from casty_trio.actors.shutdown_signals import SignalScope
 from casty_trio.actors.system_shutdown import ShutdownHook
 from casty_trio.client.client import ClusterClient
+from casty_trio.client.sync_client import SyncClient, SyncEntity, SyncWorkflowHandle
 from casty_trio.cluster.downing import (
     Decision,
     DownAll,
@@ -182,6 +183,9 @@ __all__ = [
     "StepFailedError",
     "Subscribe",
     "SupervisionStrategy",
+    "SyncClient",
+    "SyncEntity",
+    "SyncWorkflowHandle",
     "System",
     "Terminated",
     "Topic",

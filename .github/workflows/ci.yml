@@ -38,7 +38,7 @@ jobs:
           - { python: "3.11", session: examples }
           - { python: "3.11", session: wheel }
           - { python: "3.11", session: simulate, arguments: --seconds 60 }
-          - { python: "3.14", session: tests, arguments: -m servers tests/web/test_killed_workers.py tests/web/test_servers.py }
+          - { python: "3.14", session: tests, arguments: -m servers tests/client tests/web/test_killed_workers.py tests/web/test_servers.py }
     steps:
       - uses: actions/checkout@v5
         with:

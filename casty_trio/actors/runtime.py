@@ -218,7 +218,7 @@ class ActorRuntime:
             self.check_running()
         raise UsageError(
             "a system or client and its refs belong to the thread in which the block runs: in a web app, "
-            "define the endpoint with async def; in another thread, write "
+            "define the endpoint with async def, or use a SyncClient; in another thread, write "
             "anyio.from_thread.run_sync(ref.tell, message), with token=anyio.lowlevel.current_token(), taken in the "
             "block, if anyio did not start the thread; a forked process has only copies of them, which do nothing: "
             "return the result to the parent process, and send the message there"

@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from contextvars import Context
 from typing import TYPE_CHECKING
 
 from casty_trio.model.traced_message import running_tracers
@@ -50,6 +51,16 @@ def leave_trace() -> None:
 
         if context.get_current():
             context.attach(context.Context())
+
+
+def copy_trace() -> Context:
+    """Return new context variables, which have only the current span and baggage."""
+    copy = Context()
+    if _is_imported():
+        from opentelemetry import context
+
+        copy.run(context.attach, context.get_current())
+    return copy
 
 
 @contextmanager

@@ -9,7 +9,7 @@ events.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -167,6 +167,10 @@ class ClientRuntime:
                 if error.code != "authentication" or not await self._directory.has_newer_secrets(secrets):
                     raise
         return await dial()
+
+    def without_store_connection(self) -> AbstractAsyncContextManager[object]:
+        """Return a block in which the client has no connection to its store, which a forked process must not inherit."""
+        return nullcontext() if self._directory is None else self._directory.without_connection()
 
     def _refuse_stranger(self, offer: Offer) -> HandshakeError | None:
         if offer.cluster == self.cluster:

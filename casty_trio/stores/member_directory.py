@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from os import PathLike
 from typing import Final
 
@@ -47,6 +48,10 @@ class StoreDirectory:
     def secrets(self) -> tuple[str, ...]:
         """The secrets of the last read."""
         return self._secrets
+
+    def without_connection(self) -> AbstractAsyncContextManager[object]:
+        """Return a block that waits for the current read, and delays the next one."""
+        return self._turn
 
     async def addresses(self) -> list[tuple[str, int]]:
         """Return the addresses of the members. Some may have died.

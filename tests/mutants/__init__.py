@@ -952,6 +952,24 @@ MUTANTS = [
         ("ValueJournal.changed_since", "before == digest", "False"),
     ),
     _mutant(
+        "K8",
+        "a forked process waits for the thread of its parent",
+        "client/test_sync_client.py::test_forked_processes_connect_and_leave_the_connection_of_their_parent_alone",
+        ("_Forks.after_in_child", "each.has_ended = True", "pass"),
+    ),
+    _mutant(
+        "K8-locks",
+        "a fork does not wait for the thread of the client",
+        "client/test_sync_client.py::test_forked_process_inherits_no_lock_from_the_thread_of_the_client",
+        ("_Forks.before", "each.pause(cls.resumed)", "pass"),
+    ),
+    _mutant(
+        "K8-store",
+        "a fork does not wait for a read of the store",
+        "client/test_sync_client.py::test_forked_process_inherits_no_connection_to_the_store",
+        ("StoreDirectory.without_connection", "self._turn", "anyio.Lock()"),
+    ),
+    _mutant(
         "M1",
         "a caller can invent the label of a method",
         "monitoring/test_prometheus.py::test_metrics_contain_nothing_that_a_caller_has_sent",
