@@ -21,7 +21,7 @@ from casty_trio.cli.http_server import HttpServer, add_http_options
 from casty_trio.cli.imports import import_object
 from casty_trio.cli.log_formats import LOG_FORMATS, set_up_logging
 from casty_trio.cli.loops import LOOPS, run_on
-from casty_trio.cli.node_process import NodeProcess
+from casty_trio.cli.node_process import NodeProcess, Programs
 from casty_trio.cli.option_parser import split_commas
 from casty_trio.cli.state import create_store
 from casty_trio.cli.workers import MOST_WORKERS, Supervisor, follow_supervisor, options_of_worker, worker_number
@@ -122,7 +122,7 @@ def _node(options: argparse.Namespace, env: Env) -> int:
     number = worker_number(env)
     if options.workers is not None:  # the supervisor checks the options of the last worker, so that mistakes end it at once
         options = options_of_worker(options, options.workers - 1 if number is None else number)
-    programs = {name: _import_program(name, options) for name in options.program if name}
+    programs: Programs = {name: _import_program(name, options) for name in options.program if name}
     announce = set_up_logging(options.log_format)  # after the program, which may add handlers
     credentials = read_credentials(options, env)
     system = _create_system(options, env, credentials)

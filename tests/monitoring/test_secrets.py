@@ -5,8 +5,10 @@ from __future__ import annotations
 from base64 import b64encode
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import anyio
 import httpx
@@ -20,7 +22,7 @@ from casty_trio.entities.messages import Call, Raised, Returned, stored_reply
 from casty_trio.monitoring.activities import message_text
 from casty_trio.monitoring.stored_values import plain_value
 from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.json_values import from_json
+from casty_trio.serialization.json_values import from_json, to_json
 from casty_trio.serialization.state_codec import StateCodec, encode
 from casty_trio.serialization.type_names import message
 from casty_trio.testing import TestSystem
@@ -195,3 +197,20 @@ def test_wrong_message_on_the_command_line_is_not_repeated(capsys: pytest.Captur
     assert main(["ask", "--system=shop", "--contact=127.0.0.1:1", "a/b", f"{__name__}:Keys", fields]) == 1
     error = capsys.readouterr().err
     assert (reveals(error), "Keys cannot hold" in error) == (False, True)
+
+
+class Birth(BaseModel):
+    password: SecretStr
+    registered: datetime
+    born: Secret[datetime]
+
+
+def test_secrets_and_times_with_zones_can_be_in_one_value() -> None:
+    time, codec = datetime(2000, 1, 1, tzinfo=ZoneInfo("Europe/Berlin")), new_codec(Birth)
+    stored = codec.encode(Birth(password=PASSWORD, registered=time, born=Secret(time)))
+    assert codec.decode(stored).born.get_secret_value().tzinfo == time.tzinfo
+    assert [plain_value(stored)["value"][name] for name in ("password", "born")] == [MASK, MASK]
+
+
+def test_reply_on_the_command_line_is_masked() -> None:
+    assert not reveals(to_json(KEYS))
