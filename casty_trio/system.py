@@ -51,6 +51,7 @@ from casty_trio.model.statistics import (
 from casty_trio.monitoring.inspector import Inspector
 from casty_trio.monitoring.node_report import report_node, report_system
 from casty_trio.monitoring.reports import NodeReport
+from casty_trio.monitoring.requests import GetWorkers, unpack
 from casty_trio.monitoring.service import InspectionService
 from casty_trio.remote.addresses import NodeAddresses
 from casty_trio.remote.node import Node
@@ -834,6 +835,14 @@ class ClusteredActorSystem(WorkflowAccess, ActorSystem):
             >>> print((await system.inspector.entity("Account", "ann")).state)
         """
         return Inspector(self._inspection.answer)
+
+    async def _reports_of_workers(self, host: str, port: int | None) -> list[NodeReport]:
+        """The report of this node, and those of the other workers of the web server that listens at an address."""
+        reports = [self.report()]
+        if self._runtime.running:
+            request = GetWorkers(self._runtime.env.host_name(), host, port)
+            reports += unpack(await self._inspection.answer(request), list[NodeReport])
+        return reports
 
     def client_receptionist(self, name: str = "receptionist") -> ClientReceptionist:
         """Return the registry of the actors that clients reach by `ClusterClient.send`, `send_to_all` and `publish`.

@@ -29,7 +29,7 @@ groups:
         expr: casty_event_loop_lateness_seconds > 5
         labels: { severity: warning, cause: late_event_loop }
         annotations:
-          summary: "The event loop of {{ $labels.instance }} was {{ $value | humanizeDuration }} late. Look at its log."
+          summary: "The event loop of {{ $labels.node }} was {{ $value | humanizeDuration }} late. Look at its log."
           description: >-
             The log names the actor and the line that has blocked the event loop. If it names none, check whether the process
             gets enough CPU time.
@@ -47,7 +47,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: >-
-            A message to {{ $labels.type }} on {{ $labels.instance }} has waited for {{ $value | humanizeDuration }}.
+            A message to {{ $labels.type }} on {{ $labels.node }} has waited for {{ $value | humanizeDuration }}.
             `casty-trio top` names the entity.
           description: >-
             A handler hangs, or an entity gets more messages than it can handle. `casty-trio inspect TYPE/ID` shows its
@@ -57,7 +57,7 @@ groups:
         expr: casty_store_oldest_unstored_change_age_seconds > 3 or casty_store_oldest_load_age_seconds > 3
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has waited for its store for {{ $value | humanizeDuration }}. Look at the database."
+          summary: "{{ $labels.node }} has waited for its store for {{ $value | humanizeDuration }}. Look at the database."
           description: Durable entities do not answer meanwhile. `casty-trio top` shows the last error of the store.
 
       - alert: CastyFailingAsks

@@ -33,6 +33,7 @@ from casty_trio.monitoring.details import (
 )
 from casty_trio.monitoring.history import Sample, join_samples
 from casty_trio.monitoring.node_view import EntityPart, MemberPart, NodeView
+from casty_trio.monitoring.reports import NodeReport
 from casty_trio.monitoring.requests import Request
 from casty_trio.monitoring.store_view import StoreView
 from casty_trio.serialization.state_codec import encode
@@ -75,7 +76,7 @@ class ClusterView:
         self._own = own
         self._store = store
 
-    async def answer(self, request: requests.Question) -> object:
+    async def answer(self, request: requests.Question) -> object:  # noqa: C901 - one case for each question
         """Return the record for a question.
 
         Raises:
@@ -84,6 +85,8 @@ class ClusterView:
         match request:
             case requests.GetCluster():
                 return await self._members_in_detail()
+            case requests.GetWorkers():
+                return await self._other_workers(request)
             case requests.GetHistory():
                 return await self._history(request)
             case requests.GetTop():
@@ -178,6 +181,13 @@ class ClusterView:
 
         reply = await self._runtime.ask(self._node.peers.ref(address, dial=False), create_message, timeout)
         return requests.unpack(reply, part)
+
+    async def _other_workers(self, request: requests.GetWorkers) -> list[NodeReport]:
+        own = self._cluster.self_node
+        # A member with this node's id is its previous start, whose series would be the same.
+        neighbours = [each for each in self._members if each.host == own.host and each.node_id != own.node_id]
+        parts = await self._gather(request, list[NodeReport], neighbours)
+        return list({report.node_id: report for part in parts.of.values() for report in part}.values())
 
     async def _members_in_detail(self) -> ClusterDetail:
         members, state = self._members, self._cluster.state

@@ -17,6 +17,7 @@ from casty_trio.monitoring.history import STEP, Sample, Samples
 from casty_trio.monitoring.reports import NodeReport
 from casty_trio.monitoring.stored_values import LONGEST_STATE, bounded_value
 from casty_trio.monitoring.stored_workflows import MOST_OPEN, open_operation
+from casty_trio.open_sockets import sockets_at
 from casty_trio.workflows.host import running_steps
 
 
@@ -85,6 +86,8 @@ class NodeView:
         match request:
             case requests.GetCluster() | requests.GetStore():
                 return self._member()
+            case requests.GetWorkers():
+                return [self._report()] if self._listens_at(request) else []
             case requests.GetHistory():
                 return list[Sample]() if self._samples is None else list(self._samples.recent)
             case requests.GetTop():
@@ -103,6 +106,11 @@ class NodeView:
             case _:
                 pass
         return None
+
+    def _listens_at(self, request: requests.GetWorkers) -> bool:
+        if request.machine != self._runtime.env.host_name():
+            return False
+        return any(each.is_listening and each.host == request.host for each in sockets_at(request.port))
 
     def _member(self) -> MemberPart:
         uids = [member.uid for member in self._cluster.cluster.members]

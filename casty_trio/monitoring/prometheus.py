@@ -1,6 +1,6 @@
 """Turns a `NodeReport` into the metrics of Prometheus. Importing this module needs ``prometheus-client``.
 
-Labels come only from the names of types, methods and classes, and from fixed lists.
+Labels come only from the names of nodes, types, methods and classes, and from fixed lists.
 ``docs/reference/metrics.md`` lists the metrics.
 """
 
@@ -77,55 +77,64 @@ _CALL_HISTOGRAMS: Final = (
 )
 
 
-def metrics_text(report: NodeReport) -> bytes:
-    """Render a report as the body of a response to ``/metrics``."""
-    return generate_latest(ReportCollector(lambda: report))
+def metrics_text(*reports: NodeReport) -> bytes:
+    """Render the reports of different nodes as the body of a response to ``/metrics``."""
+    return generate_latest(ReportCollector(lambda: reports))
 
 
 class ReportCollector(Collector):
-    """Gives the metrics of the report that a function returns; none while it returns None."""
+    """Gives the metrics of the reports that a function returns. Each sample has the label ``node``."""
 
-    def __init__(self, get_report: Callable[[], NodeReport | None]) -> None:
-        self._get_report = get_report
+    def __init__(self, get_reports: Callable[[], Iterable[NodeReport]]) -> None:
+        self._get_reports = get_reports
 
     def describe(self) -> Iterable[Metric]:
-        """Name one metric, so that a registry refuses a second system, whose series would be the same."""
+        """Name one metric, so that a registry refuses a second system: a page must have each metric only once."""
         return [GaugeMetricFamily("casty_node_info", "")]
 
     def collect(self) -> Iterator[Metric]:
-        report = self._get_report()
-        if report is not None:
-            yield from _node_metrics(report)
-            yield from _type_metrics(report.types)
-            yield from _workflow_metrics({each.name: each.workflows for each in report.types if each.workflows})
-            if report.store is not None:
-                yield from _store_metrics(report.store)
+        joined: dict[str, Metric] = {}
+        for report in self._get_reports():
+            for metric in _metrics_of(report):
+                # Without this label, scrapes that reach different workers would look like restarts of one node.
+                samples = [each._replace(labels={**each.labels, "node": report.node_id}) for each in metric.samples]
+                metric.samples = []
+                joined.setdefault(metric.name, metric).samples += samples
+        return iter(joined.values())
 
 
-def report_in_loop(runtime: ActorRuntime, report: Callable[[], NodeReport]) -> NodeReport | None:
-    """Get a report in the thread of a system, from any thread. Returns None if the system is not running.
+def _metrics_of(report: NodeReport) -> Iterator[Metric]:
+    yield from _node_metrics(report)
+    yield from _type_metrics(report.types)
+    yield from _workflow_metrics({each.name: each.workflows for each in report.types if each.workflows})
+    if report.store is not None:
+        yield from _store_metrics(report.store)
+
+
+def report_in_loop(runtime: ActorRuntime, report: Callable[[], NodeReport]) -> list[NodeReport]:
+    """Get a report in the thread of a system, from any thread. The list is empty if the system is not running.
 
     Raises:
         WaitTimeoutError: the event loop is blocked.
     """
     if not runtime.running:
-        return None
+        return []
     if running_thread() == runtime.thread:
-        return report()
+        return [report()]
     results = SimpleQueue[outcome.Outcome[NodeReport]]()
     try:
         runtime.loop.call_from_thread(lambda: results.put(outcome.capture(report)))
     except RuntimeError:  # the event loop has ended
-        return None
+        return []
     try:
-        return results.get(timeout=SCRAPE_TIMEOUT).unwrap()
+        return [results.get(timeout=SCRAPE_TIMEOUT).unwrap()]
     except Empty:
         raise WaitTimeoutError(f"the event loop of {runtime.node_id} has not answered for {SCRAPE_TIMEOUT:g} s") from None
 
 
 def _node_metrics(report: NodeReport) -> Iterator[Metric]:
-    identity = report.system, report.node_id, report.cluster_id, report.status
-    yield _metric("node_info", "The node and its cluster.", ("system", "node", "cluster_id", "status"), {identity: 1})
+    identity = report.system, report.cluster_id, report.status
+    yield _metric("node_info", "The node and its cluster.", ("system", "cluster_id", "status"), {identity: 1})
     members = Counter(member.status for member in report.members)
     by_status: dict[Labels, float] = {(str(status),): members[str(status)] for status in MemberStatus}
     yield _metric("members", "Members, as this node sees them.", ("status",), by_status)

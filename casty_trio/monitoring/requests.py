@@ -40,6 +40,14 @@ class GetCluster(_Request, frozen=True):
     pass
 
 
+class GetWorkers(_Request, frozen=True):
+    """Asks for the reports of the other nodes whose processes listen at the same address; see `OpenSocket`."""
+
+    machine: str
+    host: str
+    port: int | None
+
+
 class GetHistory(_Request, frozen=True):
     pass
 
@@ -103,7 +111,16 @@ class Down(_Request, frozen=True):
 
 
 Question: TypeAlias = (
-    GetCluster | GetHistory | GetTop | GetEntity | GetTree | GetDeadLetters | GetSetAside | GetStore | GetWorkflows
+    GetCluster
+    | GetWorkers
+    | GetHistory
+    | GetTop
+    | GetEntity
+    | GetTree
+    | GetDeadLetters
+    | GetSetAside
+    | GetStore
+    | GetWorkflows
 )
 Action: TypeAlias = Resume | Cancel | Resolve | Drain | Down
 Request: TypeAlias = Question | Action

@@ -4,7 +4,7 @@ A browser connects again whenever a stream ends, but gives up after any status e
 before any reply of the cluster, and a failure only ends the stream.
 
 sse-starlette sends the heartbeats, and notices that the browser has gone. It notices the stop of a server only for uvicorn,
-so `server_stop` does that.
+so the stream also watches the `Listener` of its server.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from casty_trio.model.failures import describe_error
 from casty_trio.stores.state_store import LAST_POSITION
 from casty_trio.validation import check_given, check_seconds, refuse
 from casty_trio.web.json_values import to_json
-from casty_trio.web.server_stop import wait_for_server_stop
+from casty_trio.web.listener import listener_of
 
 log: Log = library_logger("web")
 
@@ -109,7 +109,7 @@ class _EventResponse(EventSourceResponse):
         self.body_iterator = receiver
 
         async def end_with_server() -> None:
-            await wait_for_server_stop(scope)
+            await listener_of(scope).wait_closed()
             merging.cancel()  # the response then ends properly, after its current message
             tasks.cancel_scope.deadline = anyio.current_time() + END_TIMEOUT
 

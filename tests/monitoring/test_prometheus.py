@@ -10,6 +10,7 @@ import anyio
 import pytest
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.parser import text_string_to_metric_families
 
 from casty_trio import ActorSystem, Behaviors
 from casty_trio.entities.messages import Call
@@ -33,9 +34,21 @@ async def test_buckets_are_cumulative() -> None:
     async with TestSystem() as system:
         registry.register(system.metrics_collector())
         await Desk(system, system.store).ann.write("a")
-        labels = {"type": "Notebook", "method": "write"}
+        labels = {"node": system.node_id, "type": "Notebook", "method": "write"}
         assert registry.get_sample_value("casty_calls_total", labels | {"outcome": "ok"}) == 1
         assert registry.get_sample_value("casty_call_committing_seconds_bucket", labels | {"le": "+Inf"}) == 1
+
+
+async def test_each_series_has_the_label_of_its_node() -> None:
+    """M5: and a page with several nodes has each metric once."""
+    async with TestSystem() as system:
+        await Desk(system, system.store).ann.write("a")
+        text = metrics_text(*(replace(system.report(), node_id=name) for name in ("one", "other"))).decode()
+    metrics = list(text_string_to_metric_families(text))
+    assert len(metrics) == len({each.name for each in metrics})
+    assert {frozenset(sample.labels["node"] for sample in each.samples) for each in metrics if each.samples} == {
+        frozenset({"one", "other"})
+    }
 
 
 async def test_metrics_contain_nothing_that_a_caller_has_sent() -> None:
@@ -48,7 +61,7 @@ async def test_metrics_contain_nothing_that_a_caller_has_sent() -> None:
         system.spawn(Behaviors.ignore(), "session-7secret")
         text = metrics_text(system.report()).decode()
     assert "secret" not in text
-    assert 'casty_calls_total{method="(other)",outcome="refused",type="Notebook"} 3.0' in text
+    assert f'casty_calls_total{{method="(other)",node="{system.node_id}",outcome="refused",type="Notebook"}} 3.0' in text
 
 
 async def test_number_of_metrics_is_bounded() -> None:
@@ -74,7 +87,7 @@ async def test_another_thread_can_scrape_the_collector() -> None:
         registry.register(system.metrics_collector())
         system.spawn(Behaviors.ignore(), "worker-1")
         text = await anyio.to_thread.run_sync(generate_latest, registry)
-    assert b'casty_running_actors{kind="actor",type="worker-*"} 1.0' in text
+    assert f'casty_running_actors{{kind="actor",node="{system.name}",type="worker-*"}} 1.0' in text.decode()
 
 
 async def test_collector_has_no_metrics_outside_the_block() -> None:

@@ -183,7 +183,7 @@ async def test_metrics_count_workflows_and_attempts_but_no_internal_methods() ->
         await buy(system, "bob", -1)
 
         def value(name: str, **labels: str) -> float | None:
-            return registry.get_sample_value(f"casty_{name}", {"type": "Purchase", **labels})
+            return registry.get_sample_value(f"casty_{name}", {"node": system.node_id, "type": "Purchase", **labels})
 
         assert value("workflows_started_total") == 2
         assert [value("workflows_ended_total", status=each) for each in ("completed", "failed", "cancelled")] == [1, 1, 0]

@@ -970,6 +970,12 @@ MUTANTS = [
         ("StoreDirectory.without_connection", "self._turn", "anyio.Lock()"),
     ),
     _mutant(
+        "M5",
+        "the series of different workers have the same labels",
+        "monitoring/test_prometheus.py::test_each_series_has_the_label_of_its_node",
+        ("ReportCollector.collect", "report.node_id", "report.system"),
+    ),
+    _mutant(
         "M1",
         "a caller can invent the label of a method",
         "monitoring/test_prometheus.py::test_metrics_contain_nothing_that_a_caller_has_sent",

@@ -21,7 +21,7 @@ def test_every_guarantee_has_a_mutant() -> None:
     distributed |= {"D1", "D14", "D15"}
     distributed |= {"E1", "E2", "E3", "E4", "E5"}
     distributed |= {"F1", "F2", "F3", "F4", "F5", "F6", "F7"}
-    distributed |= {"M1", "M2", "M3", "M4"}
+    distributed |= {"M1", "M2", "M3", "M4", "M5"}
     distributed |= {"K8"}
     assert {mutant.guarantee for mutant in MUTANTS} == local | distributed
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)

@@ -1,4 +1,4 @@
-"""An app with a stream. Its entities reply with the version that the file `version` had when their worker started."""
+"""An app with a stream and metrics. Its entities reply with the content of the file `version` at their worker's start."""
 
 import os
 from collections.abc import AsyncIterator
@@ -24,6 +24,8 @@ class Cart(Entity[None]):
 async def lifespan(app: Starlette) -> AsyncIterator[dict[str, object]]:
     async with ClusteredActorSystem("shop", store=os.environ["DATABASE_URL"]) as system:
         system.serve(Cart)
+        await system.wait_for(int(os.environ.get("MEMBERS", "1")), timeout=90)
+        print("the worker is ready", flush=True)
         yield {"system": system}
     print(f"the system of version {VERSION} has ended", flush=True)
 
@@ -37,3 +39,4 @@ async def events(request: Request) -> Response:
 
 
 app = Starlette(routes=[Route("/versions", versions), Route("/events", events)], lifespan=lifespan)
+app.mount("/admin", web.admin_app())

@@ -1,5 +1,6 @@
-"""Streams end when a real web server stops or reloads, so that its worker leaves the cluster."""
+"""Real web servers: streams end when a server stops or reloads, and a scrape has all its workers."""
 
+import re
 import signal
 import socket
 from collections.abc import Generator
@@ -85,3 +86,27 @@ def test_stream_ends_when_its_worker_has_reached_its_limit_of_requests(tmp_path:
         stream.read()
         server.process.wait(PATIENCE)
     assert OLD_HAS_ENDED in server.log
+
+
+@pytest.mark.parametrize("name", ["granian", "gunicorn", "hypercorn", "uvicorn"])
+def test_scrape_has_all_workers_of_its_server_and_no_others(tmp_path: Path, name: str) -> None:
+    """M5: so each node is counted once, although both servers belong to one cluster."""
+    (tmp_path / "version").write_text("old", encoding="utf-8")
+    (tmp_path / "other").mkdir()
+    (tmp_path / "other" / "version").write_text("old", encoding="utf-8")
+    start = partial(web_server, store=str(tmp_path / "store.db"), variables={"MEMBERS": "3"})
+    with (
+        start(f"{SERVERS[name]} --workers 2 tests.web.streaming_app:app", tmp_path) as server,
+        start("uvicorn --port {port} tests.web.streaming_app:app", tmp_path / "other") as other,
+        httpx.Client(timeout=PATIENCE, headers={"Connection": "close"}) as http,
+    ):
+
+        def scraped_nodes(target: Server) -> set[str]:
+            return set(
+                re.findall(r'(?m)^casty_asks_total.*node="(.+?)"', target.get(http, f"{target.url}/admin/metrics").text)
+            )
+
+        server.wait_for("the worker is ready", 2)
+        server.wait_until(lambda: len(scraped_nodes(server)) == 2, "no scrape has both workers")
+        workers, single = {node for _ in range(10) for node in scraped_nodes(server)}, scraped_nodes(other)
+    assert (len(workers), len(single), workers & single) == (2, 1, set())

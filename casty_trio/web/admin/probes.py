@@ -16,6 +16,7 @@ from starlette.routing import BaseRoute, Route
 from casty_trio.client.client import ClusterClient
 from casty_trio.monitoring.prometheus import CONTENT_TYPE, metrics_text
 from casty_trio.web.admin.context import Admin
+from casty_trio.web.listener import listener_of
 
 
 def probe_routes(admin: Admin, is_ready: Callable[[], bool] | None) -> list[BaseRoute]:
@@ -38,6 +39,11 @@ def probe_routes(admin: Admin, is_ready: Callable[[], bool] | None) -> list[Base
         system = admin.system(request)
         if isinstance(system, ClusterClient):
             raise HTTPException(404, "a client has no metrics: scrape the nodes")
-        return Response(metrics_text(system.report()), media_type=CONTENT_TYPE)
+        listener = listener_of(request.scope)
+        if listener.socket is None:
+            return Response(metrics_text(system.report()), media_type=CONTENT_TYPE)
+        # The workers of a server share its port, so Prometheus cannot scrape each of them.
+        reports = await system._reports_of_workers(listener.socket.host, listener.port)  # pyright: ignore[reportPrivateUsage] # only for this app
+        return Response(metrics_text(*reports), media_type=CONTENT_TYPE)
 
     return [Route("/live", live), Route("/ready", ready), Route("/metrics", metrics)]
