@@ -839,7 +839,7 @@ class ClusteredActorSystem(WorkflowAccess, ActorSystem):
     async def _reports_of_workers(self, host: str, port: int | None) -> list[NodeReport]:
         """The report of this node, and those of the other workers of the web server that listens at an address."""
         reports = [self.report()]
-        if self._runtime.running:
+        if self._runtime.running and self.health in ("ready", "leaving"):  # otherwise, it has no members to ask
             request = GetWorkers(self._runtime.env.host_name(), host, port)
             reports += unpack(await self._inspection.answer(request), list[NodeReport])
         return reports

@@ -30,7 +30,7 @@ from casty_trio.settings import Settings, SettingsSection
 from casty_trio.stores.state_store import StateStore
 from casty_trio.tls import Config
 from casty_trio.transport.session import Secrets
-from casty_trio.validation import check_given, check_seconds, check_types, refuse
+from casty_trio.validation import check_addresses, check_given, check_seconds, check_types, refuse
 from casty_trio.workflows.workflow import Workflow
 
 A = TypeVar("A")
@@ -80,9 +80,11 @@ class SyncClient:
         connect_timeout: float = 10.0,
         settings: Settings | SettingsSection | None = None,
     ) -> None:
+        if contact_points is not None and not callable(contact_points):
+            contact_points = check_addresses("contact_points", contact_points)  # an iterator would serve only one connection
         new_client = partial(
             ClusterClient,
-            tuple(contact_points) if isinstance(contact_points, Iterator) else contact_points,  # each connection reads them
+            contact_points,
             system_name,
             address_map=address_map,
             serializer=serializer,

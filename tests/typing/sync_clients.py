@@ -53,7 +53,7 @@ def call_workflows(client: SyncClient) -> None:
     assert_type(checkout.start(Balance()), bool)
     assert_type(checkout.result(timeout=30), str)
     assert_type(client.workflow(Cleanup, "daily").start(), bool)
-    checkout.start("all")  # type: ignore[call-overload] # pyright: ignore[reportArgumentType]
+    checkout.start("all")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
 
 
 def iterate(client: SyncClient) -> None:
