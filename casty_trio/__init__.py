@@ -32,6 +32,7 @@ from casty_trio.cluster.downing import (
 )
 from casty_trio.entities.context import EntityContext
 from casty_trio.entities.entity import Entity
+from casty_trio.entities.resources import resource
 from casty_trio.env import Env, RealEnv
 from casty_trio.errors import (
     ActorFailedError,
@@ -202,6 +203,7 @@ __all__ = [
     "daemon_id",
     "message",
     "open_mailbox",
+    "resource",
     "shutdown_on_signals",
     "step",
 ]

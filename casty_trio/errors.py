@@ -63,6 +63,7 @@ __all__ = [
     "UnknownActorError",
     "UnknownTypeNameError",
     "UnknownWorkflowError",
+    "UnsafeRetryError",
     "UnsupportedTypeError",
     "UsageError",
     "WaitTimeoutError",
@@ -200,6 +201,14 @@ class HandlerTimeoutError(CastyError, TimeoutError):
     """The handler of an entity took longer than its ``handler_timeout``, and was cancelled.
 
     Supervision treats this as any exception of the handler. An asker gets `ActorFailedError`.
+    """
+
+
+class UnsafeRetryError(CastyError):
+    """A method runs again after a failure, and the failed attempt may have undone one of its nested calls.
+
+    Repeating that call could double its effect, and skipping it could lose the effect. So the method fails: a caller gets
+    `ActorFailedError`, and a tell or a timer is set aside. `EntityContext.forget_calls` prevents this.
     """
 
 

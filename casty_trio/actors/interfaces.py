@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from casty_trio.event_loop import EventLoop
     from casty_trio.logs import PrefixedLog, RepeatLog
     from casty_trio.model.address import ActorAddress
-    from casty_trio.model.behavior import Durable, Instruction, MethodRunner, TaskBehavior
+    from casty_trio.model.behavior import Durable, Instruction, TaskBehavior
     from casty_trio.model.context import Behavior, System
     from casty_trio.model.deadlines import Expiring, ScheduledCall
     from casty_trio.model.events import Event
@@ -31,11 +31,21 @@ if TYPE_CHECKING:
     from casty_trio.settings import ActorSettings, Settings
 
 
+class RunnerView(Protocol):
+    """The part of `Runner` that reports about an actor use."""
+
+    time_limit: float
+
+    def method_of(self, message: object) -> str: ...
+
+
 class DurableActorView(Protocol):
     """The part of `DurableActor` that its cell uses."""
 
     key: tuple[str, str]
-    runner: MethodRunner | None
+
+    @property
+    def runner(self) -> RunnerView: ...
 
     @property
     def is_storing(self) -> bool: ...

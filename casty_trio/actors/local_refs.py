@@ -159,7 +159,7 @@ class LocalRef(MailboxRef[M]):
 
     def method_of(self, message: object) -> str:
         durable = self.cell.extras.durable
-        return "" if durable is None or durable.runner is None else durable.runner.describe(message)
+        return "" if durable is None else durable.runner.method_of(message)
 
     def check_queue(self) -> None:
         cell, runtime, queued = self.cell, self.cell.runtime, self.cell.queued

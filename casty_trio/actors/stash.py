@@ -40,6 +40,8 @@ class ActorStash(context.Stash[M]):
     _items: list[object] = field(default_factory=lambda: [])
     stored: StoredItem | None = None
     """The stored message that a durable actor handles now, until `add` has put it into the stash."""
+    has_added: bool = False
+    """Whether `add` was called since a durable actor has reset this flag."""
 
     def __len__(self) -> int:
         return len(self._items)
@@ -60,6 +62,7 @@ class ActorStash(context.Stash[M]):
             self._ref.discard(message, "put aside by an actor that has stopped")
             return
         self._take_room(message)
+        self.has_added = True
         if self.stored is not None and self.stored.message is message:
             self._items.append(self.stored)  # its message stays in the store, and is counted when it is handled
             self.stored = None

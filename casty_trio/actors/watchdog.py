@@ -204,6 +204,6 @@ def waiting_place(task: ActorTask) -> str:
             return WAITS_FOR_STORE
         if module.partition(".")[0] not in LIBRARIES:
             lines[1:] = [f"{basename(frame.f_code.co_filename)}:{line}"]
-        elif module.startswith("casty_trio.persistence."):
+        elif module.startswith(("casty_trio.durable.", "casty_trio.stores.")):
             otherwise = WAITS_FOR_STORE
     return f"at {', called from '.join(reversed(lines))}" if lines else otherwise

@@ -1,7 +1,4 @@
-"""The replies that durable actors store, so that an ask which comes again is answered without its handler.
-
-The stored reply to an ask with an idempotency key is a MessagePack array of the key's fingerprint and the encoded reply.
-"""
+"""The replies that durable actors store, so that an ask which comes again is answered without its handler."""
 
 from __future__ import annotations
 
@@ -22,6 +19,20 @@ if TYPE_CHECKING:
 REUSED: Final = "the idempotency key was used before with other arguments: use a new key for each new request"
 
 
+class KeyedReply(msgspec.Struct, frozen=True, array_like=True):
+    """The stored reply to an ask with an idempotency key.
+
+    Attributes:
+        fingerprint: that of the key.
+        reply: the encoded reply; empty if there was none.
+        last_round: the last `AskKey.round` that gets this reply; None if all do.
+    """
+
+    fingerprint: bytes
+    reply: bytes
+    last_round: int | None = None
+
+
 def encode_reply(reply: HeldCall | None, codec: StateCodec) -> bytes:
     """Encode the reply to an ask without a key; empty if there is none, or if it cannot be stored."""
     if reply is not None:
@@ -30,8 +41,12 @@ def encode_reply(reply: HeldCall | None, codec: StateCodec) -> bytes:
     return b""
 
 
-def keyed_answer(actor: tuple[str, str], key: AskKey, reply: HeldCall | None, codec: StateCodec) -> StoredAnswer:
+def keyed_answer(
+    actor: tuple[str, str], key: AskKey, reply: HeldCall | None, codec: StateCodec, *, is_final: bool
+) -> StoredAnswer:
     """The answer to an ask with a key. ``actor`` is the kind and id of the asked actor.
+
+    Unless the answer ``is_final``, an ask of a later round is handled again, and replaces it.
 
     Raises:
         EncodeError: the reply cannot be stored.
@@ -40,18 +55,26 @@ def keyed_answer(actor: tuple[str, str], key: AskKey, reply: HeldCall | None, co
         encoded = b"" if reply is None else codec.encode(reply.args[0])
     except EncodeError as error:
         raise EncodeError(f"the reply to an ask with an idempotency key has to be stored: {error}") from error
-    stored = msgspec.msgpack.encode((key.fingerprint, encoded))
-    return StoredAnswer(format_ask_id(keyed_ask_id(actor, key)), stored, min(key.keep, KEY_LIFETIME), key.message)
+    stored = msgspec.msgpack.encode(KeyedReply(key.fingerprint, encoded, None if is_final else key.round))
+    ask_id = format_ask_id(keyed_ask_id(actor, key))
+    return StoredAnswer(ask_id, stored, min(key.keep, KEY_LIFETIME), key.message, replaces=key.round > 0)
 
 
-def repeat_reply(path: str, slot: ReplySlot, stored: bytes, codec: StateCodec) -> None:
-    """End an ask of the actor at a path with the stored reply, or with the reason why it does not get this reply."""
+def repeat_reply(path: str, slot: ReplySlot, stored: bytes, codec: StateCodec) -> bool:
+    """End an ask of the actor at a path with the stored reply, or with the reason why it does not get this reply.
+
+    Returns False if the reply belongs to an earlier round, so that the ask has to be handled again.
+    """
     try:
         if slot.key is not None:
-            fingerprint, stored = msgspec.msgpack.decode(stored, type=tuple[bytes, bytes])
-            if fingerprint != slot.key.fingerprint:
+            keyed = msgspec.msgpack.decode(stored, type=KeyedReply)
+            if keyed.last_round is not None and keyed.last_round < slot.key.round:
+                return False
+            if keyed.fingerprint != slot.key.fingerprint:
                 slot.fail(KeyReusedError(f"{path}: {REUSED}"))
-                return
+                return True
+            stored = keyed.reply
         slot.tell(codec.decode(stored))  # raises if the reply is empty
     except (DecodeError, StateVersionError, msgspec.DecodeError):
         slot.fail(ReplyNotSentError(f"{path} has handled the message, but its reply was lost"))
+    return True

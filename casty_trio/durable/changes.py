@@ -4,88 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
-from casty_trio.actors.mailbox import StoredItem
-from casty_trio.stores.state_index import IndexValues
+from casty_trio.durable.outcome import Outcome
 from casty_trio.stores.state_store import (
     UNCHANGED,
     StateClaim,
     StateCommit,
-    StoredAnswer,
-    StoredMessage,
     StoredState,
 )
 
-if TYPE_CHECKING:
-    from casty_trio.actors.meters import MethodMeter
 
-
-class Change(msgspec.Struct, eq=False):
-    """The changes of the store that follow from one message to a durable actor.
-
-    Attributes:
-        revision: revision after the change; the former one if neither state nor events have changed.
-        state: new encoded state; None deletes the state, unless ``state_revision`` is `UNCHANGED`.
-        state_revision: ``revision``, or `UNCHANGED` if the stored state stays as it is.
-        events: new events.
-        tags: the tags of each event.
-        messages: new messages for other actors.
-        timers: the timers that were set, each with its message, or cancelled (None).
-        handled: positions of stored messages that were handled.
-        failed: positions of stored messages whose handler has failed.
-        answers: the replies to asks of other nodes and clients, and to asks with an idempotency key.
-        held: calls that wait until the change is stored, such as replies.
-        asks: the asks whose handlers have seen this state. They fail if the change is lost.
-        told: the messages from the mailbox, other than asks, whose handlers have seen this state.
-        cause: the stored message whose handler has made the change. It is set aside if the store refuses the change.
-        has_snapshot: whether ``state`` is a snapshot, which may be left out.
-        erases_until: see `StateCommit`.
-        index: the indexed fields of ``state``; see `StateCommit`.
-        span: the ``commit`` span, if the handler belongs to a trace.
-        made_at: when the change was queued, in scheduler time.
-        method: the meter for the call that has made the change; None if there is none.
-    """
-
-    revision: int
-    state: bytes | None = None
-    state_revision: int = UNCHANGED
-    events: tuple[bytes, ...] = ()
-    tags: tuple[tuple[str, ...], ...] = ()
-    messages: list[StoredMessage] = []
-    timers: dict[str, StoredMessage | None] = {}
-    handled: list[int] = []
-    failed: list[int] = []
-    answers: list[StoredAnswer] = []
-    held: list[Any] = []
-    asks: list[Any] = []
-    told: list[Any] = []
-    cause: StoredItem | None = None
-    has_snapshot: bool = False
-    erases_until: int = 0
-    index: IndexValues = ()
-    span: Any = None
-    made_at: float = 0.0
-    method: MethodMeter | None = None
-
-    @property
-    def deletes_state(self) -> bool:
-        """Whether the handler has returned `Behaviors.deleted()`."""
-        return self.state is None and self.state_revision != UNCHANGED
-
-    def removes(self, stored: StoredMessage) -> bool:
-        """Whether the change cancels a stored timer, or erases a stored message."""
-        if stored.name:
-            return self.deletes_state or stored.name in self.timers
-        return stored.position <= self.erases_until
-
-
-def combine(changes: list[Change]) -> Change:
-    """Combine the changes of one commit: all events and messages, and the last state and timers."""
-    total = Change(changes[-1].revision, erases_until=changes[0].erases_until)
+def combine(changes: list[Outcome]) -> Outcome:
+    """Combine the outcomes of one commit: all events and messages, and the last state and timers."""
+    total = Outcome(changes[-1].revision, erases_until=changes[0].erases_until)
     events: list[bytes] = []
     tags: list[tuple[str, ...]] = []
     for change in changes:
@@ -102,7 +36,7 @@ def combine(changes: list[Change]) -> Change:
     return total
 
 
-class ChangeQueue(list[Change]):
+class ChangeQueue(list[Outcome]):
     """The changes of one actor that are not stored yet, the oldest one first.
 
     It is a list, because each message needs its length. Change it only through the methods of this class.
@@ -138,7 +72,7 @@ class ChangeQueue(list[Change]):
         self.is_empty: bool = stored.is_empty
         self._last_commit = stored.last_commit
 
-    def add(self, change: Change) -> None:
+    def add(self, change: Outcome) -> None:
         """Add a change."""
         self.append(change)
         if change.revision != self.revision:
@@ -182,7 +116,7 @@ class ChangeQueue(list[Change]):
             index=change.index,
         )
 
-    def accepted(self) -> list[Change]:
+    def accepted(self) -> list[Outcome]:
         """The commit was accepted. Returns its changes."""
         changes = self[: self._sent]
         del self[: self._sent]
@@ -200,7 +134,7 @@ class ChangeQueue(list[Change]):
         """The claim that finds out whether a failed commit has taken effect. It is the same for each attempt."""
         return replace(self.claim, number=self._number, former=self.claim.number)
 
-    def reclaimed(self, stored: StoredState | None) -> list[Change]:
+    def reclaimed(self, stored: StoredState | None) -> list[Outcome]:
         """The claim was renewed, because a commit has failed and may have taken effect.
 
         Parameters:
@@ -217,12 +151,12 @@ class ChangeQueue(list[Change]):
         return []
 
     def told(self) -> Iterator[tuple[Any, tuple[int, int] | None]]:
-        """`Change.told` of all changes. Those of an unclear commit come with its number, and with that of the last one."""
+        """`Outcome.told` of all changes. Those of an unclear commit come with its number, and with that of the last one."""
         for place, change in enumerate(self):
             commits = (self._number, self._last_commit) if self.is_unclear and place < self._sent else None
             yield from ((message, commits) for message in change.told)
 
-    def lose(self) -> list[Change]:
+    def lose(self) -> list[Outcome]:
         """The changes cannot be stored any more. Returns all of them."""
         changes, self.is_lost = self.copy(), True
         self.clear()

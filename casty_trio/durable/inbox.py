@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from casty_trio.actors.mailbox import MESSAGES_WAITING, StoredItem
-from casty_trio.durable.changes import Change
+from casty_trio.durable.outcome import Outcome
 from casty_trio.errors import (
     CastyError,
     StateVersionError,
@@ -140,7 +140,7 @@ class ActorInbox:
 
     # --- Results of the handler ---------------------------------------------------------------------------------------
 
-    def succeeded(self, item: StoredItem, change: Change) -> None:
+    def succeeded(self, item: StoredItem, change: Outcome) -> None:
         """The actor has handled a message. The change also deletes it from the store."""
         if self._unhandled.pop(item.stored.position, None) is None:
             return  # the handler has cancelled the timer of this message, or has set it again
@@ -159,7 +159,7 @@ class ActorInbox:
         self.current = None
         self._unhandled.clear()
 
-    def failed(self, item: StoredItem, change: Change) -> None:
+    def failed(self, item: StoredItem, change: Outcome) -> None:
         """The handler has failed. The message and all later ones are read again."""
         failures = item.stored.failures + 1
         self.forget_unhandled()
@@ -170,7 +170,7 @@ class ActorInbox:
                 self._cell.runtime.log.error(text, self._cell.path, failures, item.stored.position)
             self._cell.runtime.dead_letter(item.message, self._cell.ref, f"set aside after {failures} failures")
 
-    def update_timers(self, change: Change) -> None:
+    def update_timers(self, change: Outcome) -> None:
         """Timers were cancelled or set again, or messages were erased. Those in the mailbox are not handled any more."""
         cancelled = [item for item in self._unhandled.values() if change.removes(item.stored)]
         for item in cancelled:

@@ -27,16 +27,20 @@ from casty_trio.actors.mailbox import MESSAGES_WAITING
 from casty_trio.actors.meters import Durations
 from casty_trio.actors.refs import AskedMessage
 from casty_trio.actors.service_nursery import ServiceNursery
-from casty_trio.durable.changes import Change, ChangeQueue
+from casty_trio.durable.actor_handle import ActorHandle
+from casty_trio.durable.behavior_runner import BehaviorRunner
+from casty_trio.durable.changes import ChangeQueue
 from casty_trio.durable.cleanup import Cleanup
-from casty_trio.durable.durable_actor import UNCLEAR, DurableActor, Key
+from casty_trio.durable.durable_actor import UNCLEAR, DurableActor
 from casty_trio.durable.event_reader import EventReader, check_tag
 from casty_trio.durable.event_retention import EventRetention
 from casty_trio.durable.histories import Histories
 from casty_trio.durable.inbox import MOST_MESSAGES
 from casty_trio.durable.index_filling import IndexFiller
+from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.poison_messages import Attempts
 from casty_trio.durable.projections import list_projections, problem_of_reset, projection_actor, reset_projection
+from casty_trio.durable.runner import DurableMethods, Runner
 from casty_trio.durable.snapshot_cache import origin_of
 from casty_trio.durable.state import DurableState
 from casty_trio.durable.store_calls import (
@@ -49,6 +53,7 @@ from casty_trio.durable.store_calls import (
     StoreCalls,
     checked_list,
 )
+from casty_trio.durable.transaction import ActorStorage, Key
 from casty_trio.errors import (
     ActorFailedError,
     AskError,
@@ -62,7 +67,7 @@ from casty_trio.errors import (
 )
 from casty_trio.event_loop import current_time
 from casty_trio.logs import ThrottledLogger, family_of
-from casty_trio.model.behavior import Behaviors, Durable
+from casty_trio.model.behavior import Behaviors, Durable, DurableHandler
 from casty_trio.model.context import Behavior
 from casty_trio.model.entity import EntityInfo
 from casty_trio.model.events import StateRecovered, StateRecoveryFailed
@@ -264,6 +269,7 @@ class PersistenceService:
             if actor.changes.is_lost:
                 raise StaleOwnerError(f"{cell.path} was claimed by another owner, and stops")
             actor.state.restart(behavior)
+            actor.runner = self._runner_for(cell, behavior)
             cell.ref.accept(MESSAGES_WAITING)  # the restart has ended the timers: set them again, after unstashed messages
             return Behaviors.receive(actor.handle)
         self._loading[cell] = key
@@ -274,8 +280,7 @@ class PersistenceService:
                 await actor.wait_stored()  # the last changes of the former actor
                 actor = self._actors.get(key)
             began = current_time()
-            state = DurableState(cell.path, behavior, self._codec, self._on_snapshot_failed)
-            actor, stored = await self._claim(cell, state, claim)
+            actor, stored = await self._claim(cell, behavior, claim)
             events = await self._recover(actor, stored)
         except Exception as error:
             if actor is not None and actor.cell is cell:
@@ -297,21 +302,28 @@ class PersistenceService:
             await actor.inbox.read()
         return Behaviors.receive(actor.handle)
 
-    async def _claim(self, cell: ActorCell[Any], state: DurableState, claim: StateClaim) -> tuple[DurableActor, StoredState]:
+    def _runner_for(self, cell: ActorCell[Any], behavior: Durable[Any]) -> Runner:
+        if isinstance(behavior, DurableMethods):
+            return behavior.runner
+        assert isinstance(behavior, DurableHandler)
+        return BehaviorRunner(behavior, ActorHandle(cell), self._codec)
+
+    async def _claim(
+        self, cell: ActorCell[Any], behavior: Durable[Any], claim: StateClaim
+    ) -> tuple[DurableActor, StoredState]:
         """Claim the row of an actor. Returns the actor, whose state is not loaded yet, and the row."""
         key = claim.kind, claim.entity_id
+        state = DurableState(cell.path, behavior, self._codec, self._on_snapshot_failed)
         has_stopped_here = self._ended_claims.pop(key, None) is not None
         stored = await self.calls.claim(cell.path, claim)
         actor = DurableActor(
             cell,
-            state,
-            key,
+            ActorStorage(cell.path, key, state, self._message_codec, self._answers.get),
+            self._runner_for(cell, behavior),
             ChangeQueue(claim, stored),
-            self._message_codec,
             self.calls,
             self.attempts,
             self._reads.get,
-            self._answers.get,
             self._on_newer,
             self._update_actor,
         )
@@ -669,7 +681,7 @@ class PersistenceService:
         error = OutcomeUnknownError if actor.changes.is_unclear else ActorFailedError
         self._drop(actor, error(f"{actor.cell.path}: {reason}"))
 
-    def _after_commit(self, actor: DurableActor, changes: list[Change]) -> None:
+    def _after_commit(self, actor: DurableActor, changes: list[Outcome]) -> None:
         del self._changed[actor]
         self.stored += len(changes)
         actor.on_stored(changes)

@@ -97,5 +97,5 @@ def _policy_version(behavior: Durable[Any]) -> int:
 
 def _fingerprint(codec: StateCodec, behavior: Durable[Any], classes: tuple[str, ...]) -> bytes:
     """A class that is unknown here counts as None, so it changes the result."""
-    types = behavior.state_types() or (class_of(behavior.initial_state),)
+    types = behavior.state_types() or (class_of(behavior.new_state()),)
     return codec.fingerprint(*types, *map(codec.codec.class_named, classes))

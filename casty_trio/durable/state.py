@@ -1,59 +1,46 @@
-"""The state of one durable actor."""
+"""The state of one durable actor, as an object and as bytes. There is no I/O here.
+
+Handlers and methods change the object itself. A rollback decodes the bytes again, which costs less than a copy before each
+message.
+"""
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, NamedTuple, cast
 
-from casty_trio.durable.changes import Change
+from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.snapshot_cache import encode_snapshot, is_outdated, origin_of
-from casty_trio.errors import (
-    DecodeError,
-    EncodeError,
-    UsageError,
-)
-from casty_trio.held_calls import (
-    HeldCall,
-    drop_calls,
-    start_holding,
-    stop_holding,
-)
-from casty_trio.model.behavior import (
-    ASYNC_HANDLER,
-    DELETED,
-    ERASED,
-    SAME,
-    STOPPED,
-    UNHANDLED,
-    Durable,
-    DurableMethods,
-    MethodResult,
-    MethodRunner,
-    Persisted,
-)
-from casty_trio.model.context import Behavior
+from casty_trio.errors import DecodeError, EncodeError, UsageError
+from casty_trio.model.behavior import Durable
 from casty_trio.serialization.encoding_errors import name_of
+from casty_trio.serialization.generated_defaults import generated_values
 from casty_trio.serialization.pydantic_models import generic_origin
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import is_data, runtime_class
-from casty_trio.stores.state_store import (
-    LAST_POSITION,
-    NO_MESSAGES,
-    UNCHANGED,
-    check_key,
-)
+from casty_trio.stores.state_store import UNCHANGED
 
 KEPT_EVENTS: Final = 64 * 1024
 """Bytes of events that are kept in memory beside an encoded state; more if the state is larger."""
 
-Handled: TypeAlias = tuple[Change | None, Behavior[Any], list[HeldCall]]
-"""The change that a message has caused, the instruction for the runtime, and the calls that wait for the commit."""
+
+class NewState(NamedTuple):
+    """The state after a message.
+
+    Attributes:
+        encoded: its encoding; None after a deletion, and for an event-sourced actor without a new snapshot.
+    """
+
+    value: Any
+    encoded: bytes | None = None
+
+
+DELETED_STATE: Final = NewState(None)
 
 
 class DurableState:
-    """The state of one durable actor. It is also kept in encoded form, because a failed handler may have changed the object.
+    """The state of one durable actor.
 
     Parameters:
         path: path of the actor, for errors.
@@ -62,8 +49,10 @@ class DurableState:
         on_snapshot_failed: called with the path and the reason if a snapshot is left out.
 
     Attributes:
-        value: the state after the last message, as a later start would read it.
-        runner: runs the methods of an entity; None for other behaviours.
+        value: the state after the last message.
+        is_stored: whether the store has a state, or gets one with the next commit. Otherwise, it is the initial state.
+        generated: the values in the state that default factories have generated, and that are not stored yet.
+        loads: counts how often `value` was replaced by a new object, other than by a successful message.
     """
 
     def __init__(
@@ -71,12 +60,14 @@ class DurableState:
     ) -> None:
         codec.declare(*behavior.stored_types())
         self.value: Any = None
+        self.is_stored: bool = False
+        self.generated: list[object] = []
+        self.loads: int = 0
         self._path = path
         self._behavior = behavior
-        self.runner: MethodRunner | None = behavior.runner if isinstance(behavior, DurableMethods) else None
-        self._accepted: set[type] = set()  # other classes than that of the initial state, see `_is_accepted`
+        self._accepted: set[type] = set()  # see `_is_accepted`
         self._codec = codec
-        self._encoded: bytes | None = None  # None stands for the initial state
+        self._encoded: bytes | None = None  # None stands for the initial state of an event-sourced actor
         self._events: list[bytes] = []  # the events after the encoded state
         self._event_bytes = 0
         self._snapshot_revision = 0
@@ -88,176 +79,142 @@ class DurableState:
         """Whether the state is computed from events."""
         return self._behavior.on_event is not None
 
-    def load(self, encoded: bytes | None, revision: int) -> None:
-        """Begin with a stored state, or with the initial one. `replay` adds the later events of event-sourced actors.
+    # --- Loading ------------------------------------------------------------------------------------------------------
+
+    def load(self, stored: bytes | None, revision: int) -> None:
+        """Start with a stored state, or with the initial one. `replay` adds the later events of event-sourced actors.
 
         Raises:
             EncodeError: the initial state cannot be stored.
             DecodeError: the stored state cannot be read, or the handler does not accept its class.
         """
-        self._keep(encoded, revision)
-        expected = self._behavior.state_type if isinstance(self._behavior, DurableMethods) else None
-        state = self._initial_state() if encoded is None else self._codec.decode(encoded, expected)
+        self._keep(stored, revision)
+        self.is_stored, self.generated = stored is not None, []
+        self.loads += 1
+        self.value = self._create(stored)
+        if self.is_event_sourced:
+            return
+        # This release may encode the same state in another way, for example with a new field. That is no change.
+        if stored is None or self._try_encode(self.value) not in (stored, None):
+            self._encoded, self.value = self._codec.encode_with_copy(self.value)
+            self.generated = generated_values(self.value, self._create(stored), stored)
+
+    def _create(self, stored: bytes | None) -> Any:
+        """Decode a state, or create the initial one."""
+        if stored is None:
+            state = self._behavior.new_state()
+            if self.is_event_sourced:  # `load` copies the others
+                with suppress(EncodeError):  # only its events have to be stored
+                    return self._codec.encode_with_copy(state)[1]
+            return state
+        state = self._codec.decode(stored, self._behavior.movable_type())
         if not self._is_accepted(state):
             raise DecodeError(
                 f"the annotation of the handler does not allow the class of the stored state, {name_of(type(state))}: "
                 "allow both classes, and convert the state in the handler"
             )
-        self.value = state
-
-    def encoded(self) -> bytes | None:
-        """The state after the last message, without the changes of a running method; None if it cannot be encoded."""
-        if self._encoded is not None and not self._events:
-            return self._encoded
-        try:
-            return self._codec.encode(self.value if self.is_event_sourced else self._behavior.initial_state, check=False)
-        except EncodeError:
-            return None
-
-    def is_outdated(self, encoded: bytes | None) -> bool:
-        """Whether a stored state is a snapshot that has to be built again."""
-        return is_outdated(self._codec, self._behavior, encoded)
-
-    def renew_snapshot(self, revision: int) -> Change | None:
-        """Return the change that stores the present state as a snapshot; None if it cannot be stored."""
-        change = Change(revision)
-        self.value = self._add_snapshot(change, self.value)
-        if change.state is None:
-            return None
-        self._keep(change.state, revision)
-        return change
+        return state
 
     def replay(self, event: bytes) -> None:
         """Apply a stored event to the state."""
-        self.value = self._apply(self.value, self._codec.decode(event))
+        self.value = self.apply_event(self.value, self._codec.decode(event))
         self._add_events((event,))
 
-    def restart(self, behavior: Durable[Any] | None = None) -> None:
-        """Decode the newest state again, after a failure."""
-        if behavior is not None:
-            self._behavior = behavior
-            self._accepted.clear()
-        events, encoded = self._events, self._encoded
-        self.load(encoded, self._snapshot_revision)
-        for event in events:
-            self.replay(event)
+    def restore(self) -> None:
+        """Decode the newest state again, because the program may have changed the object."""
+        self.loads += 1
+        self.value = self._create(self._encoded)
+        for event in self._events:
+            self.value = self.apply_event(self.value, self._codec.decode(event))
 
-    def handle(
-        self, ctx: Any, message: Any, revision: int, add_to_change: Callable[[Change | None, list[HeldCall]], Change | None]
-    ) -> Handled:
-        """Handle a message.
+    def restart(self, behavior: Durable[Any]) -> None:
+        """Continue with the behaviour of a restarted actor, which may have another initial state."""
+        self._behavior = behavior
+        self._accepted.clear()
+        if self.is_stored or self._events:
+            self.restore()
+        else:
+            self.load(None, self._snapshot_revision)
 
-        Parameters:
-            ctx: context of the actor.
-            message: the message.
-            revision: revision of the present state.
-            add_to_change: adds the messages and timers of the handler to its change. If it fails, the handler has failed.
+    def move_to(self, revision: int) -> None:
+        """The actor has its initial state, and continues with a new row that starts at this revision."""
+        self._snapshot_revision = revision
+
+    def encoded(self) -> bytes | None:
+        """The state after the last message, without the changes of a running method; None if it cannot be encoded."""
+        return self._encoded if self._encoded is not None and not self._events else self._try_encode(self.value)
+
+    def _try_encode(self, state: object) -> bytes | None:
+        try:
+            return self._codec.encode(state, check=False)
+        except EncodeError:
+            return None
+
+    # --- Changes ------------------------------------------------------------------------------------------------------
+
+    def encode(self, state: object) -> NewState:
+        """Encode a new state. The result contains a copy, as a later start would read it.
 
         Raises:
-            UsageError: the handler has returned neither a state nor an instruction.
-            EncodeError: the new state or an event cannot be stored.
-            Exception: an exception of the handler or of ``add_to_change``. After any exception, the state is the former one.
+            EncodeError: the state cannot be stored, or the actor could not start with it.
         """
-        calls = start_holding()
-        try:
-            result = self._behavior.on_command(ctx, self.value, message)
-            value, change = self.value, None
-            if result is SAME or result is STOPPED or result is UNHANDLED:
-                pass  # this case comes first, so that reads are fast
-            elif isinstance(result, Persisted):
-                persisted: Persisted[Any] = result  # pyright: ignore[reportUnknownVariableType] # a handler may return anything
-                value, change, result = self._persist(persisted, revision)
-            elif type(result) is MethodResult:
-                value, change = self._change_of_method(result, revision)
-                result = SAME
-            else:
-                value, change = self._change(result, revision + 1)
-                result = SAME
-            change = add_to_change(change, calls)
-        except BaseException:
-            drop_calls(calls)
-            self.restart()
-            raise
-        finally:
-            stop_holding()
-        self.value = value
-        if change is not None and change.state_revision != UNCHANGED:
-            self._keep(change.state, change.revision)
-        elif change is not None and change.events:
-            self._add_events(change.events)
-        return change, result, calls
-
-    def _change(self, result: Any, revision: int) -> tuple[Any, Change | None]:
-        """The state that the handler has returned, and the change that stores it; None if the state is the former one."""
-        if result is DELETED or result is ERASED:
-            erases_until = LAST_POSITION if result is ERASED else 0
-            return self._initial_state(), Change(revision, None, revision, erases_until=erases_until)
-        if not self._is_state(result):
-            raise self._refuse(result)
-        self._check_class(result)
-        encoded, state = self._codec.encode_with_copy(result)
-        return state, None if encoded == self._encoded else Change(revision, encoded, revision)
-
-    def _change_of_method(self, result: MethodResult, revision: int) -> tuple[Any, Change | None]:
-        """Like `_change`, for an entity with methods. Events are stored together with the state, so none is replayed."""
-        if result.is_discarded:
-            self.restart()
-            return self.value, None
-        revision += max(1, len(result.events))
-        if result.deletes:
-            return self._initial_state(), Change(revision, None, revision, erases_until=NO_MESSAGES)
-        self._check_class(result.state)
-        encoded, state = self._codec.encode_with_copy(result.state)
-        if not result.events and encoded == (self._encoded or self._codec.encode(self._initial_state(), check=False)):
-            return state, None
-        index = () if self.runner is None else self.runner.index_of(state)
-        return state, Change(revision, encoded, revision, result.events, ((),) * len(result.events), index=index)
-
-    def _is_state(self, result: object) -> bool:
-        if self.is_event_sourced or result is None:
-            return False
-        return type(result) is type(self.value) or not (isinstance(result, Behavior) or inspect.isawaitable(result))
-
-    def _persist(self, result: Persisted[Any], revision: int) -> tuple[Any, Change | None, Behavior[Any]]:
-        """The state after the events of the handler, their change, and the instruction for the runtime."""
-        if not self.is_event_sourced:
-            raise UsageError(f"{self._path}: Behaviors.persisted(...) belongs to Behaviors.event_sourced")
-        then = SAME if result.then is None else result.then
-        if then is not SAME and then is not STOPPED:
-            raise UsageError(f"{self._path}: after persisted(...) comes Behaviors.same() or stopped(), not {then!r}")
-        if not result.events:
-            if result.reply is not None:
-                result.reply()
-            return self.value, None, then
-        state = self.value
-        encoded, copies = zip(*map(self._codec.encode_with_copy, result.events), strict=True)
-        for event in copies:  # a replay must lead to the same state
-            state = self._apply(state, event)
-        tags = tuple(map(self._tags, result.events))
-        if result.reply is not None:
-            result.reply()  # what it sends waits for the commit
-        change = Change(revision + len(encoded), events=encoded, tags=tags)
-        policy = self._behavior.snapshot_policy
-        if policy is not None and change.revision - max(self._snapshot_revision, self._failed_snapshot) >= policy.n_events:
-            state = self._add_snapshot(change, state)
-        return state, change, then
-
-    def _add_snapshot(self, change: Change, state: Any) -> Any:
-        """Add a snapshot to a change if possible. Returns the state as a later start reads it."""
-        try:
-            change.state, state = self._encode_snapshot(state)
-        except EncodeError as error:
-            self._failed_snapshot = change.revision
-            self._on_snapshot_failed(self._path, str(error))
-        else:
-            change.state_revision, change.has_snapshot = change.revision, True
-        return state
-
-    def _encode_snapshot(self, state: Any) -> tuple[bytes, Any]:
         self._check_class(state)
-        return encode_snapshot(self._codec, self._behavior, state, origin_of(self._encoded, self._snapshot_revision))
+        encoded, copy = self._codec.encode_with_copy(state)
+        return NewState(copy, encoded)
 
-    def _apply(self, state: Any, event: Any) -> Any:
+    def differs(self, encoded: bytes | None) -> bool:
+        """Whether an encoding describes another state than that after the last message."""
+        current = self._encoded
+        if encoded == current:
+            return False
+        if encoded is None or current is None or len(encoded) != len(current) or sum(encoded) != sum(current):
+            return True
+        return encoded != self._try_encode(self._create(current))  # a decoded set may have another order
+
+    def was_changed(self) -> bool:
+        """Whether the program has changed the object since the last message."""
+        return self.differs(self._try_encode(self.value))
+
+    def advance(self, new_state: NewState, outcome: Outcome) -> None:
+        """Continue with the state after a successful message."""
+        if outcome.deletes_state:
+            self.load(None, outcome.revision)
+            return
+        self.value = new_state.value
+        if outcome.state_revision != UNCHANGED:
+            self._keep(new_state.encoded, outcome.revision)
+            self.is_stored, self.generated = True, []
+        elif outcome.events:
+            self._add_events(outcome.events)
+        else:
+            self._encoded = new_state.encoded  # the same state; `differs` needs the bytes from which the object was decoded
+
+    def _check_class(self, state: Any) -> None:
+        if not self._is_accepted(state):
+            raise EncodeError(f"the annotation of the handler does not allow a state of the class {name_of(type(state))}")
+
+    def _is_accepted(self, state: Any) -> bool:
+        """Whether the annotation of the handler allows the class of a state. Only data classes are checked."""
+        cls = type(cast("object", state))
+        if cls not in self._accepted:
+            types = self._behavior.state_types()
+            allowed = [generic_origin(runtime_class(each)) for each in types if each is not type(None)]
+            is_other = allowed and all(map(is_data, allowed)) and not isinstance(state, tuple(allowed))
+            if is_other and cls is not type(self._behavior.new_state()):
+                return False
+            self._accepted.add(cls)  # reading the annotation again for each change would take long
+        return True
+
+    def _keep(self, encoded: bytes | None, snapshot_revision: int) -> None:
+        """Keep an encoded state for `restore`, instead of the previous one and its events."""
+        self._encoded = encoded
+        self._snapshot_revision = snapshot_revision
+        self._events = []
+        self._event_bytes = 0
+
+    # --- Events and snapshots -----------------------------------------------------------------------------------------
+
+    def apply_event(self, state: Any, event: Any) -> Any:
         """Return the state after an event."""
         on_event = self._behavior.on_event
         assert on_event is not None
@@ -266,69 +223,36 @@ class DurableState:
             raise UsageError(f"{self._path}: on_event returned None for {event!r:.200}: return the new state")
         return state
 
-    def _check_class(self, state: Any) -> None:
-        """Raise an `EncodeError` if the actor could not start with a new state."""
-        if not self._is_accepted(state):
-            raise EncodeError(f"the annotation of the handler does not allow a state of the class {name_of(type(state))}")
+    def is_outdated(self, encoded: bytes | None) -> bool:
+        """Whether a stored state is a snapshot that has to be built again."""
+        return is_outdated(self._codec, self._behavior, encoded)
 
-    def _is_accepted(self, state: Any) -> bool:
-        """Whether the annotation of the handler allows the class of a state. Only data classes are checked."""
-        cls = type(cast("object", state))
-        if cls is not type(self._behavior.initial_state) and cls not in self._accepted:
-            types = self._behavior.state_types()
-            allowed = [generic_origin(runtime_class(each)) for each in types if each is not type(None)]
-            if allowed and all(map(is_data, allowed)) and not isinstance(state, tuple(allowed)):
-                return False
-            self._accepted.add(cls)  # reading the annotation again for each change would take long
-        return True
+    def is_snapshot_due(self, revision: int) -> bool:
+        """Whether the snapshot policy wants a snapshot at this revision."""
+        policy = self._behavior.snapshot_policy
+        return policy is not None and revision - max(self._snapshot_revision, self._failed_snapshot) >= policy.n_events
 
-    def _tags(self, event: Any) -> tuple[str, ...]:
-        """The tags of a new event."""
-        if self._behavior.tags is None:
-            return ()
-        tags: object = self._behavior.tags(event)
-        if isinstance(tags, str) or not isinstance(tags, Iterable):
-            raise UsageError(f"{self._path}: tags returned {tags!r:.200} for {event!r:.200}: return a list of tags")
-        found: tuple[str, ...] = tuple(tags)
-        for tag in found:
-            check_key(self._path, "the tag", tag)
-        return found
-
-    def _refuse(self, result: Any) -> UsageError:
-        """The error for a handler that has returned neither a state nor an instruction."""
-        if inspect.isawaitable(result):
-            if inspect.iscoroutine(result):
-                result.close()
-            return UsageError(f"{self._path}: {ASYNC_HANDLER}")
-        if self.is_event_sourced:
-            return UsageError(
-                f"{self._path}: an event-sourced handler returned {result!r}: return Behaviors.persisted([event]), or "
-                "Behaviors.same()"
-            )
-        return UsageError(f"{self._path}: a durable handler returned {result!r}: return the new state, or Behaviors.same()")
-
-    def _initial_state(self) -> Any:
-        """A new copy of the initial state, because handlers may change the object."""
-        state = self._behavior.initial_state
+    def add_snapshot(self, outcome: Outcome, state: Any) -> NewState:
+        """Add a snapshot of a state to an outcome, if it can be stored."""
         try:
-            return self._codec.encode_with_copy(state)[1]
-        except EncodeError:
-            if self.is_event_sourced:  # only its events are stored
-                return state
-            raise
+            outcome.state, state = self._encode_snapshot(state)
+        except EncodeError as error:
+            self._failed_snapshot = outcome.revision
+            self._on_snapshot_failed(self._path, str(error))
+        else:
+            outcome.state_revision, outcome.has_snapshot = outcome.revision, True
+        return NewState(state, outcome.state)
 
-    def _keep(self, encoded: bytes | None, snapshot_revision: int) -> None:
-        """Keep an encoded state for `restart`, instead of the one before and its events."""
-        self._encoded = encoded
-        self._snapshot_revision = snapshot_revision
-        self._events = []
-        self._event_bytes = 0
+    def _encode_snapshot(self, state: Any) -> tuple[bytes, Any]:
+        self._check_class(state)
+        return encode_snapshot(self._codec, self._behavior, state, origin_of(self._encoded, self._snapshot_revision))
 
     def _add_events(self, events: tuple[bytes, ...]) -> None:
-        """Keep events for `restart`. If they take more memory than the state, keep the state instead."""
+        """Keep events for `restore`. If they take more memory than the state, keep the state instead."""
         self._events += events
         self._event_bytes += sum(map(len, events))
         if self._event_bytes > max(KEPT_EVENTS, 4 * len(self._encoded or b"")):
             self._event_bytes = 0
             with suppress(EncodeError):  # the state of an event-sourced actor may contain anything
                 self._keep(self._encode_snapshot(self.value)[0], self._snapshot_revision)
+                self.is_stored = True

@@ -2,15 +2,19 @@
 
 | Module | Job |
 | --- | --- |
-| `entity` | the base class `Entity`, and the options of a type |
+| `entity` | the base class `Entity` |
+| `options` | the keywords of a class |
 | `entity_type` | reads the state class and the methods of a class, and encodes arguments and results |
 | `messages` | the one message of all entities, and its replies |
 | `application_errors` | encodes an `ApplicationError`, and creates it again for the caller |
 | `gateway` | the parts of a node or client that proxies use |
 | `proxy` | the side of the caller |
-| `transaction` | one run of a method: its state, events and sends |
+| `running_method` | one attempt of a method: its state, events and sends |
+| `nested_calls` | its calls of other entities, and what a retry does with them |
 | `context` | ``self.ctx`` |
-| `host` | the durable behaviour that runs the methods |
+| `entity_object` | the object of the program, which is constructed again after a rollback |
+| `resources` | the ``async with`` blocks that stay open between calls |
+| `host` | runs a method, and returns its outcome to the durable actor |
 | `index` | the indexed fields of a class, and their values |
 | `find` | reads the entities of a type page by page |
 | `service` | the types that a node serves |

@@ -9,13 +9,14 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any, ParamSpec, TypeVar
 
-from casty_trio.entities.entity import Entity
 from casty_trio.entities.find import FoundEntities
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.history import EntityEvents
 from casty_trio.entities.messages import Call
+from casty_trio.entities.nested_calls import CalledMethod
+from casty_trio.entities.options import EntityBase
 from casty_trio.entities.proxy import ProxyWrapper, RemoteMethod, new_proxy, target_of
-from casty_trio.entities.transaction import transaction_of
+from casty_trio.entities.running_method import RunningMethod, current_method, running_method
 from casty_trio.env import Env
 from casty_trio.errors import InvalidCallError, UsageError
 from casty_trio.held_calls import HeldTimer, start_holding, stop_holding
@@ -23,7 +24,7 @@ from casty_trio.model.context import ActorContext, System
 from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
 from casty_trio.validation import check_seconds, refuse
 
-E = TypeVar("E", bound=Entity[Any])
+E = TypeVar("E", bound=EntityBase[Any])
 P = ParamSpec("P")
 T = TypeVar("T")
 S = TypeVar("S")
@@ -36,10 +37,10 @@ class EntityContext:
     They raise a `UsageError` outside a method.
     """
 
-    __slots__ = ("_actor", "_env", "_gateway", "_instance")
+    __slots__ = ("_actor", "_cls", "_env", "_gateway")
 
-    def __init__(self, instance: Entity[Any], actor: ActorContext[Call], gateway: EntityGateway, env: Env) -> None:
-        self._instance = instance
+    def __init__(self, cls: type[EntityBase[Any]], actor: ActorContext[Call], gateway: EntityGateway, env: Env) -> None:
+        self._cls = cls
         self._actor = actor
         self._gateway = gateway
         self._env = env
@@ -56,11 +57,15 @@ class EntityContext:
         Examples:
             >>> await self.payments.charge(amount, idempotency_key=self.ctx.call_id)
         """
-        return transaction_of(self._instance, "self.ctx.call_id").call_id
+        method = self._running("self.ctx.call_id")
+        method.may_have_outside_effect = True
+        return method.nested.call_id
 
     @property
     def system(self) -> System:
         """The node on which the entity runs, for example for ``system.pubsub.publish``."""
+        if (method := current_method.get()) is not None:
+            method.may_have_outside_effect = True
         return self._actor.system
 
     @property
@@ -80,7 +85,7 @@ class EntityContext:
         """Return a proxy for another entity; see `ClusteredActorSystem.entity`.
 
         An awaited call is a transaction of its own, which stays if this method raises afterwards. If this method runs again,
-        the call gets its first result.
+        the call does not take effect twice; see `forget_calls`.
 
         Examples:
             >>> await self.ctx.entity(Stock, "tea").reserve(3)
@@ -88,16 +93,46 @@ class EntityContext:
         proxy: E = new_proxy(self._gateway, cls, id, timeout, idempotency_key)
         return proxy
 
+    def forget_calls(self, *methods: Callable[..., Awaitable[object]]) -> None:
+        """Let a retry of the running method make its calls of these methods again, instead of getting their first results.
+
+        Use this after you have undone a call. Without it, a retry cannot know whether the call still counts, and fails
+        with `UnsafeRetryError`. It affects the calls made so far, and has no effect if the running method returns.
+
+        Parameters:
+            methods: methods of proxies from `entity`.
+
+        Raises:
+            SettingsError: an argument is no such method.
+
+        Examples:
+            >>> await show.reserve()
+            >>> try:
+            ...     await self.payments.charge(price, key=self.ctx.call_id)
+            ... except ConnectionError:
+            ...     await show.release()
+            ...     self.ctx.forget_calls(show.reserve, show.release)
+            ...     raise
+        """
+        targets: list[CalledMethod] = []
+        for method in methods:
+            if not isinstance(method, RemoteMethod):
+                refuse("each argument of self.ctx.forget_calls", method, "a method of self.ctx.entity(...), without a call")
+            if method.target.key is not None:
+                raise UsageError(f"{method!r} has an idempotency_key=, so it cannot be called again: leave the key out")
+            targets.append(CalledMethod(method.target.type.name, method.target.id, method.method.name))
+        self._running("self.ctx.forget_calls").nested.forget(targets)
+
     def workflow(self, cls: type[WorkflowShape[T, S]], id: str, /) -> WorkflowHandle[T, S]:  # noqa: A002 - the usual name
         """Return the handle of a workflow; see `ClusteredActorSystem.workflow`.
 
         Examples:
             >>> self.ctx.tell(self.ctx.workflow(Checkout, self.ctx.id).start, order)  # with the commit of this method
         """
-        return self.system.workflow(cls, id)
+        return self._actor.system.workflow(cls, id)
 
     def find(
-        self, cls: type[Entity[S]], /, *, prefix: str = "", after: str = "", **fields: object
+        self, cls: type[EntityBase[S]], /, *, prefix: str = "", after: str = "", **fields: object
     ) -> AsyncIterator[tuple[str, S]]:
         """Iterate over stored ids and states; see `ClusteredActorSystem.find`. The running method has stored nothing yet.
 
@@ -174,9 +209,9 @@ class EntityContext:
         Examples:
             >>> self.ctx.emit(Deposited(amount))
         """
-        transaction, codec = transaction_of(self._instance, "self.ctx.emit"), self._gateway.codec
+        method, codec = self._running("self.ctx.emit"), self._gateway.codec
         codec.declare(type(event))  # only readers decode events, and they name the classes
-        transaction.events.append(codec.encode(event))
+        method.events.append(codec.encode(event))
 
     def history(self, *event_types: type[T], after: int = 0) -> AsyncIterator[tuple[int, T]]:
         """Iterate over the events that earlier methods of this entity have emitted; see `ClusteredActorSystem.history`.
@@ -184,7 +219,7 @@ class EntityContext:
         Examples:
             >>> return [line async for _, line in self.ctx.history(Line)]
         """
-        own = new_proxy(self._gateway, type(self._instance), self.id, None, None)
+        own = new_proxy(self._gateway, self._cls, self.id, None, None)
         return EntityEvents(target_of(own), event_types, after, follows=False)
 
     def delete(self) -> None:
@@ -193,14 +228,17 @@ class EntityContext:
         A later call finds the initial state. Tells of this method are still sent, and tells for this entity still arrive.
         So does a timer that the method sets after this call.
         """
-        transaction = transaction_of(self._instance, "self.ctx.delete")
-        transaction.deletes = True
-        transaction.held[:] = [call for call in transaction.held if not isinstance(call, HeldTimer)]
+        method = self._running("self.ctx.delete")
+        method.deletes = True
+        method.held[:] = [call for call in method.held if not isinstance(call, HeldTimer)]
+
+    def _running(self, member: str) -> RunningMethod:
+        return running_method(self, self._cls, member)
 
     def _remote_method(self, member: str, method: object) -> RemoteMethod:
         """Check the method that `tell` or `schedule` has got."""
-        if inspect.ismethod(method) and method.__self__ is self._instance:
-            own = new_proxy(self._gateway, type(self._instance), self.id, None, None)
+        if inspect.ismethod(method) and isinstance(method.__self__, EntityBase) and vars(method.__self__).get("ctx") is self:
+            own = new_proxy(self._gateway, self._cls, self.id, None, None)
             if method.__name__.startswith("_"):
                 raise InvalidCallError(f"self.ctx.{member} needs a public method: remove the _ from {method.__name__}")
             method = getattr(own, method.__name__)
@@ -222,7 +260,7 @@ class EntityContext:
     @contextmanager
     def _holding(self, member: str) -> Generator[None]:
         """Add the sends of the block to the transaction, from whichever task of the method they come."""
-        start_holding(transaction_of(self._instance, member).held)
+        start_holding(self._running(member).held)
         try:
             yield
         finally:

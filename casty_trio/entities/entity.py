@@ -1,74 +1,19 @@
-"""`Entity`, the base class of objects with a stored state and async methods, and the options of their types."""
+"""`Entity`, the base class of objects with a stored state and async methods."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, TypeVar, Unpack
-from weakref import WeakKeyDictionary
+from typing import TypeVar, Unpack
 
-import msgspec
-from msgspec.structs import replace
-
-from casty_trio.entities.transaction import transaction_of
+from casty_trio.entities.context import EntityContext
+from casty_trio.entities.options import EntityBase, EntityKeywords, set_options
+from casty_trio.entities.running_method import running_method
 from casty_trio.errors import UsageError
-from casty_trio.model.address import check_name
-from casty_trio.model.class_options import inherit_options
-from casty_trio.model.context import Mailbox
-from casty_trio.model.entity import Passivation
-from casty_trio.validation import MOST_SHARDS, check_count, check_instance, check_role, check_seconds, check_text, refuse
-
-if TYPE_CHECKING:
-    from casty_trio.entities.context import EntityContext
 
 S = TypeVar("S")
 
 
-class EntityOptions(msgspec.Struct, frozen=True):
-    """The keywords of an entity class; `Entity` describes them."""
-
-    name: str = ""
-    index: tuple[str, ...] = ()
-    timeout: float = 30.0
-    passivation: Passivation = Passivation()
-    event_retention: float = math.inf
-    num_shards: int = 100
-    role: str | None = None
-    mailbox: Mailbox | None = None
-
-    def check(self) -> None:
-        """Raise a `SettingsError` for a value that is not allowed."""
-        if self.name:
-            check_name(self.name, "entity type")
-        for field in self.index:
-            check_text("each field of index", field)
-        check_seconds("timeout", self.timeout, positive=True)
-        check_instance("passivation", self.passivation, Passivation)
-        check_seconds("event_retention", self.event_retention)
-        check_count("num_shards", self.num_shards, 1, MOST_SHARDS)
-        check_role("role", self.role)
-        check_instance("mailbox", self.mailbox, Mailbox)
-
-
-class EntityKeywords(TypedDict, total=False):
-    """The keywords of an entity class, for type checkers."""
-
-    name: str
-    index: Iterable[str]
-    timeout: float
-    passivation: Passivation
-    event_retention: float
-    num_shards: int
-    role: str | None
-    mailbox: Mailbox | None
-
-
-_options: Final[WeakKeyDictionary[type, EntityOptions]] = WeakKeyDictionary()
-"""The options of each class. They are no attribute, so that all names but ``state`` and ``ctx`` belong to the program."""
-
-
-class Entity(Generic[S]):
+class Entity(EntityBase[S]):
     """An object with an id, a stored state and async methods, which runs on one node of the cluster.
 
     Each public ``async def`` method is a transaction. When it returns, its state, tells, timers and events are stored
@@ -76,6 +21,9 @@ class Entity(Generic[S]):
 
     The argument of ``Entity[...]`` is the class of the state. Calling it without arguments gives the initial state. With
     ``Entity[Order | None]``, the initial state is None.
+
+    Other attributes are not stored. The constructor runs when the entity starts, and again after a rollback that had
+    something to undo. Sessions and connections belong into a `resource`.
 
     The options are keywords of the class. A subclass inherits them, except for the name.
 
@@ -105,15 +53,7 @@ class Entity(Generic[S]):
 
     def __init_subclass__(cls, **keywords: Unpack[EntityKeywords]) -> None:
         super().__init_subclass__()
-        given: dict[str, Any] = {**keywords}
-        if "index" in given:
-            fields: object = given["index"]
-            if isinstance(fields, str) or not isinstance(fields, Iterable):
-                refuse("index", fields, "a list of field names")
-            given["index"] = tuple(given["index"])
-        options = inherit_options(cls, given, _options, EntityOptions())
-        options.check()
-        _options[cls] = replace(options, name=options.name or cls.__name__)
+        set_options(cls, keywords)
 
     @cached_property
     def ctx(self) -> EntityContext:
@@ -132,23 +72,13 @@ class Entity(Generic[S]):
         Raises:
             UsageError: no method runs, or the caller is a task that has outlived its method.
         """
-        transaction = transaction_of(self, "self.state")
-        transaction.has_used_state = True
-        state: S = transaction.state
+        method = running_method(vars(self).get("ctx"), type(self), "self.state")
+        method.has_used_state = True
+        state: S = method.state
         return state
 
     @state.setter
     def state(self, state: S) -> None:
-        transaction = transaction_of(self, "self.state")
-        transaction.has_used_state, transaction.state = True, state
-
-
-def options_of(cls: object) -> EntityOptions:
-    """The options of an entity class.
-
-    Raises:
-        SettingsError: it is no subclass of `Entity`.
-    """
-    if not isinstance(cls, type) or cls not in _options:
-        refuse("the type of an entity", cls, "a subclass of Entity")
-    return _options[cls]
+        method = running_method(vars(self).get("ctx"), type(self), "self.state")
+        method.has_used_state = method.has_assigned_state = True
+        method.state = state

@@ -5,14 +5,15 @@ from __future__ import annotations
 import dis
 import inspect
 from collections.abc import Iterator, Mapping
-from functools import cached_property
-from types import NoneType
+from functools import cached_property, lru_cache
+from types import CodeType, FunctionType, MethodType, NoneType
 from typing import Any, Final, TypeVar, get_args, get_origin
 
 import msgspec
 
-from casty_trio.entities.entity import Entity, EntityOptions, options_of
 from casty_trio.entities.index import EntityIndex
+from casty_trio.entities.options import EntityBase, EntityOptions, options_of
+from casty_trio.entities.resources import resource, resources_of
 from casty_trio.errors import DecodeError, EncodeError, InvalidCallError, UnsupportedTypeError, UsageError
 from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.message_types import resolved_annotation, signature_of, union_members
@@ -46,10 +47,8 @@ class Method:
         if not inspect.iscoroutinefunction(function) and not inspect.iscoroutinefunction(inspect.unwrap(function)):
             raise UsageError(
                 f"{self.title} is public, so it has to be an 'async def' that returns its result: add 'async', or begin its "
-                "name with an underscore if callers must not use it"
+                "name with an underscore if callers must not use it. A generator that opens something needs @resource"
             )
-        self._function = function
-        self._has_await = _has_await(function)
         parameters = list(signature_of(function).parameters.values())[1:]
         if any(parameter.kind in VARIADIC for parameter in parameters):
             raise UsageError(f"{self.title}: arguments travel by name, so a method cannot have *args, **kwargs or /")
@@ -69,14 +68,10 @@ class Method:
                 "import its types at run time, not only under TYPE_CHECKING"
             )
         target = runtime_class(found[0])
-        if isinstance(target, type) and issubclass(target, Entity):
+        if isinstance(target, type) and issubclass(target, EntityBase):
             raise UnsupportedTypeError(f"{self.title}: an entity cannot be sent; send its id, and use self.ctx.entity(...)")
         field = "result" if name == "return" else name
         return AnnotationCodec(codec, cls.__module__, f"{cls.__qualname__}.{self.name}", field, found[0])
-
-    def may_wait(self, instance: object) -> bool:
-        """Whether the method of an object contains an ``await``, or was replaced, for example by a mock."""
-        return self._has_await or getattr(getattr(instance, self.name), "__func__", None) is not self._function
 
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Give each argument of a caller its name.
@@ -152,18 +147,20 @@ class EntityType:
         methods: the public methods by name.
         state_type: the argument of ``Entity[...]``.
         index: the fields by which ``find`` searches.
+        resources: the resources by name.
 
     Raises:
         UsageError: the class cannot be served; the text says why.
     """
 
-    def __init__(self, cls: type[Entity[Any]], codec: StateCodec) -> None:
-        self.cls: type[Entity[Any]] = cls
+    def __init__(self, cls: type[EntityBase[Any]], codec: StateCodec) -> None:
+        self.cls: type[EntityBase[Any]] = cls
         self.options: EntityOptions = options_of(cls)
         self.name: str = self.options.name
         self.state_type: Any = _state_type(cls)
         self.index: EntityIndex = EntityIndex(cls.__name__, self.state_type, self.options.index, codec)
         self._state_classes: list[Any] = [generic_origin(runtime_class(each)) for each in union_members(self.state_type)]
+        self.resources: dict[str, resource[Any]] = resources_of(cls)
         self.methods: dict[str, Method] = {name: Method(cls, name, each, codec) for name, each in _public_functions(cls)}
 
     def method(self, name: str) -> Method:
@@ -223,11 +220,24 @@ def _lost_attributes(state: object) -> list[str]:
     return [name for name in others if not isinstance(getattr(cls, name, None), cached_property)]
 
 
-def _has_await(function: Any) -> bool:
-    """Whether a method can be suspended: by ``await``, ``async with``, ``async for``, or a coroutine that it returns."""
-    if not function.__code__.co_flags & inspect.CO_COROUTINE:  # `iscoroutinefunction` also accepts marked plain functions
+def may_suspend(instance: object, name: str) -> bool:
+    """Whether a method needs a task of its own. It does unless it is a plain ``async def`` whose code shows no need.
+
+    The method is looked up for each call, because a mock or an instrumentation may replace it. The exact types count: a
+    proxy such as that of wrapt passes for the function that it wraps.
+    """
+    method = getattr(instance, name)
+    if type(method) is not MethodType or type(method.__func__) is not FunctionType:
         return True
-    return any("YIELD" in instruction.opname for instruction in dis.get_instructions(function))
+    return _needs_task(method.__func__.__code__)
+
+
+@lru_cache(maxsize=10_000)
+def _needs_task(code: CodeType) -> bool:
+    """Whether code has an ``await``, ``async with`` or ``async for``, or may enter a cancel scope without leaving it."""
+    if not code.co_flags & inspect.CO_COROUTINE or {"__enter__", "enter_context"}.intersection(code.co_names):
+        return True
+    return any("YIELD" in instruction.opname for instruction in dis.get_instructions(code))
 
 
 def _state_type(cls: type) -> Any:
@@ -243,9 +253,9 @@ def _find_state_type(cls: Any) -> Any:
     bases: tuple[Any, ...] = cls.__dict__.get("__orig_bases__", cls.__bases__)
     for base in bases:
         origin = get_origin(base) or base
-        if isinstance(origin, type) and issubclass(origin, Entity):
+        if isinstance(origin, type) and issubclass(origin, EntityBase):
             variables: tuple[Any, ...] = getattr(origin, "__parameters__", ())  # pyright: ignore[reportUnknownArgumentType] # any state
-            found = variables[0] if origin is Entity else _find_state_type(origin)
+            found = variables[0] if origin is EntityBase else _find_state_type(origin)
             return dict(zip(variables, get_args(base), strict=False)).get(found, found)
     raise AssertionError(cls)
 
@@ -254,7 +264,7 @@ def _public_functions(cls: type) -> Iterator[tuple[str, Any]]:
     """The functions that callers may use. Properties, static methods and class methods are not among them."""
     for name in dir(cls):
         member = inspect.getattr_static(cls, name)
-        if name in ("state", "ctx") and member is not vars(Entity).get(name):
+        if name in ("state", "ctx") and sum(name in vars(base) for base in cls.__mro__) > 1:
             raise UsageError(f"{cls.__name__}.{name} hides self.{name} of every entity: choose another name")
         if not name.startswith("_") and inspect.isfunction(member):
             yield name, member

@@ -7,9 +7,9 @@ from typing import Any
 
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.entities.application_errors import ErrorCodec
-from casty_trio.entities.entity import Entity, options_of
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.messages import Call
+from casty_trio.entities.options import EntityBase, options_of
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.state_codec import StateCodec
@@ -65,7 +65,7 @@ class EntityGateway:
 
         return await ask_query(ask, self._runtime.env.rng, is_known=is_known)
 
-    def type_of(self, cls: type[Entity[Any]]) -> EntityType:
+    def type_of(self, cls: type[EntityBase[Any]]) -> EntityType:
         """Check a class when it is first used, and return its methods.
 
         Raises:

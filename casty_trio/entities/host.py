@@ -1,92 +1,108 @@
-"""The durable behaviour that runs the methods of one entity.
+"""The `Runner` for the methods of one entity.
 
-`DurableActor` handles a `Call` in two parts. It awaits `EntityHost.run`, which runs the method and collects its effects in a
-`Transaction`. Then it calls `EntityHost.finish` as the handler of any durable actor, which turns the transaction into the
-change that is stored. So commits, repeated asks, stored messages and timers work as they do for behaviours.
+A method that cannot be suspended runs immediately, like the handler of a behaviour. That makes calls from a client a fifth
+faster. Any other method runs in an `IsolatedTask`, so that whatever it leaves open harms neither the entity nor its node.
+In both cases, the method has its own copy of the context variables.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Final
+from collections.abc import Coroutine
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any, ClassVar, Final, NamedTuple
 
-import anyio
 from msgspec.structs import replace
 
 from casty_trio.actors.actor_task import running_task
-from casty_trio.actors.keyed_asks import AskKey
-from casty_trio.actors.refs import ReplySlot
+from casty_trio.actors.keyed_asks import KEY_LIFETIME, AskKey, keyed_ask_id
+from casty_trio.actors.refs import format_ask_id
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.tracing_switch import untraced
 from casty_trio.actors.watchdog import waiting_place
-from casty_trio.entities.application_errors import application_error_in
+from casty_trio.durable.outcome import Outcome
+from casty_trio.durable.runner import DurableMethods, Runner
+from casty_trio.durable.state import DELETED_STATE, NewState
+from casty_trio.durable.transaction import ActorStorage, Transaction
+from casty_trio.entities.application_errors import application_error_in, fields_of
 from casty_trio.entities.context import EntityContext
-from casty_trio.entities.entity import Entity
-from casty_trio.entities.entity_type import EntityType, Method
+from casty_trio.entities.entity_object import EntityObject, ObjectClass
+from casty_trio.entities.entity_type import EntityType, Method, may_suspend
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Call, Refused, Reply, Returned, stored_reply
-from casty_trio.entities.transaction import Transaction, current_transaction
+from casty_trio.entities.nested_calls import NestedCalls
+from casty_trio.entities.resources import OpenResources
+from casty_trio.entities.running_method import RunningMethod, current_method
 from casty_trio.errors import (
+    ApplicationError,
     EncodeError,
     HandlerTimeoutError,
     InvalidCallError,
     UnknownTypeNameError,
     UsageError,
 )
-from casty_trio.failure_guards import as_failure
-from casty_trio.held_calls import HeldMethodCalls, drop_calls, held_calls, method_calls
-from casty_trio.model.behavior import SAME, Behaviors, DurableMethods, MethodResult, Sharded
+from casty_trio.event_loop import WrappedCoroutine, new_isolated_task
+from casty_trio.held_calls import HeldMethodCalls, method_calls, start_holding, stop_holding
+from casty_trio.model.behavior import Behaviors, Sharded
 from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.restart_strategies import Directive, OneForOneStrategy
-from casty_trio.serialization.encoding_errors import name_of
-from casty_trio.stores.state_index import IndexValues
+from casty_trio.stores.state_store import NO_MESSAGES, StoredAnswer
 
 CONTINUE: Final = OneForOneStrategy(decider=lambda failure: Directive.resume)
 """A method that fails has changed nothing, so its entity continues."""
 
 
-class EntityHost:
+class Invocation(NamedTuple):
+    """A call whose arguments fit its method, with the transaction and the attempt that belong to it."""
+
+    transaction: Transaction
+    call: Call
+    method: Method
+    arguments: dict[str, Any]
+    run: RunningMethod
+
+
+class EntityHost(Runner):
     """Runs the methods of one entity on this node.
 
     Parameters:
-        entity_type: its class.
-        construct: calls the constructor of the program with the new object.
-        actor: the context of its actor.
+        entity_type: its methods and its state.
+        object_class: constructs its object.
+        actor: the context of its actor, which is starting.
         gateway: encodes errors, and reaches other entities.
         runtime: the actors of the node.
     """
 
+    waits_for_commits: ClassVar[bool] = True
+
     def __init__(
         self,
         entity_type: EntityType,
-        construct: Callable[[Entity[Any]], None],
+        object_class: ObjectClass,
         actor: ActorContext[Call],
         gateway: EntityGateway,
         runtime: ActorRuntime,
     ) -> None:
+        self.time_limit: float = entity_type.options.timeout
         self._type = entity_type
         self._actor = actor
         self._gateway = gateway
         self._runtime = runtime
-        self._instance = entity_type.cls.__new__(entity_type.cls)
-        self._instance.ctx = EntityContext(self._instance, actor, gateway, runtime.env)
-        construct(self._instance)
-        self._result: tuple[Reply, Transaction | None] | Exception | None = None  # from `run` to `finish`
-        self.outcome: str = "ok"
+        self._context = EntityContext(entity_type.cls, actor, gateway, runtime.env)
+        self._object = EntityObject(object_class, self._context)
+        self._resources: OpenResources | None = None
+        if entity_type.resources:
+            self._resources = OpenResources(entity_type.resources, actor.log, runtime.settings.grace)
+            actor.start_soon(self._resources.run)
 
     @property
-    def instance(self) -> Entity[Any]:
+    def instance(self) -> object:
         """The object of the entity class."""
-        return self._instance
-
-    @property
-    def time_limit(self) -> float:
-        """See `MethodRunner`."""
-        return self._type.options.timeout
+        return self._object.instance
 
     def check_known(self, message: object) -> None:
-        """See `MethodRunner`."""
         if isinstance(message, Call):
             method = self._type.methods.get(message.method)
             if method is None or not method.knows(message.arguments):
@@ -95,130 +111,232 @@ class EntityHost:
                     "the node, or keep the method and its parameters as long as tells and timers for it are stored"
                 )
 
-    def may_wait(self, message: object) -> bool:
-        """See `MethodRunner`."""
-        method = self._type.methods.get(message.method) if isinstance(message, Call) else None
-        return method is None or method.may_wait(self._instance)
+    def method_of(self, message: object) -> str:
+        return f"{self._type.name}.{escaped(message.method)}" if isinstance(message, Call) else ""
 
-    def index_of(self, state: Any) -> IndexValues:
-        """See `MethodRunner`."""
-        return self._type.index.values_of(state)
+    # --- Before the method --------------------------------------------------------------------------------------------
 
-    def describe(self, message: object) -> str:
-        """See `MethodRunner`."""
-        return f"{self._type.name}.{escaped(message.method)}" if isinstance(message, Call) else name_of(type(message))
-
-    async def run(self, state: Any, message: object, key: AskKey | None, position: int) -> str:
-        """See `MethodRunner`."""
-        self.outcome = "ok"
+    def run(self, transaction: Transaction) -> Outcome | Coroutine[Any, Any, Outcome]:
+        call, state = transaction.message, transaction.storage.state
         try:
-            if not isinstance(message, Call):
+            if not isinstance(call, Call):
                 raise UsageError(f"{self._type.name} is an entity with methods: call them through system.entity(...)")
             try:
-                method = self._type.method(message.method)
-                arguments = method.decode_arguments(message.arguments, stored=position > 0)
+                method = self._type.method(call.method)
+                arguments = method.decode_arguments(call.arguments, stored=transaction.item is not None)
             except InvalidCallError as error:
-                self.outcome = "refused"
-                self._result = Refused(str(error)), None
-                if isinstance(message.reply_to, ReplySlot):
-                    message.reply_to.key = None  # the method has not run, so the key stays unused
-                return str(error) if message.reply_to is None else ""
-            call_id = self._actor.ask_id or message.id or self._runtime.env.token(16).hex()
-            has_key, position = key is not None and key.keep > 0, position if key is None else key.message
-            transaction = Transaction(self._instance, state, call_id, has_key=has_key, position=position)
-            return await self._run_transaction(method, arguments, transaction, has_caller=message.reply_to is not None)
-        except BaseException as error:
-            self._result = as_failure(error)
-            if self._result is None:  # the actor is cancelled
-                raise
-            return ""
+                return self._refuse_arguments(transaction, call, str(error))
+            self._object.before_method(state.value, state.loads)
+        except Exception as failure:  # noqa: BLE001 - `DurableActor` raises it again
+            return transaction.roll_back(failure)
+        run = RunningMethod(self._context, state.value, transaction.outcome.held, self._nested_calls(transaction, call))
+        invocation = Invocation(transaction, call, method, arguments, run)
+        if may_suspend(self._object.instance, method.name) or not (self._resources is None or self._resources.is_open):
+            return self._run_in_task(invocation)
+        with suppress(StopIteration):
+            copy_context().run(self._await_method(invocation).send, None)
+        return self._end(invocation, run.error)
 
-    async def _run_transaction(
-        self, method: Method, arguments: dict[str, Any], transaction: Transaction, *, has_caller: bool
-    ) -> str:
-        try:
-            result = await self._await_method(method, arguments, transaction)
-            transaction.check_awaited()
-            self._type.check_state(transaction.state)
-            if transaction.deletes and transaction.events:
-                raise UsageError(f"{method.title} emits an event and deletes all events: use self.ctx.tell instead")
-            self._result = Returned(_encode_result(method, result)), transaction
-        except BaseException as error:
-            drop_calls(transaction.held)
-            answer = application_error_in(error)
-            if answer is None:
-                raise
-            self.outcome = "application_error"
-            if not has_caller:
-                return f"its method has raised {describe_error(answer)}"
-            self._result = self._gateway.errors.encode(answer), None
-        return ""
+    def _refuse_arguments(self, transaction: Transaction, call: Call, reason: str) -> Outcome:
+        if transaction.slot is not None:
+            transaction.slot.key = None  # the method has not run, so the key stays unused
+        transaction.outcome.verdict = "refused"
+        if call.reply_to is None:
+            transaction.outcome.refusal = reason
+        self._reply(transaction, call, Refused(reason))
+        return transaction.finish()
 
-    async def _await_method(self, method: Method, arguments: dict[str, Any], transaction: Transaction) -> object:
-        """Await a method, and hold back what it sends."""
-        task = running_task()
-        transaction_before = current_transaction.set(transaction)
-        calls = HeldMethodCalls(transaction.held, lambda: transaction.is_open and running_task() is task)
-        calls_before = method_calls.set(calls)
+    def _nested_calls(self, transaction: Transaction, call: Call) -> NestedCalls:
+        call_id = self._actor.ask_id or call.id or self._runtime.env.token(16).hex()
+        key, slot, item = transaction.key, transaction.slot, transaction.item
+        if key is None and item is None and not (slot is not None and slot.repeated):
+            return NestedCalls(call_id, keep=0)
+        read_record = partial(_read_failure_record, transaction.storage)
+        if key is None:
+            return NestedCalls(call_id, 0, 0 if item is None else item.stored.position, 0, read_record)
+        return NestedCalls(call_id, KEY_LIFETIME if key.keep else 0, key.message, key.round, read_record)
+
+    # --- The method ---------------------------------------------------------------------------------------------------
+
+    async def _await_method(self, invocation: Invocation) -> None:
+        """Await a method in its own context, and hold back what it sends. Its result or error is left in ``run``."""
+        run, task = invocation.run, running_task()
+        current_method.set(run)
+        method_calls.set(HeldMethodCalls(run.held, lambda: run.is_open and running_task() is task))
         try:
-            if method.may_wait(self._instance):
-                return await self._await_in_time(method, arguments)
-            return await getattr(self._instance, method.name)(**arguments)  # a time limit could not cancel it
+            if self._resources is not None and not self._resources.is_open:
+                await self._resources.open(self._object.instance)
+            running = getattr(self._object.instance, invocation.method.name)(**invocation.arguments)
+            run.result = await (running if invocation.transaction.key is None else WatchedMethod(running, run))
+        except BaseException as error:  # noqa: BLE001 - it becomes a part of the outcome
+            run.error = error
         finally:
-            transaction.is_open = False
-            method_calls.reset(calls_before)
-            current_transaction.reset(transaction_before)
+            run.is_open = False
 
-    async def _await_in_time(self, method: Method, arguments: dict[str, Any]) -> object:
-        timeout, task, place = self.time_limit, running_task(), ""
-        frames = None
+    async def _run_in_task(self, invocation: Invocation) -> Outcome:
+        task, actor_task, title = new_isolated_task(), running_task(), invocation.method.title
+        place = ""
 
-        def cancel() -> None:
+        def time_out() -> None:
             nonlocal place
-            place = "" if task is None else waiting_place(task)
-            scope.cancel()
+            place = "" if actor_task is None else waiting_place(actor_task)
+            task.cancel()
 
-        with anyio.CancelScope() as scope:
-            limit = self._runtime.call_later(timeout, cancel)
-            try:
-                return await getattr(self._instance, method.name)(**arguments)
-            except BaseException as cancelled:
-                if scope.cancel_called and cancelled.__traceback__:
-                    frames = cancelled.__traceback__.tb_next
-                raise
-            finally:
-                limit.close()
-        error = HandlerTimeoutError(
-            f"{method.title} took more than {timeout:g} s, and was cancelled: if it needs more time, raise timeout= in the "
-            "keywords of its class"
-        )
-        error.add_note(f"It was {place}")  # in the log, and not in the error of the caller
-        raise error.with_traceback(frames)  # the log and the inspector show the lines at which the method has waited
+        function = partial(self._await_method, invocation)
+        gate, limit = self._runtime.gate, self._runtime.call_later(self.time_limit, time_out)
+        try:
+            await task.run(function if gate is None else partial(gate.guard, function), title)
+        except BaseException as cancellation:  # noqa: BLE001 - the actor has to stop, and `DurableActor` raises it again
+            return self._roll_back(invocation, cancellation)
+        finally:
+            limit.close()
+        if task.is_cancelled:  # also if the method has swallowed the cancellation, and has returned
+            return self._end(invocation, _timeout_error(title, self.time_limit, place, invocation.run.error))
+        if task.has_left_scope_open:
+            return self._end(invocation, _open_scope_error(title, invocation.run.error))
+        return self._end(invocation, invocation.run.error)
 
-    def finish(self, ctx: ActorContext[Call], state: Any, message: Any) -> Behavior[Call]:
-        """The handler of the durable actor: send what the method has sent, and return its change.
+    # --- After the method ---------------------------------------------------------------------------------------------
 
-        Raises:
-            Exception: the failure of the method.
-        """
-        outcome, self._result = self._result, None
-        assert outcome is not None  # `run` has come first
-        if isinstance(outcome, Exception):
-            raise outcome
-        reply, transaction = outcome
-        calls = held_calls()
-        assert calls is not None  # the handler of a durable actor runs
-        calls += () if transaction is None else transaction.held
-        if message.reply_to is not None and message.id:
-            with untraced():  # as all replies
-                message.reply_to.tell(stored_reply(message.id, self._gateway.codec.encode(reply, check=False)))
-        elif message.reply_to is not None:
-            message.reply_to.tell(reply)
-        if transaction is None:
-            return MethodResult(state, is_discarded=True)
-        if not (transaction.has_used_state or transaction.events or transaction.deletes):
-            return SAME
-        return MethodResult(transaction.state, tuple(transaction.events), deletes=transaction.deletes)
+    def _end(self, invocation: Invocation, error: BaseException | None) -> Outcome:
+        try:
+            if error is None:
+                return self._finish(invocation)
+            refusal = None if invocation.run.nested.refusal else application_error_in(error)
+            if refusal is not None:
+                return self._refuse(invocation, refusal)
+        except Exception as failure:  # noqa: BLE001 - something cannot be stored or sent
+            error = failure
+        return self._roll_back(invocation, error)
+
+    def _finish(self, invocation: Invocation) -> Outcome:
+        """The method has returned."""
+        transaction, call, method, _, run = invocation
+        run.nested.check_end()
+        result = _encode_result(method, run.result)
+        has_changed = self._store_changes(transaction, method, run)
+        has_effect = has_changed or bool(run.held) or run.may_have_outside_effect or run.nested.has_effects
+        self._reply(transaction, call, Returned(result, has_effect and transaction.key is not None))
+        outcome = transaction.finish(is_final=has_effect)
+        self._object.after_commit(transaction.storage.state.value)
+        return outcome
+
+    def _store_changes(self, transaction: Transaction, method: Method, run: RunningMethod) -> bool:
+        """Add the state and the events of a method to its transaction. Returns whether it has changed anything."""
+        state, outcome = transaction.storage.state, transaction.outcome
+        if run.deletes:
+            if run.events:
+                raise UsageError(f"{method.title} emits an event and deletes all events: use self.ctx.tell instead")
+            transaction.store_state(DELETED_STATE)
+            outcome.erases_until = NO_MESSAGES
+            return True
+        is_referred_to = self._object.may_refer_to_state()
+        if not (run.has_used_state or run.events or is_referred_to):
+            return False
+        self._type.check_state(run.state)
+        new_state = state.encode(run.state)
+        if is_referred_to:
+            new_state = NewState(run.state, new_state.encoded)
+        is_created = run.has_assigned_state and not state.is_stored and run.state is not None
+        has_changed = bool(run.events) or is_created or state.differs(new_state.encoded)
+        if has_changed or (state.generated and run.has_used_state):
+            self._store_state(transaction, new_state, run.events)
+        else:
+            transaction.continue_with(new_state)
+        return has_changed
+
+    def _store_state(self, transaction: Transaction, new_state: NewState, events: list[bytes]) -> None:
+        """Events are stored together with the state, so none is ever replayed."""
+        transaction.store_state(new_state, max(1, len(events)))
+        outcome = transaction.outcome
+        outcome.events, outcome.tags = tuple(events), ((),) * len(events)
+        outcome.index = self._type.index.values_of(new_state.value)
+
+    def _refuse(self, invocation: Invocation, error: ApplicationError) -> Outcome:
+        """The method has raised an `ApplicationError`, which is its reply."""
+        transaction, call, _, _, run = invocation
+        state, outcome = transaction.storage.state, transaction.roll_back()
+        self._object.after_rollback()
+        self._record_failure(invocation)
+        outcome.verdict = "application_error"
+        if call.reply_to is None:
+            outcome.refusal = f"its method has raised {describe_error(error)}"
+            return outcome
+        if state.generated and _mentions(error, state.generated):
+            self._store_state(transaction, NewState(state.value, state.encoded()), [])
+        has_effect = run.nested.has_effects and transaction.key is not None
+        self._reply(transaction, call, replace(self._gateway.errors.encode(error), has_effect=has_effect))
+        return transaction.finish(is_final=False)
+
+    def _roll_back(self, invocation: Invocation, failure: BaseException) -> Outcome:
+        """The method has failed, or was cancelled."""
+        transaction, run = invocation.transaction, invocation.run
+        unsafe = run.nested.refusal if isinstance(failure, Exception) else None
+        outcome = transaction.roll_back(unsafe or failure)
+        self._object.after_rollback()
+        self._record_failure(invocation)
+        if unsafe is not None and transaction.item is not None:  # a later attempt would fail in the same way
+            outcome.failure, outcome.refusal, outcome.verdict = None, str(unsafe), "failed"
+        run.error = None  # its traceback refers to ``run``: leave no cycle
+        return outcome
+
+    def _record_failure(self, invocation: Invocation) -> None:
+        """Store the nested calls of an attempt that was rolled back, if its call may come again."""
+        transaction, nested = invocation.transaction, invocation.run.nested
+        is_retried = transaction.key is not None or transaction.item is not None
+        if is_retried or (transaction.ask_id is not None and nested.has_effects):  # an ask is repeated only in a fault
+            record = nested.record_failure(invocation.run.error)
+            if record is not None:
+                record_id = _failure_record_id(transaction.storage, nested.call_id)
+                answer = StoredAnswer(record_id, record, nested.keep, nested.position, replaces=True)
+                transaction.outcome.answers.append(answer)
+
+    def _reply(self, transaction: Transaction, call: Call, reply: Reply) -> None:
+        """Add the reply to the sends of a transaction, if the call has a caller."""
+        if call.reply_to is None:
+            return
+        start_holding(transaction.outcome.held)
+        try:
+            if call.id:
+                message: Any = stored_reply(call.id, self._gateway.codec.encode(reply, check=False))
+                with untraced():  # as all replies
+                    call.reply_to.tell(message)
+            else:
+                call.reply_to.tell(reply)
+        finally:
+            stop_holding()
+
+
+class WatchedMethod(WrappedCoroutine):
+    """The coroutine of a method. It notes whether the method waits for something else than an entity, such as a request."""
+
+    __slots__ = ("_run",)
+
+    def __init__(self, running: Any, run: RunningMethod) -> None:
+        super().__init__(running.__await__())
+        self._run = run
+
+    def send(self, value: object, /) -> Any:
+        return self._note(self._coroutine.send(value))
+
+    def throw(self, *error: Any) -> Any:
+        try:
+            return self._note(self._coroutine.throw(*error))
+        finally:
+            del error  # its traceback refers to this frame: leave no cycle
+
+    def _note(self, yielded: object) -> object:
+        if not self._run.nested.waiting:
+            self._run.may_have_outside_effect = True
+        return yielded
+
+
+def _failure_record_id(storage: ActorStorage, call_id: str) -> str:
+    return format_ask_id(keyed_ask_id(storage.key, AskKey(f"failed {call_id}", b"")))
+
+
+async def _read_failure_record(storage: ActorStorage, call_id: str) -> bytes | None:
+    return await storage.read_answer(_failure_record_id(storage, call_id))
 
 
 def _encode_result(method: Method, result: object) -> bytes:
@@ -228,21 +346,46 @@ def _encode_result(method: Method, result: object) -> bytes:
         raise EncodeError(f"the result of {method.title} does not fit its annotation: {error}") from error
 
 
+def _mentions(error: ApplicationError, values: list[object]) -> bool:
+    """Whether an error shows one of these values to the caller."""
+    shown = f"{error} {error.args!r} {fields_of(error)!r}"
+    return any(str(value) in shown or repr(value) in shown for value in values)
+
+
+def _timeout_error(title: str, timeout: float, place: str, raised: BaseException | None) -> HandlerTimeoutError:
+    error = HandlerTimeoutError(
+        f"{title} took more than {timeout:g} s, and was cancelled: if it needs more time, raise timeout= in the "
+        "keywords of its class"
+    )
+    error.add_note(f"It was {place}")  # in the log, and not in the error of the caller
+    frames = None if raised is None or raised.__traceback__ is None else raised.__traceback__.tb_next
+    return error.with_traceback(frames)  # the log and the inspector show the lines at which the method has waited
+
+
+def _open_scope_error(title: str, raised: BaseException | None) -> UsageError:
+    error = UsageError(
+        f"{title} has left a task group or a cancel scope open, for example in a session that it keeps for later calls: "
+        "open the session in a function with @resource"
+    )
+    error.__context__ = raised
+    return error
+
+
 def sharded_behavior(
-    entity_type: EntityType, construct: Callable[[Entity[Any]], None], gateway: EntityGateway, runtime: ActorRuntime
+    entity_type: EntityType, object_class: ObjectClass, gateway: EntityGateway, runtime: ActorRuntime
 ) -> Sharded[Call]:
     """Return the sharded type for an entity class; `EntityHost` describes the parameters.
 
     Raises:
         UsageError: the initial state cannot be created or stored.
     """
-    initial_state, options = entity_type.initial_state(), entity_type.options
+    options = entity_type.options
     gateway.codec.declare(entity_type.state_type)
-    gateway.codec.encode(initial_state)
+    gateway.codec.encode(entity_type.initial_state())
 
     def start(actor: ActorContext[Call]) -> Behavior[Call]:
-        host = EntityHost(entity_type, construct, actor, gateway, runtime)
-        return DurableMethods(initial_state, host.finish, runner=host, state_type=entity_type.state_type)
+        host = EntityHost(entity_type, object_class, actor, gateway, runtime)
+        return DurableMethods(runner=host, state_type=entity_type.state_type, create_state=entity_type.initial_state)
 
     def new_entity(entity_id: str) -> Behavior[Call]:
         return Behaviors.supervise(Behaviors.setup(start), CONTINUE)

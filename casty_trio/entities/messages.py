@@ -18,14 +18,19 @@ from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
 
 
 @message("casty_trio.Returned")
-class Returned(WithEncodedValues, frozen=True):
-    """The result of a method."""
+class Returned(WithEncodedValues, frozen=True, omit_defaults=True):
+    """The result of a method.
+
+    Attributes:
+        has_effect: whether the method has done more than reading. Only a call with a key learns this.
+    """
 
     value: bytes
+    has_effect: bool = False
 
 
 @message("casty_trio.Raised")
-class Raised(WithEncodedValues, frozen=True):
+class Raised(WithEncodedValues, frozen=True, omit_defaults=True):
     """The `ApplicationError` of a method.
 
     Attributes:
@@ -33,12 +38,14 @@ class Raised(WithEncodedValues, frozen=True):
         text: its text, for a caller that cannot decode the rest.
         args: its encoded ``args``.
         fields: its encoded attributes.
+        has_effect: whether a nested call of the method has taken effect. Only a call with a key learns this.
     """
 
     classes: tuple[str, ...]
     text: str
     args: bytes
     fields: dict[str, bytes]
+    has_effect: bool = False
 
 
 @message("casty_trio.Refused")

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final, Protocol, cast
 
 import msgspec
@@ -13,7 +14,8 @@ from casty_trio.actors.keyed_asks import KEY_LIFETIME, AskKey, KeyedMessage, fin
 from casty_trio.entities.entity_type import EntityType, Method
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Call, Raised, Refused, Returned
-from casty_trio.entities.transaction import current_transaction
+from casty_trio.entities.nested_calls import CalledMethod
+from casty_trio.entities.running_method import current_method
 from casty_trio.errors import DecodeError, InvalidCallError, KeyReusedError, ReplyDecodeError, UnknownActorError, UsageError
 from casty_trio.model.entity import check_entity_message
 from casty_trio.model.failures import UnstorableIdError
@@ -26,7 +28,8 @@ WAITING_TIME: Final = 5.0
 
 OTHER_ARGUMENTS: Final = (
     "was called with other arguments when the calling method ran before, and that call has taken effect: compute the "
-    "arguments from those of the method, its state and self.ctx.call_id, and not from the time or random numbers"
+    "arguments from those of the method, its state and self.ctx.call_id, and not from the time or random numbers. If it is "
+    "another call, name the earlier one in self.ctx.forget_calls(...)"
 )
 
 
@@ -84,29 +87,35 @@ class RemoteMethod:
         method, target = self.method, self.target
         values = method.bind(args, kwargs)
         arguments, identity = method.encode_arguments(values), values if identity is None else identity
-        outer = current_transaction.get()
-        if outer is not None and not outer.is_open:
-            outer = None
-        key = None
+        outer = current_method.get()
+        nested = None if outer is None or not outer.is_open else outer.nested
+        own_key = None
         if target.key is not None:
-            key = user_key(method.name, target.key, fingerprint(identity), 0 if outer is None else outer.position)
-        elif outer is not None:
-            key = outer.nested_key(target.type.name, target.id, method.name, fingerprint(identity))
-        call: Any = self._call(arguments, key)
+            own_key = user_key(method.name, target.key, fingerprint(identity), 0 if nested is None else nested.position)
+        call: Any
+        if nested is None:
+            call = self._call(partial(self._ask, arguments, own_key))
+        else:
+
+            def ask(key: AskKey) -> Awaitable[object]:
+                return self._ask(arguments, own_key or key)
+
+            entry = nested.add(CalledMethod(target.type.name, target.id, method.name), target.key)
+            call = entry.coroutine = self._call(partial(nested.send, entry, fingerprint(identity), ask))
         call.__qualname__ = method.title  # for Python's warning about a call that was never awaited
-        if outer is not None:
-            outer.add_nested(call)
         return cast("Coroutine[Any, Any, Any]", call)
 
-    async def _call(self, arguments: dict[str, bytes], key: AskKey | None) -> Any:
-        method, target = self.method, self.target
-
+    def _ask(self, arguments: dict[str, bytes], key: AskKey | None) -> Awaitable[object]:
         def new_message(reply_to: ActorRef[Any]) -> object:
-            call = Call(method.name, arguments, reply_to)
+            call = Call(self.method.name, arguments, reply_to)
             return call if key is None else KeyedMessage(key, call)
 
+        return self.target.gateway.ask(self.target.ref(), new_message, self.target.timeout, False)
+
+    async def _call(self, ask: Callable[[], Awaitable[object]]) -> Any:
+        method, target = self.method, self.target
         try:
-            reply = await target.gateway.ask(target.ref(), new_message, target.timeout, False)
+            reply = await ask()
         except UnknownActorError:
             raise target.not_served() from None
         except KeyReusedError as error:

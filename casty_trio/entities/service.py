@@ -8,6 +8,7 @@ from typing import Any
 
 from casty_trio.actors.meters import OTHER, MethodMeter, TypeMeter
 from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.entities.entity_object import describe_class
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.find import FindQuery, FoundStates, read_page
 from casty_trio.entities.gateway import EntityGateway
@@ -57,16 +58,17 @@ class EntityService:
         for reply, outcome in ((Raised, "application_error"), (Refused, "refused")):
             runtime.meters.reply_outcomes |= {reply: outcome, wire_name(reply): outcome}
 
-    def serve(self, cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """See `ClusteredActorSystem.serve`."""
+    def serve(self, cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, manages_itself: bool = False) -> None:
+        """See `ClusteredActorSystem.serve`, and `ObjectClass` for ``manages_itself``."""
         entity_type = self.gateway.type_of(cls)
         name, class_name = entity_type.name, entity_type.cls.__name__
         if self._runtime.persistence is None:
             raise UsageError(f"{class_name} stores its state: give the system a store, such as store='state.db'")
         if name in self.served:
             raise NameInUseError(f"this node already serves {name!r}: serve a class once, or give it another name=")
-        construct = constructor_of(cls, args, kwargs)
-        self._spawn(sharded_behavior(entity_type, construct, self.gateway, self._runtime), name)
+        construct, arguments = constructor_of(cls, args, kwargs), (*args, *kwargs.values())
+        object_class = describe_class(cls, construct, arguments, entity_type.resources, manages_itself=manages_itself)
+        self._spawn(sharded_behavior(entity_type, object_class, self.gateway, self._runtime), name)
         self.served[name] = entity_type
         _count_by_method(self._runtime.meters.type_for(name, "sharded"), entity_type)
         self.answer(name, ArgumentsFromJson, partial(encode_arguments, entity_type))

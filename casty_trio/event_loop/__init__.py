@@ -20,10 +20,12 @@ from trio.lowlevel import in_trio_run, in_trio_task
 from casty_trio.event_loop.asyncio_loop import AsyncioLoop, AsyncioNursery, postpone_cancel_if
 from casty_trio.event_loop.host_task import HostTask
 from casty_trio.event_loop.interface import EventLoop, NativeTask, Nursery, Parking, WrappedCoroutine
+from casty_trio.event_loop.isolated_task import IsolatedTask, new_isolated_task
 from casty_trio.event_loop.trio_loop import TrioLoop
 
 __all__ = [
     "EventLoop",
+    "IsolatedTask",
     "NativeTask",
     "Nursery",
     "Parking",
@@ -34,6 +36,7 @@ __all__ = [
     "current_time",
     "delay_ctrl_c",
     "in_own_task",
+    "new_isolated_task",
     "open_nursery",
     "postpone_cancel_if",
     "running_loop",

@@ -155,6 +155,9 @@ def _keep_in_loop(error: BaseException) -> BaseException:
 _nursery_tasks: dict[object, NurseryTask] = {}
 """The running tasks of all nurseries."""
 
+awaited_tasks: dict[object, asyncio.Task[Any]] = {}
+"""The task of each running `IsolatedTask`, by the task that waits for it."""
+
 
 def task_context() -> Context:
     """A context in which anyio can start a task. In callbacks of asyncio, it does not recognize the library by itself."""
@@ -282,6 +285,8 @@ class AsyncioLoop(EventLoop):
         while (frame := getattr(awaited, "cr_frame", None) or getattr(awaited, "gi_frame", None)) is not None:
             yield frame, frame.f_lineno
             awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "gi_yieldfrom", None)
+        if task in awaited_tasks:
+            yield from self.waiting_frames(awaited_tasks[task])
 
     def task_of_stack(self, frame: FrameType) -> asyncio.Task[Any] | None:
         return asyncio.current_task(self._loop)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import inspect
 import math
+from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, Never, Protocol, TypedDict, TypeVar, Unpack, cast, final, overload
@@ -32,7 +33,6 @@ from casty_trio.model.message_types import (
     factory_message_types,
     handler_message_types,
     parameter_types,
-    union_members,
 )
 from casty_trio.model.projection import PersistedEvent, Projection
 from casty_trio.model.ref import ActorRef
@@ -234,101 +234,50 @@ class EventHandler(Protocol[S, E_contra]):
     def __call__(self, state: S, event: E_contra, /) -> S: ...
 
 
-class Durable(Behavior[M], Generic[M], frozen=True, eq=False):
+class Durable(Behavior[M], Generic[M], frozen=True, eq=False, kw_only=True):
     """An actor whose state is kept in the store of its system. It is event-sourced if it has ``on_event``."""
 
-    initial_state: Any
-    on_command: Callable[[Any, Any, Any], Any]
     on_event: Callable[[Any, Any], Any] | None = None
     entity_id: str | None = None
     snapshot_policy: SnapshotEvery | None = None
     tags: Callable[[Any], Iterable[str]] | None = None
     event_retention: float = math.inf
 
+    @abstractmethod
+    def new_state(self) -> object:
+        """The state of an actor that has stored nothing."""
+
+    @abstractmethod
     def state_types(self) -> tuple[Any, ...]:
-        """The types of states in the annotation of the handler; () if it allows any."""
+        """The types of states that the annotations allow; () if they allow any."""
+
+    @abstractmethod
+    def stored_types(self) -> tuple[Any, ...]:
+        """The types of states, events and messages, as far as the annotations tell them."""
+
+    def movable_type(self) -> Any:
+        """The type of the state, if its classes may have moved to another module since it was stored; else None."""
+        return None
+
+
+class DurableHandler(Durable[M], Generic[M], frozen=True, eq=False):
+    """The result of `Behaviors.durable_state` and `Behaviors.event_sourced`."""
+
+    initial_state: Any
+    on_command: Callable[[Any, Any, Any], Any]
+
+    def new_state(self) -> object:
+        return self.initial_state
+
+    def state_types(self) -> tuple[Any, ...]:
         return parameter_types(self.on_command, 1)
 
     def stored_types(self) -> tuple[Any, ...]:
-        """The types of states, events and messages, as far as the annotations tell them."""
         found: list[Any] = [type(self.initial_state), *self.state_types()]
         found += parameter_types(self.on_command, 2)  # a timer may store a message
         if self.on_event is not None:
             found += parameter_types(self.on_event, 1)
         return tuple(dict.fromkeys(found))
-
-
-class MethodRunner(Protocol):
-    """The part of a durable handler that may await; implemented by `EntityHost`."""
-
-    @property
-    def time_limit(self) -> float:
-        """The seconds after which a method is cancelled."""
-        ...
-
-    def check_known(self, message: object) -> None:
-        """Raise an `UnknownTypeNameError` for a stored message that only another version of the program can handle."""
-
-    def may_wait(self, message: object) -> bool:
-        """Whether `run` may be suspended for this message."""
-        ...
-
-    def index_of(self, state: Any) -> tuple[tuple[str, bytes], ...]:
-        """Return the `StateCommit.index` of a state."""
-        ...
-
-    @property
-    def outcome(self) -> str:
-        """The outcome of the last `run`, unless its method has failed; one of the `CALL_OUTCOMES`."""
-        ...
-
-    def describe(self, message: object) -> str:
-        """Name the method of a message, for the log."""
-        ...
-
-    async def run(self, state: Any, message: object, key: Any, position: int) -> str:
-        """Run the method for a message, and keep its outcome for ``on_command``, which also raises its failure.
-
-        Parameters:
-            state: the present state, which the method may change.
-            message: the message.
-            key: the `AskKey` of the ask; None without one.
-            position: the position of a stored message; 0 for other messages.
-
-        Returns:
-            The reason why a message without a caller is refused for good; usually empty. Then ``on_command`` is not called.
-        """
-        ...
-
-
-class DurableMethods(Durable[M], Generic[M], frozen=True, eq=False, kw_only=True):
-    """The behaviour of an entity with methods. For each message, ``runner`` runs before ``on_command``."""
-
-    runner: MethodRunner
-    state_type: Any
-
-    def state_types(self) -> tuple[Any, ...]:
-        return union_members(self.state_type)
-
-    def stored_types(self) -> tuple[Any, ...]:
-        return (self.state_type,)
-
-
-@final
-class MethodResult(Behavior[Any], frozen=True, eq=False):
-    """The change that the method of an entity has made.
-
-    Attributes:
-        state: the new state.
-        events: the encoded events.
-        deletes: whether state, events and timers are deleted instead.
-        is_discarded: whether the entity continues with its earlier state instead.
-    """
-
-    state: Any
-    events: tuple[bytes, ...] = ()
-    deletes: bool = False
-    is_discarded: bool = False
 
 
 class Persisted(Behavior[M], Generic[M], frozen=True, eq=False):
@@ -350,7 +299,7 @@ def behavior_message_types(behavior: Behavior[Any]) -> tuple[Any, ...]:
             return factory_message_types(factory)
         case TaskBehavior(run=run):
             return channel_message_types(run)
-        case Durable(on_command=on_command):
+        case DurableHandler(on_command=on_command):
             return parameter_types(on_command, 2)
         case _:
             return ()
@@ -554,7 +503,7 @@ class Behaviors:
             >>> account = Behaviors.durable_state(initial_state=0, on_command=on_command, entity_id="ann")
         """
         _check_durable(on_command, entity_id)
-        return Durable[M](initial_state, on_command, entity_id=entity_id)
+        return DurableHandler[M](initial_state, on_command, entity_id=entity_id)
 
     @staticmethod
     def event_sourced(
@@ -604,7 +553,15 @@ class Behaviors:
         check_seconds("event_retention", event_retention)
         if entity_id is None and event_retention < math.inf:
             raise SettingsError("the event_retention of entities belongs to their type: pass it to Behaviors.sharded")
-        return Durable[M](initial_state, on_command, on_event, entity_id, snapshot_policy, tags, event_retention)
+        return DurableHandler[M](
+            initial_state,
+            on_command,
+            on_event=on_event,
+            entity_id=entity_id,
+            snapshot_policy=snapshot_policy,
+            tags=tags,
+            event_retention=event_retention,
+        )
 
     @staticmethod
     def projection(

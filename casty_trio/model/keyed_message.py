@@ -15,12 +15,14 @@ class AskKey(msgspec.Struct, frozen=True, array_like=True):
         fingerprint: the `fingerprint` of the arguments.
         keep: seconds for which the reply is kept in addition to the usual ten minutes; at most `KEY_LIFETIME` count.
         message: position of a stored message, or 0. The reply is also kept as long as this message is in the store.
+        round: rises when a nested call is to be asked again. A stored read or refusal counts only up to its own round.
     """
 
     text: str
     fingerprint: Annotated[bytes, msgspec.Meta(max_length=64)]
     keep: Annotated[int, msgspec.Meta(ge=0)] = 0
     message: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] = 0
+    round: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class KeyedMessage(msgspec.Struct, frozen=True):

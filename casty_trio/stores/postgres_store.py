@@ -262,6 +262,16 @@ ADD_ANSWERS: Final = f"""
 )
 """
 
+REPLACE_ANSWERS: Final = f"""
+, replaced_answers AS (
+    INSERT INTO casty_answer (ask, reply, at, message)
+    SELECT ask, reply, {AGE_COUNTER} + keep, message
+    FROM unnest(?::int[], ?::text[], ?::bytea[], ?::bigint[], ?::bigint[]) AS a(n, ask, reply, keep, message)
+    JOIN accepted USING (n)
+    ON CONFLICT (ask) DO UPDATE SET reply = excluded.reply, at = excluded.at, message = excluded.message
+)
+"""
+
 SET_ENTRIES: Final = """
 , indexed AS (
     INSERT INTO casty_index AS i (kind, id, field, entry)
@@ -666,10 +676,13 @@ class PostgresStore(SqlStore):
 
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         changes = [(n, *_row_change(commit)) for n, commit in enumerate(commits)]
-        answers = [(n, a.ask_id, a.reply, a.keep, a.message) for n, c in enumerate(commits) for a in c.answers]
+        answers = _answer_rows(commits, replaces=False)
         change_rows, values = (CHANGE_ONE_ROW, changes[0]) if len(commits) == 1 else (CHANGE_ROWS, _columns(11, changes))
         statement = LIST_ANSWERS + change_rows + (ADD_ANSWERS if answers else "")
         arguments: list[Any] = [*_columns(5, answers), *values]
+        if replacing := _answer_rows(commits, replaces=True):
+            statement += REPLACE_ANSWERS
+            arguments += _columns(5, replacing)
         events = [
             (n, c.revision - len(c.events) + place, c.at, event, tags)
             for n, c in enumerate(commits)
@@ -776,6 +789,11 @@ def _literal(statement: str) -> LiteralString:
 def _columns(count: int, rows: Sequence[tuple[Any, ...]]) -> list[list[Any]]:
     """The columns of rows, for ``unnest``. There may be no rows."""
     return [[row[place] for row in rows] for place in range(count)]
+
+
+def _answer_rows(commits: Sequence[StateCommit], *, replaces: bool) -> list[tuple[Any, ...]]:
+    answers = ((n, answer) for n, commit in enumerate(commits) for answer in commit.answers if answer.replaces is replaces)
+    return [(n, answer.ask_id, answer.reply, answer.keep, answer.message) for n, answer in answers]
 
 
 def _row_change(commit: StateCommit) -> tuple[Any, ...]:

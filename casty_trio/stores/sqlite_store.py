@@ -19,7 +19,6 @@ from typing import IO, Any, Final, LiteralString, TypeVar
 
 from anyio import current_time
 from anyio.lowlevel import checkpoint, current_token
-from msgspec.structs import astuple
 
 from casty_trio.connection_strings import may_contain_password, safe_repr
 from casty_trio.env import RealEnv
@@ -640,7 +639,7 @@ def _commit_all(database: sqlite3.Connection, commits: Sequence[StateCommit]) ->
     accepted: list[bool] = []
     answers: list[StoredAnswer] = []
     for commit in commits:
-        is_repeated = any(answer.ask_id in answered for answer in commit.answers)
+        is_repeated = any(answer.ask_id in answered and not answer.replaces for answer in commit.answers)
         accepted.append(commit.claim.member not in down and not is_repeated and _commit(database, commit))
         if accepted[-1]:
             answers += commit.answers
@@ -648,7 +647,8 @@ def _commit_all(database: sqlite3.Connection, commits: Sequence[StateCommit]) ->
     for rows in _parts(answers):
         marks = ", ".join(["(?, ?, ?, ?)"] * len(rows))
         values = f"SELECT column1, column2, {AGE_COUNTER} + column3, column4 FROM (VALUES {marks})"
-        database.execute(f"INSERT INTO casty_answer {values}", [value for answer in rows for value in astuple(answer)])
+        arguments = [value for answer in rows for value in (answer.ask_id, answer.reply, answer.keep, answer.message)]
+        database.execute(f"INSERT OR REPLACE INTO casty_answer {values}", arguments)
     return accepted
 
 

@@ -214,12 +214,14 @@ class StoredAnswer(msgspec.Struct, frozen=True):
         reply: the encoded reply; empty if it is not known.
         keep: seconds of the age counter after the commit at which the answer begins to age.
         message: position of a stored message, or 0. The answer stays as long as this message, also if that is set aside.
+        replaces: whether it replaces a stored answer with this id. Otherwise, such an answer refuses the commit.
     """
 
     ask_id: str
     reply: bytes
     keep: int = 0
     message: int = 0
+    replaces: bool = False
 
 
 UNCHANGED: Final = -1
@@ -250,7 +252,8 @@ class StateCommit(msgspec.Struct, frozen=True):
             database may use positions again after it has lost some messages.
         failed: positions of messages whose handler has failed. They count one failure more, and are due again after one
             second. After five failures, a message is set aside.
-        answers: replies to asks. The commit is refused if the store already has an answer to one of these asks.
+        answers: replies to asks. The commit is refused if the store already has an answer to one of these asks,
+            unless the new one replaces it.
         cancelled: names of timers that were cancelled or set. Their messages are deleted before ``messages`` are added.
         started: ids of entities that `StateStore.running` returns from now on; only in commits of a shard, with revision 0.
         stopped: ids of entities that it does not return any more.

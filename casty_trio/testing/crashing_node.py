@@ -16,7 +16,7 @@ import anyio
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.entities.gateway import EntityGateway
-from casty_trio.entities.transaction import current_transaction
+from casty_trio.entities.running_method import current_method
 from casty_trio.env import Env
 from casty_trio.errors import ApplicationError
 from casty_trio.stores.sqlite_store import MemoryClock, MemoryStore, reach_memory_store
@@ -224,7 +224,7 @@ class _RepeatableEnv(OfflineEnv):
 
     def _place(self) -> str:
         """Identifies the code of the program that runs now; empty for the node's own tasks."""
-        step, branch, transaction, task = current_step.get(), current_branch.get(), current_transaction.get(), running_task()
+        step, branch, method, task = current_step.get(), current_branch.get(), current_method.get(), running_task()
         if step is not None:
             self._course.drawing_steps.add(step[1])
             return f"{step[1]} {self._course.attempts[step] - self._course.repeats.get(step[1], 0)}"
@@ -232,4 +232,4 @@ class _RepeatableEnv(OfflineEnv):
             return ""
         if branch is not None:
             return f"{task.cell.path} {branch.last_key}"
-        return f"{task.cell.path} {transaction.call_id}" if transaction is not None and transaction.is_open else ""
+        return f"{task.cell.path} {method.nested.call_id}" if method is not None and method.is_open else ""

@@ -12,9 +12,10 @@ import anyio
 from anyio.abc import TaskGroup
 
 from casty_trio.actors.keyed_asks import AskKey, KeyedMessage
-from casty_trio.entities.entity import Entity, options_of as entity_options_of
+from casty_trio.entities.entity import Entity
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.gateway import EntityGateway
+from casty_trio.entities.options import EntityBase, options_of as entity_options_of
 from casty_trio.env import Env
 from casty_trio.errors import SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.model.ref import ActorRef
@@ -178,7 +179,7 @@ class _Gateway(EntityGateway):
         self._first = node.gateway  # reading the classes again would take a tenth of each run
         self.wrapped_types = self._first.wrapped_types
 
-    def type_of(self, cls: type[Entity[Any]]) -> EntityType:
+    def type_of(self, cls: type[EntityBase[Any]]) -> EntityType:
         return self._first.type_of(cls)
 
     async def _ask(self, ref: Any, new_message: Callable[[Any], Any], timeout: float, watch: bool) -> Any:

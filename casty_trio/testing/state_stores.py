@@ -536,6 +536,9 @@ async def _check_answers(one: StateStore, other: StateStore) -> None:
     ]
     _require(await other.commit(again) == [False, True], "a commit is refused if one of its asks was answered before")
     _require(await other.answers(["a.0.3"]) == [None], "a refused commit stores no answer")
+    replacing = StoredAnswer("a.0.2", b"new", replaces=True), StoredAnswer("a.0.4", b"4", replaces=True)
+    _require(await one.commit([StateCommit(ann, 3, 3, answers=replacing)]) == [True], "an answer may replace another one")
+    _expect(await other.answers(["a.0.2", "a.0.4"]), [b"new", b"4"], "an answer with `replaces` is stored in any case")
     await one.forget_answers(1e3)
     _require(await other.answers(["a.0.1"]) == [b"yes"], "forget_answers() keeps later answers")
     await one.forget_answers(-1e3)

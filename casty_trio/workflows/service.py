@@ -65,7 +65,7 @@ class WorkflowService:
         served = ServedType(
             workflow_type, construct, gateway, self._entity_ref, results, self._set_aside, self.replays, WorkflowMeter()
         )
-        self._entities.serve(host, (served,), {})
+        self._entities.serve(host, (served,), {}, manages_itself=True)
         self._entities.answer(name, ReadWorkflow, results.answer)
         self._entities.answer(name, ArgumentsFromJson, partial(_encode_json, workflow_type, gateway.type_of(host)))
         self.served[name] = served

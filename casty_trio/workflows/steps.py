@@ -10,10 +10,11 @@ import anyio
 from anyio.lowlevel import checkpoint_if_cancelled
 from msgspec.structs import replace
 
-from casty_trio.actors.keyed_asks import fingerprint
+from casty_trio.actors.keyed_asks import KEY_LIFETIME, fingerprint
 from casty_trio.entities.application_errors import application_error_in
+from casty_trio.entities.nested_calls import NestedCalls
 from casty_trio.entities.proxy import stored_calls
-from casty_trio.entities.transaction import Transaction, current_transaction
+from casty_trio.entities.running_method import RunningMethod, current_method
 from casty_trio.errors import StepFailedError, UsageError
 from casty_trio.failure_guards import catch_task_failures
 from casty_trio.model.failures import describe_error
@@ -79,9 +80,9 @@ class StepCall:
     async def _run_method(self, call_id: str) -> bytes | PauseReason:
         """Return the encoded result, or the mistake in the step. Raises its failure."""
         method, step = self._method, self._step
-        transaction = Transaction(self, None, call_id, has_key=True, position=0)  # gives its calls of entities their keys
+        running = RunningMethod(self, None, [], NestedCalls(call_id, KEY_LIFETIME))  # gives its calls of entities their keys
         current_step.set((method.title, call_id))
-        current_transaction.set(transaction)
+        current_method.set(running)
         current_branch.set(None)
         stored_calls.set(None)
         try:
@@ -96,11 +97,11 @@ class StepCall:
                 raise
             return pause
         finally:
-            transaction.is_open = False
+            running.is_open = False
         if limit.cancelled_caught:
             raise TimeoutError(f"it took more than {step.timeout:g} s: if it needs more time, raise timeout= of its @step")
         try:
-            transaction.check_awaited()
+            running.nested.check_end()
             return encode_result(method, result)  # pyright: ignore[reportPossiblyUnboundVariable] # it was not cancelled
         except UsageError as error:
             return PauseReason(str(error), error)

@@ -27,7 +27,7 @@ from casty_trio import (
     ShardEnvelope,
     UsageError,
 )
-from casty_trio.durable import durable_actor, service
+from casty_trio.durable import service, transaction
 from casty_trio.monitoring.stored_values import plain_value
 from casty_trio.serialization import type_names
 from casty_trio.serialization.state_codec import encode
@@ -190,7 +190,7 @@ def test_timers_that_are_due_together_do_not_start_all_entities_at_once(monkeypa
 
 
 def test_handler_that_tells_many_entities_does_not_start_them_all_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(durable_actor, "MOST_STARTED", 100)
+    monkeypatch.setattr(transaction, "MAX_STARTED", 100)
     monkeypatch.setattr(service, "BATCH", 100)
     handled, starting = 0, set[str]()
     most_starting = 0
@@ -695,7 +695,7 @@ def test_later_ask_does_not_overtake_messages_that_are_read_in_several_parts() -
 
 def test_later_ask_does_not_overtake_one_of_many_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     """L1: also if the handler has sent so many messages that the entity does not start for this one."""
-    monkeypatch.setattr(durable_actor, "MOST_STARTED", 1)
+    monkeypatch.setattr(transaction, "MAX_STARTED", 1)
 
     def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
         if message == "send":
@@ -720,7 +720,7 @@ def test_later_ask_does_not_overtake_one_of_many_messages(monkeypatch: pytest.Mo
 
 def test_later_message_does_not_overtake_one_of_many_for_a_nondurable_entity(monkeypatch: pytest.MonkeyPatch) -> None:
     """L1: the later message starts the entity, which then reads the earlier one from the store first."""
-    monkeypatch.setattr(durable_actor, "MOST_STARTED", 0)
+    monkeypatch.setattr(transaction, "MAX_STARTED", 0)
     received: list[str] = []
 
     def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:

@@ -20,7 +20,7 @@ from casty_trio import (
     MemoryStore,
     OneForOneStrategy,
 )
-from casty_trio.durable.durable_actor import MOST_CHANGES
+from casty_trio.durable.durable_actor import MAX_CHANGES
 from casty_trio.stores import StateClaim, StateCommit, StoredState
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.durable.accounts import Balance, Command, Fail, FaultyStore, account, deposit
@@ -133,11 +133,11 @@ async def test_ask_gets_its_reply_if_its_actor_is_cancelled_while_too_many_chang
             replies.append(await system.ask(ann, deposit(1), timeout=100))
 
         store.unavailable = True
-        for _ in range(MOST_CHANGES - 1):
+        for _ in range(MAX_CHANGES - 1):
             ann.tell(deposit(1)(system.dead_letters))
         nursery.start_soon(ask)
         await wait_all_tasks_blocked()
         is_full.set()
         await system.wait_stopped(ann)
         store.unavailable = False
-    assert replies == [MOST_CHANGES]
+    assert replies == [MAX_CHANGES]

@@ -216,17 +216,6 @@ async def test_nested_calls_of_a_message_that_was_set_aside_for_days_take_effect
     assert script.results == [5] * 6
 
 
-async def test_second_run_gets_the_application_error_of_a_nested_call(system: TestSystem, script: Script) -> None:
-    """E2."""
-    order, tea = system.entity(Order, "1", idempotency_key="a"), system.entity(Stock, "tea")
-    script.interruptions = [fail]
-    await tea.reserve(100)
-    with pytest.raises(ActorFailedError):
-        await order.place("tea", 5)
-    await tea.clear()
-    assert (await order.place("tea", 5), await tea.reserved()) == (-1, 0)
-
-
 async def test_nested_call_with_other_arguments_in_the_second_run_raises(system: TestSystem, script: Script) -> None:
     """E2."""
     order = system.entity(Order, "1", idempotency_key="a")

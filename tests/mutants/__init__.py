@@ -374,7 +374,7 @@ MUTANTS = [
         "D11-event",
         "on_event gets the original of a new event",
         "durable/test_snapshots.py::test_on_event_gets_a_new_event_as_a_replay_gives_it",
-        ("DurableState._persist", "self._codec.encode_with_copy", "lambda event: (self._codec.encode(event), event)"),
+        ("BehaviorRunner._persist", "self._codec.encode_with_copy", "lambda event: (self._codec.encode(event), event)"),
     ),
     _mutant(
         "D12",
@@ -404,7 +404,7 @@ MUTANTS = [
         "D14-erase",
         "a handler deletes only the state",
         "durable/test_cleanup.py::test_deletion_leaves_nothing_about_a_person",
-        ("DurableState._change", "LAST_POSITION", "0"),
+        ("BehaviorRunner._change_state", "LAST_POSITION", "0"),
     ),
     _mutant(
         "D15-stay",
@@ -771,19 +771,19 @@ MUTANTS = [
         "E1",
         "an entity keeps the state of a method that has raised an ApplicationError",
         "entities/test_transactions.py::test_method_that_does_not_succeed_has_no_effect",
-        ("DurableState._change_of_method", "self.restart()", "pass"),
+        ("Transaction.roll_back", "self.storage.state.was_changed()", "False"),
     ),
     _mutant(
         "E1-sends",
         "the messages of a method leave before its commit",
         "entities/test_transactions.py::test_result_and_sends_wait_for_the_commit",
-        ("EntityHost._await_method", "method_calls.set(calls)", "method_calls.set(None)"),
+        ("EntityHost._await_method", "run.is_open and running_task() is task", "False"),
     ),
     _mutant(
         "E2",
         "a nested call gets a new id when its method runs again",
         "entities/test_keys.py::test_nested_call_of_a_tell_or_timer_takes_effect_once",
-        ("Transaction.nested_key", "self.call_id", "__import__('uuid').uuid4()"),
+        ("NestedCalls._key_of", "self.call_id", "__import__('uuid').uuid4()"),
     ),
     _mutant(
         "E2-kept",
@@ -795,7 +795,7 @@ MUTANTS = [
         "E2-day",
         "the result of a nested call expires before the key of its caller",
         "entities/test_keys.py::test_nested_call_of_a_keyed_call_takes_effect_once_for_a_day",
-        ("Transaction.nested_key", "self._has_key", "False"),
+        ("NestedCalls._key_of", "self.keep", "0"),
     ),
     _mutant(
         "E3",
@@ -807,7 +807,7 @@ MUTANTS = [
         "E3-arguments",
         "a key with other arguments gets the first reply",
         "durable/test_idempotency_keys.py::test_key_with_other_arguments_raises",
-        ("repeat_reply", "fingerprint != slot.key.fingerprint", "False"),
+        ("repeat_reply", "keyed.fingerprint != slot.key.fingerprint", "False"),
     ),
     _mutant(
         "E3-concurrent",

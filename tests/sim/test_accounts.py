@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from casty_trio.actors.mailbox import StoredItem
-from casty_trio.durable import state as durable_state_module
+from casty_trio.durable import behavior_runner
 from casty_trio.durable.changes import Change, ChangeQueue
 from casty_trio.durable.inbox import ActorInbox
 from casty_trio.durable.store_calls import StoreCalls
@@ -61,7 +61,7 @@ BUGS: dict[str, tuple[int, Callable[[], Any]]] = {
     "a commit of a former owner is accepted": (0, lambda: patch.object(MemoryStore, "commit", _commit_of_any_owner)),
     "replies do not wait for the commit": (
         3,
-        lambda: patch.multiple(durable_state_module, start_holding=list, stop_holding=lambda: None),
+        lambda: patch.multiple(behavior_runner, start_holding=lambda calls: None, stop_holding=lambda: None),
     ),
     "claims reuse one number": (3, lambda: patch.object(StoreCalls, "new_number", lambda self: 7)),
     "answers are not stored": (0, lambda: patch.object(ChangeQueue, "next_commit", _commit_without_answers)),

@@ -1,0 +1,152 @@
+"""The operations that a durable actor needs from its cell. The other modules of a durable actor do not see its parts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.mailbox import MESSAGES_WAITING, StoredItem
+from casty_trio.actors.refs import AskedMessage, ReplySlot
+from casty_trio.durable.outcome import Outcome
+from casty_trio.errors import AskError
+from casty_trio.held_calls import HeldCall, HeldTimer
+from casty_trio.logs import family_of
+from casty_trio.model.context import ActorContext
+
+
+class ActorHandle:
+    """The cell of one durable actor.
+
+    Attributes:
+        path: the path of the actor.
+        context: the ``ctx`` of its handlers.
+    """
+
+    __slots__ = ("_cell", "context", "path")
+
+    def __init__(self, cell: ActorCell[Any]) -> None:
+        self._cell = cell
+        self.path: str = cell.path
+        self.context: ActorContext[Any] = cell.context
+
+    # --- The current message ------------------------------------------------------------------------------------------
+
+    @property
+    def current_ask(self) -> ReplySlot | None:
+        """The ask that has brought the current message; None for other messages."""
+        return self._cell.present.slot
+
+    def end_message(self) -> None:
+        """From now on, a cancellation of the actor does not fail the current ask."""
+        self._cell.dispatcher.end_message()
+
+    def measure_from_now(self) -> None:
+        """Count the time so far as waiting, and not as the duration of the call."""
+        self._cell.meter.begin_again()
+
+    def count_as(self, verdict: str | None) -> None:
+        """Count the current call as one of the `CALL_OUTCOMES`. With None, do not count it."""
+        if verdict is None:
+            self._cell.meter.method = None
+        else:
+            self._cell.meter.outcome = verdict
+
+    def measure_commit(self, outcome: Outcome) -> None:
+        """Start to time and trace the commit of an outcome."""
+        cell = self._cell
+        outcome.made_at, outcome.method = cell.runtime.clock(), cell.meter.method
+        if cell.runtime.tracer is not None:
+            outcome.span = cell.runtime.tracer.begin_commit(cell)
+
+    # --- The mailbox and the stash ------------------------------------------------------------------------------------
+
+    def read_stored_messages_next(self) -> None:
+        """Let the actor read its messages from the store before it handles another one."""
+        self._cell.ref.put_next([MESSAGES_WAITING])
+
+    def queued_asks(self) -> Iterator[ReplySlot]:
+        """The asks that wait in the mailbox."""
+        return (item.slot for item in self._cell.mailbox.items if type(item) is AskedMessage)
+
+    def watch_stash(self, item: StoredItem | None) -> None:
+        """Prepare `was_stashed` before a handler. ``item`` is the stored message that has brought its message."""
+        stash = self._cell.extras.stash
+        stash.stored, stash.has_added = item, False
+
+    def was_stashed(self, slot: ReplySlot | None, item: StoredItem | None) -> bool:
+        """Whether the handler has put its message into the stash since `watch_stash`."""
+        if slot is not None:
+            return self.is_in_stash(slot)
+        stash = self._cell.extras.stash
+        return stash.has_added if item is None else stash.stored is None
+
+    def is_in_stash(self, slot: ReplySlot) -> bool:
+        """Whether the message of an ask that the actor has taken waits in the stash."""
+        return slot.held_by is self._cell.ref
+
+    def detach_from_stash(self, slot: ReplySlot) -> None:
+        """The handler has replied to an ask, and has stashed its message. Keep the message without the ask."""
+        self._cell.extras.stash.detach(slot)
+        slot.held_by = self._cell.present
+
+    def drop_stashed_copy(self, slot: ReplySlot) -> None:
+        """An ask was repeated. Remove its earlier message from the stash."""
+        if self._cell.extras.used_stash is not None:
+            self._cell.extras.used_stash.drop_repeated(slot)
+
+    # --- Timers -------------------------------------------------------------------------------------------------------
+
+    def cancel_timers(self, names: Iterable[str]) -> None:
+        for name in names:
+            self._cell.extras.timers.cancel(name)
+
+    def change_timers(self, calls: list[HeldCall]) -> list[HeldCall]:
+        """Change the timers now, so that the next handler finds them changed. Returns the calls that wait for the commit.
+
+        New timers get their names now, and start to run after the commit.
+        """
+        timers, waiting = self._cell.extras.timers, list[HeldCall]()
+        for call in calls:
+            if not isinstance(call, HeldTimer):
+                waiting.append(call)
+            elif call.is_start:
+                name, delay, message, interval = call.args
+                start: Callable[..., object] = timers.start_reserved
+                waiting.append(HeldCall(start, timers.reserve(name, message, interval), delay))
+            else:
+                timers.cancel(call.name)
+        return waiting
+
+    # --- The life cycle -----------------------------------------------------------------------------------------------
+
+    @property
+    def has_to_stop(self) -> bool:
+        return self._cell.life.has_to_stop
+
+    def on_erased(self) -> None:
+        """See `ActorPolicy.on_erased`."""
+        self._cell.policy.on_erased()
+
+    def on_changes_lost(self, error: AskError) -> None:
+        """Stop the actor, unless its policy loads the state again."""
+        cell = self._cell
+        if not cell.ended and not cell.policy.recovers_lost_changes(error):
+            cell.stop(cell.runtime.settings.grace)
+
+    # --- Reports ------------------------------------------------------------------------------------------------------
+
+    def dead_letter(self, message: object, reason: str) -> None:
+        self._cell.runtime.dead_letter(message, self._cell.ref, reason)
+
+    def log_set_aside(self, text: str, *, always: bool) -> None:
+        """Log that a message is set aside. Unless ``always``, the number of such lines is limited for each type."""
+        runtime = self._cell.runtime
+        if always or runtime.repeat_log.allows(f"messages for {family_of(self.path)} that were set aside"):
+            runtime.log.error("%s", text)
+
+    def log_failed_send(self, error: Exception) -> None:
+        runtime = self._cell.runtime
+        if runtime.repeat_log.allows_failure(self.path, error):
+            text = "%s has stored its state, but could not send something that depends on it"
+            runtime.log.error(text, self.path, exc_info=error)

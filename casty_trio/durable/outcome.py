@@ -1,0 +1,100 @@
+"""`Outcome`: everything that follows from one message to a durable actor, on its way from the runner to the commit."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from casty_trio.actors.mailbox import StoredItem
+from casty_trio.actors.meters import MethodMeter
+from casty_trio.actors.refs import ReplySlot
+from casty_trio.held_calls import HeldCall
+from casty_trio.model.behavior import SAME
+from casty_trio.model.context import Behavior
+from casty_trio.stores.state_index import IndexValues
+from casty_trio.stores.state_store import UNCHANGED, StoredAnswer, StoredMessage
+
+if TYPE_CHECKING:
+    from casty_trio.actors.spans import OpenSpan
+
+
+class Outcome(msgspec.Struct, eq=False):
+    """The outcome of one message. A `Runner` returns it, and the `ChangeQueue` keeps it until it is stored.
+
+    Attributes:
+        revision: revision after the message; the previous one if neither state nor events have changed.
+        state: new encoded state; None deletes the state, unless ``state_revision`` is `UNCHANGED`.
+        state_revision: ``revision``, or `UNCHANGED` if the stored state stays as it is.
+        events: new events.
+        tags: the tags of each event.
+        index: the indexed fields of ``state``; see `StateCommit`.
+        has_snapshot: whether ``state`` is a snapshot, which may be left out.
+        erases_until: see `StateCommit`.
+        messages: new messages for other actors.
+        timers: the timers that were set, each with its message, or cancelled (None).
+        answers: the replies to asks that may come again, and the records of failed attempts.
+        held: calls that wait for the commit, such as the reply.
+
+        failure: the exception or the cancellation for which the transaction was rolled back.
+        refusal: the reason why a message without a caller is refused for good; usually empty.
+        verdict: one of the `CALL_OUTCOMES`, for the metrics. It does not count after a failure.
+        then: the instruction for the cell.
+        is_stashed: whether the handler has put the message into the stash, so that it comes again.
+
+        handled: positions of stored messages that were handled.
+        failed: positions of stored messages whose handler has failed.
+        asks: the asks whose handlers have seen this state. They fail if the commit is lost.
+        told: the messages from the mailbox, other than asks, whose handlers have seen this state.
+        cause: the stored message that was handled. It is set aside if the store refuses the commit.
+        span: the ``commit`` span, if the handler belongs to a trace.
+        made_at: when the outcome was queued, in scheduler time.
+        method: the meter of the call; None if there is none.
+    """
+
+    revision: int
+    # The runner fills in the changes of the store ...
+    state: bytes | None = None
+    state_revision: int = UNCHANGED
+    events: tuple[bytes, ...] = ()
+    tags: tuple[tuple[str, ...], ...] = ()
+    index: IndexValues = ()
+    has_snapshot: bool = False
+    erases_until: int = 0
+    messages: list[StoredMessage] = []
+    timers: dict[str, StoredMessage | None] = {}
+    answers: list[StoredAnswer] = []
+    held: list[HeldCall] = []
+    # ... and how the message has ended.
+    failure: BaseException | None = None
+    refusal: str = ""
+    verdict: str = "ok"
+    then: Behavior[object] = SAME
+    is_stashed: bool = False
+    # `DurableActor` adds the rest.
+    handled: list[int] = []
+    failed: list[int] = []
+    asks: list[ReplySlot] = []
+    told: list[object] = []
+    cause: StoredItem | None = None
+    span: OpenSpan | None = None
+    made_at: float = 0.0
+    method: MethodMeter | None = None
+
+    @property
+    def needs_commit(self) -> bool:
+        """Whether anything has to be stored."""
+        return self.state_revision != UNCHANGED or bool(
+            self.events or self.messages or self.timers or self.answers or self.handled or self.failed
+        )
+
+    @property
+    def deletes_state(self) -> bool:
+        """Whether the state is deleted."""
+        return self.state is None and self.state_revision != UNCHANGED
+
+    def removes(self, stored: StoredMessage) -> bool:
+        """Whether the commit cancels a stored timer, or erases a stored message."""
+        if stored.name:
+            return self.deletes_state or stored.name in self.timers
+        return stored.position <= self.erases_until

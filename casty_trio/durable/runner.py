@@ -1,0 +1,68 @@
+"""The contract between a durable actor and the code of the program. Behaviours and methods each have one `Runner`."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from typing import Any, ClassVar, Generic, TypeVar
+
+from casty_trio.durable.outcome import Outcome
+from casty_trio.durable.transaction import Transaction
+from casty_trio.model.behavior import Durable
+from casty_trio.model.message_types import union_members
+
+M = TypeVar("M")
+
+
+class Runner(ABC):
+    """Runs the code of the program for the messages of one durable actor.
+
+    Attributes:
+        waits_for_commits: whether `run` starts only when the earlier changes are stored. Code that can await may act on
+            the state before its own commit.
+        time_limit: the seconds after which `run` cancels the code.
+    """
+
+    waits_for_commits: ClassVar[bool] = False
+    time_limit: float = math.inf
+
+    @abstractmethod
+    def run(self, transaction: Transaction) -> Outcome | Coroutine[Any, Any, Outcome]:
+        """Handle the message of a transaction, and end the transaction.
+
+        This raises nothing. A failure or a cancellation is a part of the outcome, because it may have to be recorded.
+        """
+
+    def check_known(self, message: object) -> None:  # noqa: B027 - optional
+        """Raise an `UnknownTypeNameError` for a stored message that only another version of the program can handle."""
+
+    def method_of(self, message: object) -> str:
+        """The name of the method that a message calls, for the log; empty if the actor has no methods."""
+        return ""
+
+
+class DurableMethods(Durable[M], Generic[M], frozen=True, eq=False, kw_only=True):
+    """The behaviour of an entity with methods.
+
+    Attributes:
+        runner: runs the methods.
+        state_type: the annotation of the state.
+        create_state: returns a new initial state.
+    """
+
+    runner: Runner
+    state_type: Any
+    create_state: Callable[[], object]
+
+    def new_state(self) -> object:
+        return self.create_state()
+
+    def state_types(self) -> tuple[Any, ...]:
+        return union_members(self.state_type)
+
+    def stored_types(self) -> tuple[Any, ...]:
+        return (self.state_type,)
+
+    def movable_type(self) -> Any:
+        return self.state_type

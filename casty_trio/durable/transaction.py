@@ -1,0 +1,147 @@
+"""`Transaction`: one message, from the start of its handler or method until its `Outcome`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple, TypeAlias
+
+from casty_trio.actors.keyed_asks import AskKey
+from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, StoredItem
+from casty_trio.actors.refs import AskId, ReplySlot
+from casty_trio.durable.answers import keyed_answer
+from casty_trio.durable.outcome import Outcome
+from casty_trio.durable.state import DurableState, NewState
+from casty_trio.errors import UsageError
+from casty_trio.held_calls import HeldCall, HeldMessage, HeldTimer, drop_calls, held_reply
+from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.stores.state_store import StoredMessage, check_key
+
+MAX_STARTED: Final = 1_000
+"""Messages of one handler after which entities do not start immediately. Thousands would block the event loop for seconds,
+so `PersistenceService` starts them step by step."""
+
+Key: TypeAlias = tuple[str, str]
+"""Kind and id under which the state of an actor is stored."""
+
+
+class ActorStorage(NamedTuple):
+    """The parts of a durable actor that its transactions use.
+
+    Attributes:
+        path: the path of the actor, for errors.
+        codec: encodes messages and replies.
+        read_answer: reads the stored answer with an id, if there is one.
+    """
+
+    path: str
+    key: Key
+    state: DurableState
+    codec: StateCodec
+    read_answer: Callable[[str], Awaitable[bytes | None]]
+
+
+class Transaction:
+    """Collects what one message changes and sends. It ends with `finish`, or with `roll_back`.
+
+    Attributes:
+        storage: the state of the actor, and its place in the store.
+        message: the message.
+        slot: the ask that has brought the message; None for other messages.
+        ask_id: the id of that ask, if it may come again.
+        item: the stored message that has brought the message; None for other messages.
+        outcome: the changes and sends so far.
+    """
+
+    __slots__ = ("_new_state", "_revision", "ask_id", "item", "message", "outcome", "slot", "storage")
+
+    def __init__(
+        self,
+        storage: ActorStorage,
+        revision: int,
+        message: object,
+        slot: ReplySlot | None,
+        ask_id: AskId | None,
+        item: StoredItem | None,
+    ) -> None:
+        self.storage: ActorStorage = storage
+        self.message: object = message
+        self.slot: ReplySlot | None = slot
+        self.ask_id: AskId | None = ask_id
+        self.item: StoredItem | None = item
+        self.outcome: Outcome = Outcome(revision)
+        self._revision = revision
+        self._new_state: NewState | None = None
+
+    @property
+    def key(self) -> AskKey | None:
+        """The idempotency key of the ask; None without one."""
+        return None if self.slot is None else self.slot.key
+
+    def continue_with(self, new_state: NewState) -> None:
+        """Let the actor continue with a state if the transaction is finished. `store_state` also stores it."""
+        self._new_state = new_state
+
+    def store_state(self, new_state: NewState, revisions: int = 1) -> None:
+        """Store a state, and raise the revision. A state without an encoding deletes the stored one."""
+        self._new_state, outcome = new_state, self.outcome
+        outcome.revision = outcome.state_revision = self._revision + revisions
+        outcome.state = new_state.encoded
+
+    def finish(self, *, is_final: bool = True) -> Outcome:
+        """Add the sends to the changes of the store, and let the actor continue with the new state.
+
+        Parameters:
+            is_final: whether a later round of the same key gets this reply, too; see `AskKey.round`.
+
+        Raises:
+            UsageError: a message, a timer or the reply cannot be stored. The caller has to roll back.
+        """
+        outcome, slot = self.outcome, self.slot
+        if slot is not None and slot.key is not None and (outcome.held or outcome.needs_commit):
+            reply = held_reply(slot, outcome.held)
+            if reply is not None or not outcome.is_stashed:
+                storage = self.storage
+                outcome.answers.append(keyed_answer(storage.key, slot.key, reply, storage.codec, is_final=is_final))
+        for place, call in enumerate(outcome.held):
+            if type(call) is HeldMessage:
+                outcome.held[place] = self._store_message(call)
+            elif type(call) is HeldTimer:
+                outcome.held[place] = self._store_timer(call)
+        if self._new_state is not None:
+            self.storage.state.advance(self._new_state, outcome)
+        return outcome
+
+    def roll_back(self, failure: BaseException | None = None) -> Outcome:
+        """Undo all changes and sends, and return the new, empty `outcome`.
+
+        Without a failure, the runner may still add a reply, and `finish`.
+        """
+        drop_calls(self.outcome.held)
+        self.outcome, self._new_state = Outcome(self._revision, failure=failure), None
+        if failure is not None or self.storage.state.was_changed():
+            self.storage.state.restore()
+        return self.outcome
+
+    def _store_message(self, call: HeldMessage) -> HeldCall:
+        """Store a message for an entity. Returns the call that tells the entity to read it, after the commit."""
+        storage, messages = self.storage, self.outcome.messages
+        key = call.recipient.shard_type, call.recipient.entity_id
+        check_key(storage.path, "the id of an entity", key[1])
+        if key[0] == storage.key[0]:  # this program reads the message, perhaps after a restart
+            storage.codec.check_declared(call.message)
+        messages.append(StoredMessage(*key, storage.codec.encode_message(call.message)))
+        return HeldCall(call.func, MessagesWaiting(may_start=len(messages) <= MAX_STARTED))
+
+    def _store_timer(self, call: HeldTimer) -> HeldCall:
+        """Store a timer that was set or cancelled. Returns the call for the timer in memory, which only wakes the actor."""
+        storage, timers = self.storage, self.outcome.timers
+        if not call.name:
+            raise UsageError(f"{storage.path}: a timer needs a name")
+        check_key(storage.path, "the name of a timer", call.name)
+        timers[call.name] = None
+        if call.once is None:
+            return call
+        delay, message = call.once
+        storage.codec.check_declared(message)
+        timers[call.name] = StoredMessage(*storage.key, storage.codec.encode_message(message), call.name, delay)
+        return HeldTimer(call.func, call.name, delay, MESSAGES_WAITING, None)

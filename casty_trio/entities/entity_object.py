@@ -1,0 +1,171 @@
+"""The object of an entity class, and the parts of the state that its attributes keep between calls.
+
+An attribute may refer to a part of the state, or contain something that was computed from it. Two rules keep that right:
+
+- While the object may refer to the state, the entity continues with the same state object after each method. Otherwise,
+  it continues with a decoded copy, so that a list which the program has assigned to several entities is not shared.
+- The object is constructed again when its attributes may be out of date: after a rollback that had something to undo,
+  after a deletion, and after a method has replaced a part of the state to which an attribute refers.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator
+from datetime import date, timedelta
+from enum import Enum
+from types import FunctionType, MemberDescriptorType, ModuleType
+from typing import Any, Final, NamedTuple, TypeAlias, cast
+
+from casty_trio.serialization.generated_defaults import field_values
+
+PLAIN: Final = (type(None), str, bytes, int, float, date, timedelta, Enum)
+"""Values that cannot refer to a state."""
+
+CONTAINERS: Final = (list, dict, set, deque, bytearray)
+
+MAX_SEARCHED: Final = 2_000
+"""The number of objects, nearest to the attributes first, that are searched for a replaced part of the state."""
+
+Attributes: TypeAlias = dict[str, tuple[object, int]]
+"""The value of each attribute, and its length if it is a container."""
+
+
+class ObjectClass(NamedTuple):
+    """An entity class, and how a node constructs its objects.
+
+    Attributes:
+        construct: calls the constructor of the program with a new object.
+        shared: the ids of the arguments of the constructor. They belong to all entities, so they are no part of one.
+        slots: the names of the attributes in ``__slots__``.
+        has_caches: whether a member is decorated with `functools.cache`, which keeps values outside the object.
+        kept: the attributes that a new object takes over: ``ctx`` and the resources.
+        manages_itself: whether the class keeps its attributes right by itself. Neither of the two rules applies then.
+    """
+
+    cls: Any
+    construct: Callable[[Any], None]
+    shared: frozenset[int]
+    slots: tuple[str, ...]
+    has_caches: bool
+    kept: tuple[str, ...]
+    manages_itself: bool
+
+
+def describe_class(
+    cls: Any,
+    construct: Callable[[Any], None],
+    arguments: Iterable[object],
+    resources: Iterable[str],
+    *,
+    manages_itself: bool,
+) -> ObjectClass:
+    members = [each for base in cls.__mro__ for each in vars(base).items()]
+    slots = tuple(name for name, member in members if isinstance(member, MemberDescriptorType))
+    has_caches = any(hasattr(getattr(member, "fget", member), "cache_clear") for _, member in members)
+    return ObjectClass(cls, construct, frozenset(map(id, arguments)), slots, has_caches, ("ctx", *resources), manages_itself)
+
+
+class EntityObject:
+    """The object of one running entity.
+
+    Attributes:
+        instance: the object of the program.
+    """
+
+    __slots__ = ("_before", "_class", "_is_outdated", "_loads", "_state_parts", "instance")
+
+    def __init__(self, object_class: ObjectClass, ctx: object) -> None:
+        self._class = object_class
+        self.instance: Any = object_class.cls.__new__(object_class.cls)
+        self.instance.ctx = ctx
+        self._is_outdated = False
+        self._loads = 1
+        self._before: Attributes = {}
+        self._state_parts: list[object] = []
+        object_class.construct(self.instance)
+
+    def before_method(self, state: object, loads: int) -> None:
+        """Construct the object again if it is out of date. ``loads`` is `DurableState.loads`."""
+        if self._class.manages_itself:
+            return
+        if self._is_outdated or loads != self._loads:
+            self._construct_again()
+            self._is_outdated, self._loads = False, loads
+        self._before = self._attributes()
+        self._state_parts = list(_mutable_parts(state)) if self._before and self.may_refer_to_state() else []
+
+    def after_commit(self, state: object) -> None:
+        """A method has returned, and the entity continues with this state."""
+        if self._state_parts:
+            current = set(map(id, _mutable_parts(state)))
+            replaced = {id(part) for part in self._state_parts} - current
+            self._is_outdated = bool(replaced) and self._refers_to(replaced)
+        self._before, self._state_parts = {}, []
+
+    def after_rollback(self) -> None:
+        """A method has raised. If it has changed the state or has failed, the state was loaded again, too."""
+        if not self._class.manages_itself:
+            before, after = self._before, self._attributes()
+            is_same = before.keys() == after.keys() and all(
+                value is after[name][0] and length == after[name][1] for name, (value, length) in before.items()
+            )
+            self._is_outdated = self._is_outdated or not is_same
+        self._before, self._state_parts = {}, []
+
+    def may_refer_to_state(self) -> bool:
+        """Whether the object keeps anything through which a method could change the state."""
+        if self._class.manages_itself:
+            return False
+        return self._class.has_caches or any(not isinstance(value, PLAIN) for value in self._own_values())
+
+    def _construct_again(self) -> None:
+        """Both objects share their attributes, because the open resources refer to the old one."""
+        attributes, cls = vars(self.instance), self._class.cls
+        for name in attributes.keys() - self._class.kept:
+            del attributes[name]
+        self.instance = cls.__new__(cls)
+        self.instance.__dict__ = attributes
+        self._class.construct(self.instance)
+
+    def _items(self) -> dict[str, object]:
+        slots = {name: getattr(self.instance, name, None) for name in self._class.slots}
+        return {**vars(self.instance), **slots}
+
+    def _own_values(self) -> list[object]:
+        if len(vars(self.instance)) == 1 and not self._class.slots:  # only ``ctx``, as in most entities
+            return []
+        return [value for name, value in self._items().items() if name != "ctx" and id(value) not in self._class.shared]
+
+    def _attributes(self) -> Attributes:
+        if len(vars(self.instance)) == 1 and not self._class.slots:
+            return {}
+        return {
+            name: (value, len(cast("Collection[object]", value)) if isinstance(value, CONTAINERS) else 0)
+            for name, value in self._items().items()
+            if name not in self._class.kept and id(value) not in self._class.shared
+        }
+
+    def _refers_to(self, ids: Collection[int]) -> bool:
+        """Whether one of the attributes leads to an object with one of these ids."""
+        remaining = deque(value for value, _ in self._attributes().values())
+        seen = {id(self.instance), id(self.instance.ctx), id(vars(self.instance)), *self._class.shared}
+        while remaining and len(seen) < MAX_SEARCHED:
+            value = remaining.popleft()
+            if id(value) in ids:
+                return True
+            if id(value) not in seen and not isinstance(value, (*PLAIN, type, ModuleType)):
+                seen.add(id(value))
+                # The globals of a function lead to the whole program.
+                remaining += value.__closure__ or () if isinstance(value, FunctionType) else gc.get_referents(value)
+        return False
+
+
+def _mutable_parts(state: object) -> Iterator[object]:
+    """The state, and the objects and containers in its fields, at any depth. The items of containers are left out."""
+    fields = list(field_values(state))
+    if fields or issubclass(type(state), CONTAINERS):
+        yield state
+    for _, value, _ in fields:
+        yield from _mutable_parts(value)

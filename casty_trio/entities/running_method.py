@@ -1,0 +1,84 @@
+"""The method that runs now, as ``self.state``, ``self.ctx`` and proxies find it."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Any, Final
+
+from casty_trio.entities.nested_calls import NestedCalls
+from casty_trio.errors import UsageError
+from casty_trio.held_calls import HeldCall
+
+
+class RunningMethod:
+    """One attempt of a method: what it has done so far. `EntityHost` moves this into its `Transaction` if it returns.
+
+    Attributes:
+        owner: the ``ctx`` of the entity.
+        state: the state, which the method changes or replaces.
+        held: the sends and timers, which wait for the commit.
+        nested: the awaited calls of other entities.
+        events: the emitted events, encoded.
+        has_used_state: whether the method has read or assigned ``self.state``.
+        has_assigned_state: whether it has assigned ``self.state``.
+        deletes: whether it has called ``ctx.delete()``.
+        may_have_outside_effect: whether it has used its ``call_id`` or the system, or has awaited something else than
+            an entity. Then it may have changed something that is not in the store.
+        is_open: whether the method still runs.
+        result: the returned value.
+        error: the raised exception or cancellation; None if there is none.
+    """
+
+    __slots__ = (
+        "deletes",
+        "error",
+        "events",
+        "has_assigned_state",
+        "has_used_state",
+        "held",
+        "is_open",
+        "may_have_outside_effect",
+        "nested",
+        "owner",
+        "result",
+        "state",
+    )
+
+    def __init__(self, owner: object, state: Any, held: list[HeldCall], nested: NestedCalls) -> None:
+        self.owner: object = owner
+        self.state: Any = state
+        self.held: list[HeldCall] = held
+        self.nested: NestedCalls = nested
+        self.events: list[bytes] = []
+        self.has_used_state: bool = False
+        self.has_assigned_state: bool = False
+        self.deletes: bool = False
+        self.may_have_outside_effect: bool = False
+        self.is_open: bool = True
+        self.result: object = None
+        self.error: BaseException | None = None
+
+
+current_method: Final[ContextVar[RunningMethod | None]] = ContextVar("casty_trio.method", default=None)
+"""The running method. Tasks and threads that the method starts inherit it, and may outlive it."""
+
+
+def running_method(owner: object, cls: type, member: str) -> RunningMethod:
+    """The running method of the entity with this ``ctx`` and this class.
+
+    Raises:
+        UsageError: the caller is not a part of a method of this entity. The error message names ``member``.
+    """
+    method = current_method.get()
+    if method is not None and method.owner is owner and method.is_open:
+        return method
+    name = cls.__name__
+    if method is not None and method.owner is owner:
+        raise UsageError(
+            f"a task uses {member} of {name} after its method has ended, so nothing would be stored: await the task in the "
+            "method, or let it call a method of the entity through self.ctx.entity(...)"
+        )
+    raise UsageError(
+        f"{member} of {name} exists only in a method that was called through system.entity({name}, id), and not in __init__ "
+        "or in a resource"
+    )
