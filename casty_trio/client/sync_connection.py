@@ -12,13 +12,18 @@ import anyio
 from casty_trio.actors.tracing_switch import copy_trace
 from casty_trio.client.client import ClusterClient
 from casty_trio.errors import NotConnectedError, SystemClosedError, UsageError
-from casty_trio.event_loop.loop_thread import LoopEndedError, LoopThread, is_in_event_loop, without_forks
+from casty_trio.event_loop.loop_thread import LoopEndedError, LoopThread, has_real_threads, is_in_event_loop, without_forks
 
 T = TypeVar("T")
 
 IN_EVENT_LOOP: Final = (
     "a SyncClient would block the event loop that runs in this thread: in async code and in notebooks, write "
     "'async with ClusterClient(...) as client', or call the SyncClient in a thread, as with anyio.to_thread.run_sync"
+)
+
+NO_THREADS: Final = (
+    "a SyncClient needs a real thread, and gevent or eventlet has replaced them: start gunicorn with --threads, and Celery "
+    "with --pool prefork or --pool threads"
 )
 
 STOP_MARGIN: Final = 5.0
@@ -60,6 +65,8 @@ class SyncConnection:
             current.thread.join()
 
     def _connect(self) -> _ClientThread:
+        if not has_real_threads():
+            raise UsageError(NO_THREADS)
         with without_forks():
             if self._is_closed:
                 raise SystemClosedError("this SyncClient is closed: create a new one")

@@ -50,6 +50,11 @@ def is_in_event_loop() -> bool:
     return True
 
 
+def has_real_threads() -> bool:
+    """False if gevent or eventlet has replaced threads by greenlets. All greenlets would then seem to run in the loop."""
+    return threading.get_ident.__module__ == "_thread"
+
+
 def without_forks() -> AbstractContextManager[object]:
     """Return a lock for short blocks, which a forked process never inherits in the locked state."""
     return _Forks.lock

@@ -166,6 +166,12 @@ async def test_call_in_an_event_loop_is_refused_but_works_in_its_threads(client:
     assert await anyio.to_thread.run_sync(cart.call, Cart.count) == 0
 
 
+def test_call_under_gevent_is_refused() -> None:
+    program = "import gevent.monkey as m; m.patch_all(); import casty_trio as c; c.SyncClient([('a', 1)], 'shop').run(id)"
+    errors = subprocess.run([sys.executable, "-c", program], env=ENVIRONMENT, capture_output=True, check=False).stderr
+    assert b"UsageError: a SyncClient needs a real thread" in errors
+
+
 def test_ctrl_c_cancels_the_waiting_call_and_leaves_the_client_usable(client: SyncClient) -> None:
     is_cancelled = threading.Event()
 
