@@ -163,6 +163,10 @@ class SettingsError(UsageError, ValueError):
     """
 
 
+class WrongStoreError(SettingsError):
+    """The store belongs to a system with another name. The text has the command that renames it."""
+
+
 class EncodeError(UsageError, ValueError):
     """A message cannot be encoded. Raised at the sender; the connection stays open."""
 

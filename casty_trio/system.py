@@ -34,7 +34,7 @@ from casty_trio.model.address import ActorAddress, AddressMap, check_name
 from casty_trio.model.behavior import Broadcasted, Daemons
 from casty_trio.model.context import Behavior, Mailbox, System, typed_as
 from casty_trio.model.events import ClusterState, Event, EventStream, Lagged
-from casty_trio.model.failures import exit_nursery
+from casty_trio.model.failures import exit_nursery, unwrap_group
 from casty_trio.model.member import Member
 from casty_trio.model.projection import PersistedEvent, Projection, ProjectionStatus
 from casty_trio.model.pubsub import ClientReceptionist, PubSub
@@ -99,7 +99,7 @@ class ActorSystem(System):
         settings: all `Settings`, or one section of them, such as `ActorSettings`.
         env: access to the clock, randomness and sockets; by default, the real ones.
         store: keeps the state of durable actors; see `Behaviors.durable_state`. It is the path of a SQLite file, a
-            connection string of PostgreSQL, or a `StateStore`.
+            connection string of PostgreSQL, or a `StateStore`. It belongs to the first system that uses it, by its name.
 
     Examples:
         >>> import trio
@@ -138,13 +138,18 @@ class ActorSystem(System):
 
     @delay_ctrl_c
     async def __aenter__(self) -> Self:
-        """Start the system.
+        """Start the system. It waits for the first reply of its store, but at most 5 seconds.
 
         Raises:
+            WrongStoreError: the store belongs to a system with another name. If the store replies later, this error ends
+                the block.
             SystemClosedError: the system was started before. Create a new one.
         """
         life = in_own_task(self._live(), f"{self.name} (host)")
-        await life.__aenter__()
+        try:
+            await life.__aenter__()
+        except BaseExceptionGroup as group:  # the error has passed the nurseries of the services that had started
+            raise unwrap_group(group, anyio.get_cancelled_exc_class()) from None
         self._life = life  # not earlier, because a second block is refused
         return self
 
@@ -527,9 +532,10 @@ class ClusteredActorSystem(WorkflowAccess, ActorSystem):
         tls: certificate of this node, and the trusted authorities. Then all nodes and clients need a certificate.
         secret: secret that all nodes and clients of the cluster share: at least 32 random bytes, or 43 characters of text,
             as ``python -m casty_trio secret`` generates them. To change it, pass a list of the new one and the old one.
-            Without ``secret`` and ``tls``, a node with a store requires the random secret that the first node has stored.
-        insecure: whether to accept nodes and clients without ``tls``, ``secret`` or the stored secret. A node also does so
-            if you pass a loopback address as ``host``.
+            Without ``secret`` and ``tls``, a node with a store requires the random secret that the first node has stored,
+            also on loopback. Clients then need the same ``store``.
+        insecure: whether to accept nodes and clients without ``tls``, ``secret`` or the stored secret. A node that has none
+            of the three needs this, unless ``host`` and ``bind_host`` are loopback addresses.
         link: settings of the connections. They replace that section of ``settings``.
         access: limits for incoming connections and for each client. They replace that section of ``settings``.
         settings: all other `Settings`, or one section of them.
@@ -587,7 +593,7 @@ class ClusteredActorSystem(WorkflowAccess, ActorSystem):
         runtime.system = self
         env, limits = runtime.env, runtime.all_settings.link
         runtime.rename(addresses.id_at(port, env))
-        stored = None if store is None else StoredSecret(is_required=not (insecure or addresses.is_on_loopback))
+        stored = None if store is None else StoredSecret(is_required=not insecure)
         connector = Connector(
             tls, secret, name, "node", runtime.node_id, env=env, limits=limits, address_map=address_map, stored=stored
         )
@@ -614,6 +620,7 @@ class ClusteredActorSystem(WorkflowAccess, ActorSystem):
         Raises:
             OSError: the address is in use, or does not belong to this machine. Without ``host``, also if the server of the
                 store is unknown.
+            WrongStoreError: see `ActorSystem`.
             WaitTimeoutError: fewer than ``required_quorum`` members were up in time. The node has left the cluster again.
             SystemClosedError: the system was started before. Create a new one.
         """

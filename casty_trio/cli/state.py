@@ -39,6 +39,7 @@ from casty_trio.stores.member_directory import existing_table, rotate_secret
 from casty_trio.stores.postgres_store import PostgresStore
 from casty_trio.stores.sqlite_store import SqliteStore
 from casty_trio.stores.state_store import MOST_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
+from casty_trio.stores.system_name import rename_system
 from casty_trio.transport.session import LEAST_BYTES, secret_text
 from casty_trio.validation import check_given
 
@@ -69,6 +70,7 @@ def add_state_commands(commands: Any) -> Any:
         ("projections", show_projections, "print the position and the lag of each projection, or reset one"),
         ("members", list_members, "print the table of members, also while no node runs"),
         ("rotate-secret", replace_secret, "replace the stored secret, while nodes and clients run"),
+        ("rename", rename_store, "give the store to a system with another name, while no node runs"),
         ("retry", partial(resolve_messages, retry=True), "let actors try again to handle messages that were set aside"),
         ("discard", partial(resolve_messages, retry=False), "delete messages that were set aside"),
     ):
@@ -86,6 +88,8 @@ def add_state_commands(commands: Any) -> Any:
         )
     for name in ("members", "rotate-secret"):
         parsers[name].add_argument("--system", required=True, metavar="NAME", help="the cluster's name")
+    parsers["rename"].add_argument("old", metavar="OLD", help="the name of the system that the store belongs to")
+    parsers["rename"].add_argument("new", metavar="NEW", help="the name of the system that takes over all its data")
     parsers["migrate"].add_argument("--sql", action="store_true", help="only print the statements, for an administrator")
     projections = parsers["projections"].add_mutually_exclusive_group()
     projections.add_argument("--json", action="store_true", help="as JSON, for programs")
@@ -179,6 +183,12 @@ def replace_secret(options: argparse.Namespace, env: Env) -> None:
     for row in use_store(options, lambda store: rotate_secret(store, options.system, secret), writes=True):
         sys.stderr.write(f"{printable(str(row))} has not read the new secret: it has died, or does not reach the store\n")
     sys.stdout.write("the secret was replaced; open connections continue\n")
+
+
+def rename_store(options: argparse.Namespace, env: Env) -> None:
+    """Give a store to a system with another name."""
+    use_store(options, lambda store: rename_system(store, options.old, options.new), writes=True)
+    sys.stdout.write(f"the store now belongs to the system {options.new!r}\n")
 
 
 def list_states(options: argparse.Namespace, env: Env) -> None:

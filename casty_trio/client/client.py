@@ -215,6 +215,7 @@ class ClusterClient(WorkflowAccess, Asker):
             ConnectError: no contact point answered within ``connect_timeout``, or the store has named none.
             HandshakeError: all contact points refuse this client permanently, for example because of another system name,
                 protocol version or secret. It is the error of the first one; the errors of the others are its notes.
+            WrongStoreError: ``store`` belongs to a system with another name.
             SystemClosedError: the client has connected before, or is just connecting. Create a new one.
         """
         self._parts.runtime.enter()

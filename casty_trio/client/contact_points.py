@@ -18,7 +18,7 @@ import anyio
 
 from casty_trio.client.runtime import ClientRuntime
 from casty_trio.discovery.lookups import Lookup, ask_once
-from casty_trio.errors import ConnectError, DiscoveryError, HandshakeError, ReconnectTimeoutError
+from casty_trio.errors import ConnectError, DiscoveryError, HandshakeError, ReconnectTimeoutError, WrongStoreError
 from casty_trio.logs import Log, ThrottledLogger, library_logger
 from casty_trio.model.address import format_address
 from casty_trio.model.events import ContactPointAdded, ContactPointRemoved, ContactPoints, TopologySnapshot
@@ -138,6 +138,7 @@ class ContactFinder:
                 that of the first contact point, and has the errors of the others as notes.
             ConnectError: no contact point accepted the client in time. Its notes say why, for each one.
             ReconnectTimeoutError: the same for a reconnect.
+            WrongStoreError: it is the first connection, and the store belongs to another system.
         """
         errors: dict[str, Exception] = {}  # the last one of each contact point, by its address
         if is_first:
@@ -230,6 +231,8 @@ class ContactFinder:
                     return True
                 error = DiscoveryError("it named nobody")
         except DiscoveryError as failure:
+            if is_first and isinstance(failure.__cause__, WrongStoreError):  # waiting does not help
+                raise failure.__cause__ from None
             error = failure
         errors["discovery"] = error
         if not is_first or anyio.current_time() >= self.lost_at + PATIENCE:  # before that, the `ConnectError` has the reason

@@ -538,6 +538,8 @@ class PersistenceService:
             self.set_aside = await self.calls.retry(partial(self._store.count_set_aside, MOST_COUNTED))
 
     async def _advance_age(self, seen: int, seconds: int) -> int:
+        if seconds:  # `state rename` cannot see a system without a cluster, so each system checks the name regularly
+            await self.calls.retry(self.calls.check_system)
         advance = partial(self._store.advance_age, seen, seconds)
         return await self.calls.retry_in_background(advance, "this node cannot remove old rows from the store")
 
@@ -561,10 +563,16 @@ class PersistenceService:
 
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None]:
-        """Connect to the store, and run the tasks that call it. The end of the block disconnects."""
+        """Connect to the store, and run the tasks that call it. The end of the block disconnects.
+
+        Raises:
+            WrongStoreError: the store belongs to another system. If it replies late, or is renamed, this ends the block.
+        """
         try:
             async with self._nursery.open():
                 self._nursery.start_soon(self._call_store, "store")
+                await self.calls.wait_for_first_attempt()
+                self._nursery.start_soon(self.calls.end_on_wrong_store, "name of the store")
                 self._nursery.start_soon(self._watch_asks, "slow store")
                 self._nursery.start_soon(self._search, "stored messages")
                 self._nursery.start_soon(self._count_set_aside, "messages that are set aside")

@@ -22,7 +22,7 @@ from anyio.lowlevel import checkpoint, checkpoint_if_cancelled
 from outcome import Error, Outcome, Value
 
 from casty_trio.actors.tracing_switch import untraced
-from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError
+from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError, WrongStoreError
 from casty_trio.event_loop import ParkingLot, current_time
 from casty_trio.failure_guards import catch_failures
 from casty_trio.logs import ThrottledLogger
@@ -31,6 +31,7 @@ from casty_trio.model.failures import describe_error
 from casty_trio.model.restart_strategies import Backoff
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.stores.state_store import StateClaim, StateCommit, StateStore, StoredState
+from casty_trio.stores.system_name import wrong_store_error
 
 if TYPE_CHECKING:
     from casty_trio.actors.runtime import ActorRuntime
@@ -58,6 +59,9 @@ CALL_TIMEOUT: Final = 60.0
 
 BACKGROUND_PAUSE: Final = 30.0
 """Seconds before another attempt of `StoreCalls.retry_in_background`."""
+
+START_TIMEOUT: Final = 5.0
+"""Seconds for which the start of a system waits for the first reply of its store."""
 
 CLOSE_TIMEOUT: Final = 2.0
 
@@ -244,6 +248,9 @@ class StoreCalls:
         self._failures = Counter[str]()  # of each method, since its last success
         self._connected = self._closed = False
         self._connecting = anyio.Lock()
+        self._has_tried = anyio.Event()  # set when the first attempt to connect has ended
+        self._wrong_store: WrongStoreError | None = None
+        self._is_wrong_store = anyio.Event()
         self._problem = ""  # the reason of the last failure, until the store is reported as available again
         self._failed_at = 0.0  # the start of the first of several calls that have failed
         self._reported = ""  # the last reason in the log
@@ -347,13 +354,47 @@ class StoreCalls:
 
     async def _connect(self) -> None:
         async with self._connecting:
-            if not self._connected:
-                former_id, store_id = self._store_id, await self.store.open()
-                if former_id not in ("", store_id):
-                    raise ConnectionError(
-                        "this is another database than before, so actors would begin anew: correct it, or restart all nodes"
-                    )
-                self._store_id, self._connected = store_id, True
+            try:
+                if not self._connected:
+                    previous_id, store_id = self._store_id, await self.store.open()
+                    if previous_id not in ("", store_id):
+                        raise ConnectionError(
+                            "this is another database than before, so actors would begin anew: correct it, or restart all "
+                            "nodes"
+                        )
+                    await self.check_system()
+                    self._store_id, self._connected = store_id, True
+            finally:
+                self._has_tried.set()
+
+    async def check_system(self) -> None:
+        """Give a new store to this system. If the store belongs to another one, call `refuse_store`, and fail."""
+        owner = await self.store.register_system(self._runtime.name)
+        if owner != self._runtime.name:
+            self.refuse_store(owner)
+            raise ConnectionError(f"it belongs to the system {owner!r}")
+
+    def refuse_store(self, owner: str) -> None:
+        """The store belongs to the system ``owner``. Let further calls fail, and let `end_on_wrong_store` raise."""
+        self._wrong_store = wrong_store_error(self.store, owner, self._runtime.name)
+        self._connected, self._is_quiet = False, True  # the system ends with the error, so the log need not repeat it
+        self._is_wrong_store.set()
+
+    async def wait_for_first_attempt(self) -> None:
+        """Wait until another task has tried to connect, at most `START_TIMEOUT`. An unavailable store is no error.
+
+        Raises:
+            WrongStoreError: the store belongs to another system.
+        """
+        with anyio.move_on_after(START_TIMEOUT):
+            await self._has_tried.wait()
+        if self._wrong_store is not None:
+            raise self._wrong_store
+
+    async def end_on_wrong_store(self) -> None:
+        """Raise a `WrongStoreError` if the store turns out later to belong to another system."""
+        await self._is_wrong_store.wait()
+        await self.wait_for_first_attempt()
 
     def _succeeded(self) -> None:
         """Report the end of the failures when the store has worked for some seconds."""

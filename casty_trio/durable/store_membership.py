@@ -162,9 +162,11 @@ class StoreMembership:
         table = await self._call(partial(store.members, self._runtime.name))
         if self._uid != self._runtime.uid:  # this node has begun to join again, and has requested another round
             return None
+        if table.other_system:  # the store was renamed while this node was paused
+            self._shared.refuse_store(table.other_system)
+            return None
         if self.table.cluster not in (0, table.cluster):
             self._former_cluster = self.table.cluster
-        self._log_other_system(table)
         self._watcher.observe(now(), table, increased=increases)
         self._former_uids &= {row.uid for row in table.rows}
         cluster.node.connector.use_stored_secrets(self.table.secrets)
@@ -250,14 +252,6 @@ class StoreMembership:
         own, listed, seeds = self._watcher.own_row, {row.address for row in self.table.rows}, self._cluster.gossip.seeds
         are_listed = bool(seeds) and listed.issuperset(seeds)
         return self._cluster.has_seeds and not are_listed and (own is None or not own.counter)
-
-    def _log_other_system(self, table: MemberTable) -> None:
-        if table.other_system not in ("", self.table.other_system):
-            text = (
-                "%r also has nodes of the system %r, and this system is %r. The two clusters take actors of the same type "
-                "from each other: correct the name, or give each system its own store"
-            )
-            self._cluster.node.cluster_log.error(text, self._calls.store, table.other_system, self._runtime.name)
 
     def _log_other_clusters(self, began: float) -> None:
         own_clusters = (0, self.table.cluster, self._former_cluster)

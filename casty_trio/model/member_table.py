@@ -14,7 +14,7 @@ class MemberRow(msgspec.Struct, frozen=True):
     """One start of a node in the table. A node whose row is missing is down.
 
     Attributes:
-        uid: see `Member`. It is unique among the rows of all systems.
+        uid: see `Member`.
         host: see `Member`.
         port: see `Member`.
         node_id: see `Member`.
@@ -48,7 +48,7 @@ class MemberTable(msgspec.Struct, frozen=True):
         cluster: id of the cluster that was founded last; 0 if there was none.
         secrets: the secrets that nodes accept.
         rows: sorted by uid.
-        other_system: the name of another system that has rows in the same store; empty if there is none.
+        other_system: the name of the system that the store belongs to, if that is another one. Then the table is empty.
     """
 
     version: int = 0
@@ -89,7 +89,22 @@ class MemberChange(msgspec.Struct, frozen=True):
 
 
 class MemberStore(ABC):
-    """The part of a `StateStore` that keeps the members of clusters. Each name of a system has a table of its own."""
+    """The part of a `StateStore` that keeps the name of its system, and the members of the cluster.
+
+    A store belongs to one system: the first one that calls `register_system` or `change_members`.
+    """
+
+    @abstractmethod
+    async def register_system(self, system: str) -> str:
+        """Give the store to a system unless it belongs to one, and return the name of the system that it belongs to.
+
+        Concurrent calls return the same name. The version of the table stays the same. If the store belongs to a system
+        already, this must need no right to write.
+        """
+
+    @abstractmethod
+    async def rename_system(self, old: str, new: str, version: int) -> bool:
+        """Rename the system, and raise the version of the table. Returns False if the name or the version is another one."""
 
     @abstractmethod
     async def members(self, system: str) -> MemberTable:
@@ -97,7 +112,10 @@ class MemberStore(ABC):
 
     @abstractmethod
     async def change_members(self, system: str, change: MemberChange) -> bool:
-        """Change the table of a system in one transaction. Returns False if its version or a counter has changed."""
+        """Change the table in one transaction.
+
+        Returns False if its version or a counter has changed, or if the store belongs to another system.
+        """
 
     @abstractmethod
     async def increase_counter(self, uid: int) -> None:

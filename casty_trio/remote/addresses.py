@@ -8,7 +8,6 @@ from typing import Final
 
 from casty_trio.env import Env
 from casty_trio.model.address import check_name
-from casty_trio.remote.admission import is_loopback
 from casty_trio.validation import check_host, check_port, refuse
 
 ANY_ADDRESS: Final = ("", "0.0.0.0", "::")
@@ -27,7 +26,6 @@ class NodeAddresses:
         node_id: its id; None for the default.
         bind_host: the host on which it listens; None if that is the default of ``host``.
         bind_port: the port on which it listens; 0 for a free one.
-        is_on_loopback: whether the program has named a host, and the node listens on loopback.
         servers: returns the hosts of its database; see `StateStore.servers`.
 
     Raises:
@@ -55,7 +53,6 @@ class NodeAddresses:
         self.bind_port: int = bind_port if bind_port is not None else port
         check_port("port", port)
         check_port("bind_port", self.bind_port)
-        self.is_on_loopback: bool = host is not None and is_loopback(host if bind_host is None else bind_host)
         self.servers: Callable[[], Awaitable[Sequence[str]]] | None = servers
 
     async def find_host(self, env: Env) -> str:

@@ -174,14 +174,16 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def check_listener(host: str, *, authenticated: bool, insecure: bool) -> None:
-    """Check that a node without authentication listens on a loopback address only.
+def check_open_node(host: str | None, bind_host: str | None) -> None:
+    """Check the addresses of a node that does not check its peers. None stands for the default, which is loopback.
 
     Raises:
         SettingsError: anybody in the network could connect.
     """
-    if not (authenticated or insecure or is_loopback(host)):
-        raise SettingsError(
-            f"listening on {host or 'every address'} would let anybody in who can reach it: give the node tls= or secret=, "
-            "listen on a loopback address, or write insecure=True if the network itself is trusted"
-        )
+    remedy = (
+        "give the node store=, tls= or secret=, use a loopback address, or write insecure=True if the network is trusted"
+    )
+    if bind_host is not None and not is_loopback(bind_host):
+        raise SettingsError(f"listening on {bind_host or 'every address'} would let anybody in who can reach it: {remedy}")
+    if host is not None and not is_loopback(host):  # a sidecar or a forwarded port leads from there to loopback
+        raise SettingsError(f"anybody who can reach {host} could connect, although the node listens on loopback: {remedy}")

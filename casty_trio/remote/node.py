@@ -52,7 +52,7 @@ from casty_trio.remote.admission import (
     PendingConnection,
     RateLimiter,
     address_of,
-    check_listener,
+    check_open_node,
     is_loopback,
 )
 from casty_trio.remote.connection import (
@@ -129,8 +129,8 @@ class Node:
         check_serialization: bool,
         insecure: bool,
     ) -> None:
-        if addresses.bind_host is not None:  # the default is loopback, or the node has a stored secret
-            check_listener(addresses.bind_host, authenticated=connector.authenticated, insecure=insecure)
+        if not (connector.authenticated or insecure):
+            check_open_node(addresses.host, addresses.bind_host)
         self.runtime: ActorRuntime = runtime
         self.node_id: str = runtime.node_id
         self.cluster: ClusterHooks

@@ -24,7 +24,8 @@ Progress: TypeAlias = Callable[[str, int, int], None]
 """Gets the name of a table, the number of its rows that are copied, and the number of all its rows."""
 
 NOT_COPIED: Final = frozenset({"casty_store", "casty_cluster", "casty_member", "casty_deletion"})
-"""The id, the secret, the members, and the notices for them. Nodes of the source must not mix with nodes of the copy."""
+"""The id, the secret, the members, and the notices for them. Nodes of the source must not mix with nodes of the copy.
+Of ``casty_cluster``, only the name of the system is copied."""
 
 CLAIM_COLUMNS: Final = frozenset({"cluster", "term", "number", "claim", "interrupted"})
 """The columns of ``casty_entity`` that describe its owner. They are 0 in the copy, so any node can claim the row."""
@@ -94,6 +95,8 @@ def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: f
         _check_empty(writer, tables)  # again, now that nobody else can write
         for name in (*COUNTERS, *NOT_COPIED - {"casty_store"}):
             writer.execute(f"DELETE FROM {name}")
+        system = reader.execute("SELECT system, 0, 0, '' FROM casty_cluster")
+        writer.insert("casty_cluster", ("system", "version", "id", "secrets"), system)
         for table in tables:
             if messages or table.name not in ACTIVITY:
                 _copy_table(table, reader, writer, progress)
@@ -112,7 +115,7 @@ def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: f
             if writer.layout() != -LAYOUT:
                 writer.migrate()
             _check_empty(writer, tables)  # without a lock first, which would disturb the nodes of a wrong target
-            names = ["casty_member", *(table.name for table in tables)]
+            names = ["casty_cluster", "casty_member", *(table.name for table in tables)]
             writer.write_alone(names, mark_incomplete)
             writer.write_alone(names, fill)
     return int(members)

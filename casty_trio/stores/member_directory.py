@@ -14,6 +14,7 @@ from casty_trio.model.failures import describe_error
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.stores.locations import parse_store
 from casty_trio.stores.state_store import StateStore
+from casty_trio.stores.system_name import wrong_store_error
 
 CLOSE_TIMEOUT: Final = 2.0
 
@@ -57,10 +58,14 @@ class StoreDirectory:
         """Return the addresses of the members. Some may have died.
 
         Raises:
-            DiscoveryError: the store cannot be read, or has no member of this cluster.
+            DiscoveryError: the store cannot be read, or has no member of this cluster. If it belongs to another system, the
+                cause is a `WrongStoreError`.
         """
         async with self._turn:
             table = await self._read()
+        if table.other_system:
+            error = wrong_store_error(self._store, table.other_system, self._system)
+            raise DiscoveryError(str(error)) from error
         if not table.version:
             raise DiscoveryError(_no_cluster(self._store, self._system))
         found = [row.address for row in table.rows if row.joined]
@@ -108,8 +113,11 @@ async def existing_table(store: StateStore, system: str) -> MemberTable:
 
     Raises:
         SettingsError: no node of this cluster has ever used the store.
+        WrongStoreError: the store belongs to another system.
     """
     table = await store.members(system)
+    if table.other_system:
+        raise wrong_store_error(store, table.other_system, system)
     if not table.version:
         raise SettingsError(_no_cluster(store, system))
     return table

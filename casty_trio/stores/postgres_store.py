@@ -103,10 +103,11 @@ CREATE TABLE IF NOT EXISTS casty_answer (
 CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at);
 CREATE TABLE IF NOT EXISTS casty_age (id integer PRIMARY KEY, seconds bigint NOT NULL);
 CREATE TABLE IF NOT EXISTS casty_cluster (
-    system text PRIMARY KEY, version bigint NOT NULL, id bigint NOT NULL, secrets text NOT NULL
+    system text NOT NULL, version bigint NOT NULL, id bigint NOT NULL, secrets text NOT NULL,
+    one boolean PRIMARY KEY DEFAULT true CHECK (one)
 );
 CREATE TABLE IF NOT EXISTS casty_member (
-    uid bigint PRIMARY KEY, system text NOT NULL, host text NOT NULL, port integer NOT NULL, node_id text NOT NULL,
+    uid bigint PRIMARY KEY, host text NOT NULL, port integer NOT NULL, node_id text NOT NULL,
     roles text NOT NULL, joined bigint NOT NULL, counter bigint NOT NULL
 );
 CREATE TABLE IF NOT EXISTS casty_writer (uid bigint PRIMARY KEY REFERENCES casty_member ON DELETE CASCADE);
@@ -126,8 +127,8 @@ Texts are sorted by their bytes. Other orders differ between operating systems, 
 CHANGE_MEMBERS: Final = """
 WITH raised AS (
     INSERT INTO casty_cluster AS c VALUES (?::text, ?::bigint, ?::bigint, ?::text)
-    ON CONFLICT (system) DO UPDATE SET version = excluded.version, id = excluded.id, secrets = excluded.secrets
-    WHERE c.version + 1 = excluded.version AND ?::int = (
+    ON CONFLICT (one) DO UPDATE SET version = excluded.version, id = excluded.id, secrets = excluded.secrets
+    WHERE (c.system, c.version + 1) = (excluded.system, excluded.version) AND ?::int = (
         SELECT count(*) FROM (
             SELECT FROM unnest(?::bigint[], ?::bigint[]) AS w(uid, counter)
             JOIN casty_member m USING (uid, counter) FOR UPDATE OF m
@@ -138,7 +139,7 @@ WITH raised AS (
     DELETE FROM casty_member WHERE uid = ANY(?::bigint[]) AND EXISTS (SELECT FROM raised)
 ), added AS (
     INSERT INTO casty_member
-    SELECT * FROM unnest(?::bigint[], ?::text[], ?::text[], ?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[])
+    SELECT * FROM unnest(?::bigint[], ?::text[], ?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[])
     WHERE EXISTS (SELECT FROM raised)
     ON CONFLICT (uid) DO UPDATE SET joined = excluded.joined RETURNING uid
 ), allowed AS (
@@ -754,7 +755,7 @@ class PostgresStore(SqlStore):
 
     async def change_members(self, system: str, change: MemberChange) -> bool:
         counters = len(change.counters), *_columns(2, change.counters)
-        added = _columns(8, [member_values(system, change.row)] if change.row is not None else [])
+        added = _columns(7, [member_values(change.row)] if change.row is not None else [])
         return bool(
             await self._execute(CHANGE_MEMBERS, *cluster_values(system, change), *counters, [*change.removed], *added)
         )

@@ -142,10 +142,11 @@ TABLES: Final = (
     "CREATE INDEX IF NOT EXISTS casty_answer_at ON casty_answer (at)",
     "CREATE TABLE IF NOT EXISTS casty_age (id INTEGER PRIMARY KEY, seconds INTEGER NOT NULL)",
     """CREATE TABLE IF NOT EXISTS casty_cluster (
-        system TEXT PRIMARY KEY, version INTEGER NOT NULL, id INTEGER NOT NULL, secrets TEXT NOT NULL
+        system TEXT NOT NULL, version INTEGER NOT NULL, id INTEGER NOT NULL, secrets TEXT NOT NULL,
+        one INTEGER PRIMARY KEY DEFAULT 1 CHECK (one = 1)
     ) WITHOUT ROWID""",
     """CREATE TABLE IF NOT EXISTS casty_member (
-        uid INTEGER PRIMARY KEY, system TEXT NOT NULL, host TEXT NOT NULL, port INTEGER NOT NULL, node_id TEXT NOT NULL,
+        uid INTEGER PRIMARY KEY, host TEXT NOT NULL, port INTEGER NOT NULL, node_id TEXT NOT NULL,
         roles TEXT NOT NULL, joined INTEGER NOT NULL, counter INTEGER NOT NULL
     )""",
     # The ids of remembered entities:
@@ -330,6 +331,11 @@ class SqliteStore(SqliteTables):
     def __repr__(self) -> str:
         return f"SqliteStore({self._path!r})"
 
+    @property
+    def path(self) -> str:
+        """The path of the file."""
+        return self._path
+
     async def open(self) -> str:
         return await self._connection.open(Database.create_tables)
 
@@ -379,7 +385,7 @@ reach_memory_store: ContextVar[Callable[[], Awaitable[None]]] = ContextVar("reac
 class MemoryStore(SqliteTables):
     """Keeps all state in this process. It is lost when the process ends.
 
-    Several systems of one process can share it, so tests can restart a system, or run a whole simulated cluster.
+    Systems with the same name can share it, so tests can restart a system, or run a whole simulated cluster.
 
     Examples:
         >>> store = MemoryStore()
@@ -577,15 +583,15 @@ class Database:
 
 
 def _change_members(database: sqlite3.Connection, system: str, change: MemberChange) -> bool:
-    [(version,)] = database.execute("SELECT coalesce(max(version), 0) FROM casty_cluster WHERE system = ?", (system,))
-    counters = set(database.execute("SELECT uid, counter FROM casty_member WHERE system = ?", (system,)))
-    if version != change.version or not counters.issuperset(change.counters):
+    name, version = database.execute("SELECT system, version FROM casty_cluster").fetchone() or (system, 0)
+    counters = set(database.execute("SELECT uid, counter FROM casty_member"))
+    if (name, version) != (system, change.version) or not counters.issuperset(change.counters):
         return False
-    database.execute("INSERT OR REPLACE INTO casty_cluster VALUES (?, ?, ?, ?)", cluster_values(system, change))
+    database.execute("INSERT OR REPLACE INTO casty_cluster VALUES (?, ?, ?, ?, 1)", cluster_values(system, change))
     database.executemany("DELETE FROM casty_member WHERE uid = ?", [(uid,) for uid in change.removed])
     if change.row is not None:
-        insert = "INSERT INTO casty_member VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
-        database.execute(f"{insert} ON CONFLICT DO UPDATE SET joined = excluded.joined", member_values(system, change.row))
+        insert = "INSERT INTO casty_member VALUES (?, ?, ?, ?, ?, ?, ?)"
+        database.execute(f"{insert} ON CONFLICT DO UPDATE SET joined = excluded.joined", member_values(change.row))
     return True
 
 

@@ -798,10 +798,15 @@ def claimed_state(*columns: Any) -> StoredState:
 
 
 MEMBERS: Final = """
-SELECT c.version, c.id, c.secrets, (SELECT coalesce(min(o.system), '') FROM casty_member o WHERE o.system <> c.system),
-    m.uid, m.host, m.port, m.node_id, m.roles, m.joined, m.counter
-FROM casty_cluster c LEFT JOIN casty_member m ON m.system = c.system WHERE c.system = ? ORDER BY m.uid
+SELECT c.system, c.version, c.id, c.secrets, m.uid, m.host, m.port, m.node_id, m.roles, m.joined, m.counter
+FROM casty_cluster c LEFT JOIN casty_member m ON true ORDER BY m.uid
 """
+
+REGISTER_SYSTEM: Final = """
+INSERT INTO casty_cluster AS c (system, version, id, secrets) VALUES (?, 0, 0, '')
+ON CONFLICT (one) DO UPDATE SET system = c.system RETURNING system
+"""
+"""The update changes nothing. It lets the statement return the row that another system has just inserted."""
 
 
 def cluster_values(system: str, change: MemberChange) -> tuple[str, int, int, str]:
@@ -809,9 +814,9 @@ def cluster_values(system: str, change: MemberChange) -> tuple[str, int, int, st
     return system, change.version + 1, change.cluster, " ".join(change.secrets)
 
 
-def member_values(system: str, row: MemberRow) -> tuple[int, str, str, int, str, str, int, int]:
+def member_values(row: MemberRow) -> tuple[int, str, int, str, str, int, int]:
     """The columns of ``casty_member``."""
-    return row.uid, system, row.host, row.port, row.node_id, msgspec.json.encode(row.roles).decode(), row.joined, row.counter
+    return row.uid, row.host, row.port, row.node_id, msgspec.json.encode(row.roles).decode(), row.joined, row.counter
 
 
 class SqlStore(StateStore):
@@ -868,17 +873,27 @@ class SqlStore(StateStore):
         [(position,)] = await self._execute("SELECT coalesce(max(position), 0) FROM casty_event")
         return int(position)
 
+    async def register_system(self, system: str) -> str:
+        [(name,)] = await self._execute("SELECT system FROM casty_cluster") or await self._execute(REGISTER_SYSTEM, system)
+        return str(name)
+
+    async def rename_system(self, old: str, new: str, version: int) -> bool:
+        rename = "UPDATE casty_cluster SET system = ?, version = version + 1 WHERE system = ? AND version = ? RETURNING 1"
+        return bool(await self._execute(rename, new, old, version))
+
     async def members(self, system: str) -> MemberTable:
-        found = await self._execute(MEMBERS, system)
+        found = await self._execute(MEMBERS)
         if not found:
             return MemberTable()
-        version, cluster, secrets, other_system, *_ = found[0]
+        name, version, cluster, secrets, *_ = found[0]
+        if name != system:
+            return MemberTable(other_system=name)
         rows = [
             MemberRow(uid, host, port, node_id, msgspec.json.decode(roles, type=tuple[str, ...]), joined, counter)
             for *_, uid, host, port, node_id, roles, joined, counter in found
             if uid is not None
         ]
-        return MemberTable(version, cluster, tuple(secrets.split()), tuple(rows), other_system)
+        return MemberTable(version, cluster, tuple(secrets.split()), tuple(rows))
 
     async def increase_counter(self, uid: int) -> None:
         await self._execute("UPDATE casty_member SET counter = counter + 1 WHERE uid = ? RETURNING 1", uid)

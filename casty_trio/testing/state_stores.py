@@ -755,32 +755,54 @@ async def _check_running(one: StateStore, other: StateStore) -> None:
     _require(sorted((await one.running(first.kind, [0], 1))[0]) == expected, "a refused commit does not stop entities")
 
 
+async def _check_system(one: StateStore, other: StateStore) -> None:
+    names: list[str] = []
+
+    async def register(store: StateStore, system: str) -> None:
+        names.append(await store.register_system(system))
+
+    _expect(await one.members("one"), MemberTable(), "a new store belongs to no system")
+    async with anyio.create_task_group() as nursery:
+        nursery.start_soon(register, one, "one")
+        nursery.start_soon(register, other, "other")
+    _require(names in (["one"] * 2, ["other"] * 2), "of two systems that register concurrently, one gets the store")
+    name = names[0]
+    _expect(await one.register_system("shop"), name, "register_system() keeps the first name")
+    _expect(await other.members(name), MemberTable(), "register_system() does not change the table of members")
+    _expect(await other.members(name.upper()), MemberTable(other_system=name), "members() names the system of the store")
+    _require(not await one.change_members("shop", MemberChange(0, 7)), "another system cannot change the members")
+    _require(not await one.rename_system("wrong", "shop", 0), "rename_system() compares the name")
+    _require(not await one.rename_system(name, "shop", 1), "rename_system() compares the version")
+    _require(await one.rename_system(name, "shop", 0), "rename_system() renames the system")
+    _expect(await other.register_system(name), "shop", "a renamed store belongs to the new name")
+    _expect(await other.members("shop"), MemberTable(1), "rename_system() raises the version")
+
+
 async def _check_members(one: StateStore, other: StateStore) -> None:
     ann, bob = MemberRow(2**47, "10.0.0.1", 1, "ann", ("a role", "ü"), 1), MemberRow(5, "::1", 65_535, "bob")
-    _expect(await one.members("shop"), MemberTable(), "a new table of members is empty")
-    _require(await one.change_members("shop", MemberChange(0, 7, ("x", "y"), ann)), "a change of members is accepted")
-    _require(not await other.change_members("shop", MemberChange(0, 8, (), bob)), "a change of an old version is refused")
-    _expect(await other.members("shop"), MemberTable(1, 7, ("x", "y"), (ann,)), "members() returns the last change")
-    _expect(await other.members("Shop"), MemberTable(), "each system has its own members")
-    await other.change_members("shop", MemberChange(1, 7, (), bob))
+    _require(await one.change_members("shop", MemberChange(1, 7, ("x", "y"), ann)), "a change of members is accepted")
+    _require(not await other.change_members("shop", MemberChange(1, 8, (), bob)), "a change of an old version is refused")
+    _expect(await other.members("shop"), MemberTable(2, 7, ("x", "y"), (ann,)), "members() returns the last change")
+    _expect(await other.members("Shop"), MemberTable(other_system="shop"), "another system sees no members or secrets")
+    await other.change_members("shop", MemberChange(2, 7, (), bob))
     for uid in (bob.uid, bob.uid, 6):
         await one.increase_counter(uid)
-    await other.change_members("shop", MemberChange(2, 7, (), replace(bob, joined=3)))
-    table = MemberTable(3, 7, (), (replace(bob, joined=3, counter=2), ann))
+    await other.change_members("shop", MemberChange(3, 7, (), replace(bob, joined=3)))
+    table = MemberTable(4, 7, (), (replace(bob, joined=3, counter=2), ann))
     _expect(await other.members("shop"), table, "a change of a row keeps its counter")
-    removal = MemberChange(3, 9, removed=(ann.uid, bob.uid), counters=((ann.uid, 0), (bob.uid, 1)))
+    removal = MemberChange(4, 9, removed=(ann.uid, bob.uid), counters=((ann.uid, 0), (bob.uid, 1)))
     _require(not await one.change_members("shop", removal), "a change of members is refused if a counter has moved")
     _expect(await other.members("shop"), table, "a refused change of members has no effect")
     await one.change_members("shop", replace(removal, counters=((ann.uid, 0), (bob.uid, 2))))
-    _expect(await other.members("shop"), MemberTable(4, 9), "a change of members removes rows")
+    _expect(await other.members("shop"), MemberTable(5, 9), "a change of members removes rows")
 
 
 async def _check_claims_of_members(one: StateStore, other: StateStore) -> None:
     claim, beside = replace(_claim("ann", 1, kind="fenced"), member=11), _claim("bob", 2, kind="fenced")
-    await one.change_members("fenced", MemberChange(0, 1, row=MemberRow(11, "10.0.0.1", 1, "node")))
+    await one.change_members("shop", MemberChange(5, 1, row=MemberRow(11, "10.0.0.1", 1, "node")))
     await one.claim([claim, beside])
     await _commit(one, _state(claim, 1, b"1"))
-    await other.change_members("fenced", MemberChange(1, 1, removed=(11,)))
+    await other.change_members("shop", MemberChange(6, 1, removed=(11,)))
     rule = "the commits of a node without a row are refused"
     _expect(await one.commit([_state(claim, 2, b"2")]), [False], rule)
     _expect(await one.commit([_state(claim, 2, b"2"), _state(beside, 1, b"1")]), [False, True], rule)
@@ -792,15 +814,14 @@ async def _check_concurrent_members(one: StateStore, other: StateStore) -> None:
     accepted: list[int] = []
 
     async def add(store: StateStore, version: int, uid: int) -> None:
-        if await store.change_members("contested", MemberChange(version, 1, row=MemberRow(uid, "10.0.0.1", 1, "node"))):
+        if await store.change_members("shop", MemberChange(version, 1, row=MemberRow(uid, "10.0.0.1", 1, "node"))):
             accepted.append(uid)
 
-    for version in range(10):
+    for version in range(7, 17):
         async with anyio.create_task_group() as nursery:
             nursery.start_soon(add, one, version, 100 + 2 * version)
             nursery.start_soon(add, other, version, 101 + 2 * version)
-    found = [row.uid for row in (await one.members("contested")).rows]
-    _expect((await one.members("shop")).other_system, "contested", "members() names another system that has rows")
+    found = [row.uid for row in (await one.members("shop")).rows]
     _require(found == accepted and len(found) == 10, "of two concurrent changes of the members, one is accepted")
 
 
@@ -870,6 +891,7 @@ CHECKS: Final = (
     _check_duplicate,
     _check_running,
     _check_refusals,
+    _check_system,
     _check_members,
     _check_claims_of_members,
     _check_concurrent_members,

@@ -183,7 +183,7 @@ class _OnlyVersion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Authenticator:
-    """Accepts every peer: for loopback, and for connections whose peer TLS has authenticated. Subclasses demand a proof.
+    """Accepts every peer: for nodes without credentials, and for peers that TLS has checked. Subclasses demand a proof.
 
     Attributes:
         remedy: tells the operator what to do about a wrong proof. The peer gets this text, too.
@@ -198,6 +198,10 @@ class Authenticator:
     def verify(self, transcript: bytes, proof: bytes, side: Side) -> bool:
         """Whether a proof is right. Compare in constant time."""
         return True
+
+    def remedy_without_proof(self, peer_role: str) -> str:
+        """Return the `remedy` for a node or client that has sent no proof."""
+        return f"the {peer_role} has no secret. Give both ends the same secret= (--secret-file on the command line)"
 
 
 _unpack_version: Final[StrictDecoder[_OnlyVersion]] = strict_decoder(_OnlyVersion, "an offer")
@@ -314,6 +318,12 @@ class StoredSecret(SharedSecret):
 
     def verify(self, transcript: bytes, proof: bytes, side: Side) -> bool:
         return not self.is_required or super().verify(transcript, proof, side)
+
+    def remedy_without_proof(self, peer_role: str) -> str:
+        return (  # the peer gets only the first 200 characters of a refusal
+            f"the {peer_role} has no secret. Pass it the store= of the cluster (--store on the command line), or give all "
+            "nodes and clients the same secret="
+        )
 
 
 def secret_text(random_bytes: bytes) -> str:
@@ -625,11 +635,11 @@ class Session:
 
     def _admit_peer(self, proof: bytes, uid_secret: bytes = b"") -> None:
         """Check the proofs of the peer, and ask the owner of the session whether it may connect."""
-        if not self._authenticator.verify(self._transcript, proof, self._peer_side):
-            remedy = self._authenticator.remedy if proof else "it has no secret. Give both ends the same secret= or store="
-            raise HandshakeError("authentication", f"the peer did not prove that it may connect: {remedy}")
-        offer = self._candidate
+        offer, authenticator = self._candidate, self._authenticator
         assert offer is not None  # the transcript contains it
+        if not authenticator.verify(self._transcript, proof, self._peer_side):
+            remedy = authenticator.remedy if proof else authenticator.remedy_without_proof(offer.role)
+            raise HandshakeError("authentication", f"the peer did not prove that it may connect: {remedy}")
         if offer.role == "client" and offer.uid != uid_of(uid_secret):
             raise HandshakeError("authentication", f"the client did not prove that uid {offer.uid} is its own")
         refusal = self._admit(offer) if self._admit is not None else None

@@ -1,6 +1,6 @@
 """The client: a program outside the cluster. From the root of the checkout:
 
-python -m examples.loyalty_two_processes.client [port]
+python -m examples.loyalty_two_processes.client [port [file]]
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from casty_trio import ActorRef, ClusterClient
 from examples.loyalty_two_processes.messages import SHARD_TYPE, SYSTEM, AddPoints, GetPoints, LoyaltyMsg
 
 
-async def main(port: int) -> None:
-    async with ClusterClient(contact_points=[("127.0.0.1", port)], system_name=SYSTEM) as client:
+async def main(port: int, file: str) -> None:
+    # The node accepts only those who can read the secret in its store.
+    async with ClusterClient(contact_points=[("127.0.0.1", port)], system_name=SYSTEM, store=file) as client:
         for user, amounts in {"user-1": (100, 50), "user-2": (200,)}.items():
             customer: ActorRef[LoyaltyMsg] = client.entity_ref(SHARD_TYPE, user)
             for amount in amounts:
@@ -26,4 +27,5 @@ async def main(port: int) -> None:
 
 if __name__ == "__main__":
     loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
-    anyio.run(main, int(sys.argv[1]) if len(sys.argv) > 1 else 25530, backend=loop)
+    port = int(sys.argv[1]) if len(sys.argv) > 1 else 25530
+    anyio.run(main, port, sys.argv[2] if len(sys.argv) > 2 else "loyalty.db", backend=loop)

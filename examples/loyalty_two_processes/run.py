@@ -24,7 +24,7 @@ def run(file: Path) -> None:
             assert node.stdout is not None  # it is a pipe
             port = node.stdout.readline().strip()
             client = subprocess.run(
-                python("client", port), cwd=ROOT, stdout=subprocess.PIPE, text=True, timeout=30, check=True
+                python("client", port, str(file)), cwd=ROOT, stdout=subprocess.PIPE, text=True, timeout=30, check=True
             )
         finally:
             node.terminate()

@@ -151,7 +151,7 @@ def test_commands_find_the_node_and_its_secret_in_the_store(
     store, system = str(tmp_path / "state.db"), ("--system", "shop")
     node = start("--store", store)
     assert run("members", *system, "--contact", node.address) == 1
-    assert "it has no secret" in capsys.readouterr().err
+    assert "Pass it the store= of the cluster (--store on the command line)" in capsys.readouterr().err
     assert run("state", "rotate-secret", store, *system) == 0
     assert capsys.readouterr() == ("the secret was replaced; open connections continue\n", "")
     assert run("ping", *system, "--store", store) == 0
@@ -161,7 +161,7 @@ def test_commands_find_the_node_and_its_secret_in_the_store(
     assert run("state", "members", store, *system, "--json") == 0
     assert [row["node_id"] for row in json.loads(capsys.readouterr().out)["members"]] == [node.node_id]
     assert run("state", "rotate-secret", store, "--system", "bank") == 1
-    assert "has no cluster named 'bank'" in capsys.readouterr().err
+    assert "belongs to the system 'shop', not to 'bank'" in capsys.readouterr().err
 
 
 @pytest.mark.slow

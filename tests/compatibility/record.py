@@ -61,7 +61,8 @@ async def record_calls() -> list[Line]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Session, "receive_data", listen_in)
-        async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one", store=MemoryStore()) as system:
+        # A proof of a secret is valid for one connection, so it could not be replayed.
+        async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one", store=MemoryStore(), insecure=True) as system:
             system.serve(Account)
             await system.entity(Account, "ann").read()  # so that the client finds the shard
             async with ClusterClient([system.self_node.address], "shop") as client:

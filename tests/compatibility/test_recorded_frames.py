@@ -57,7 +57,7 @@ async def next_frame(stream: BufferedByteReceiveStream, kind: int) -> bytes:
 @each_release
 async def test_node_gives_a_recorded_client_the_recorded_replies(release: str) -> None:
     lines, replies = read_lines(release, "calls.txt"), list[bytes]()
-    async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one", store=MemoryStore()) as system:
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one", store=MemoryStore(), insecure=True) as system:
         system.serve(Account)
         async with await anyio.connect_tcp(*system.self_node.address) as stream:
             received = BufferedByteReceiveStream(stream)

@@ -44,7 +44,7 @@ async def is_accepted(sim: Simulation, node: ClusteredActorSystem, **options: An
 
 @pytest.mark.parametrize(
     ("options", "accepts_strangers"),
-    [({}, False), ({"host": "a"}, False), ({"host": "127.0.0.1"}, True), ({"insecure": True}, True)],
+    [({}, False), ({"host": "a"}, False), ({"host": "127.0.0.1"}, False), ({"insecure": True}, True)],
 )
 def test_node_requires_the_stored_secret_unless_its_program_opens_it(
     options: dict[str, Any], accepts_strangers: bool
@@ -63,6 +63,18 @@ def test_node_requires_the_stored_secret_unless_its_program_opens_it(
     simulate(scenario, seed=1)
 
 
+@pytest.mark.anyio
+@pytest.mark.parametrize(
+    "options", [{}, {"host": "127.0.0.1"}, {"bind_host": "127.0.0.1"}, {"host": "192.0.2.7", "bind_host": "127.0.0.1"}]
+)
+async def test_stranger_on_loopback_is_refused_and_told_what_to_pass(options: dict[str, Any]) -> None:
+    """W3: a proxy or a sidecar connects from loopback."""
+    async with ClusteredActorSystem("shop", store=MemoryStore(), **options) as node:
+        with pytest.raises(HandshakeError, match=r"Pass it the store= of the cluster \(--store .* the same secret=$"):
+            async with ClusterClient([("127.0.0.1", node.self_node.port)], "shop"):
+                pytest.fail("it was accepted")
+
+
 def test_open_nodes_and_others_form_one_cluster() -> None:
     async def scenario(sim: Simulation) -> None:
         store = MemoryStore()
@@ -71,7 +83,7 @@ def test_open_nodes_and_others_form_one_cluster() -> None:
             nodes = [await start(stack, sim, f"n{n}", store=store, **options) for n, options in enumerate(kinds)]
             await nodes[0].wait_for(4)
             assert [await is_accepted(sim, node, store=store) for node in nodes] == [True] * 4
-            assert [await is_accepted(sim, node) for node in nodes] == [True, False, True, False]
+            assert [await is_accepted(sim, node) for node in nodes] == [True, False, False, False]
 
     simulate(scenario, seed=1)
 

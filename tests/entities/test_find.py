@@ -145,7 +145,7 @@ async def test_method_can_find(entity_system: TestSystem) -> None:
 
 async def test_client_reads_pages_that_fit_into_messages() -> None:
     expected, large = [f"{number:03}" for number in range(130)], "x" * 200_000
-    async with ClusteredActorSystem("shop", "127.0.0.1", 0, store=MemoryStore()) as system:
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0, store=MemoryStore(), insecure=True) as system:
         system.serve(Order)
         for number, order_id in enumerate(expected):
             await system.entity(Order, order_id).change("open", large if number < 25 else None)

@@ -369,7 +369,7 @@ async def test_client_follows_large_events_in_a_real_database(database: str, tmp
     async with ClusteredActorSystem("bank", "127.0.0.1", store=store) as system:
         system.serve(Statement)
         await system.entity(Statement, "ann").note(texts)
-        async with ClusterClient([("127.0.0.1", system.address.port or 0)], "bank") as client:
+        async with ClusterClient([("127.0.0.1", system.address.port or 0)], "bank", store=store) as client:
             ann = client.entity(Statement, "ann")
             events = client.follow(ann, Note)
             assert [(await anext(events))[1].text for _ in texts] == texts

@@ -407,6 +407,18 @@ MUTANTS = [
         ("BehaviorRunner._change_state", "LAST_POSITION", "0"),
     ),
     _mutant(
+        "D16",
+        "a system uses the store of another one",
+        "stores/test_system_name.py::test_system_with_another_name_is_refused_at_its_start",
+        ("StoreCalls.check_system", "owner != self._runtime.name", "False"),
+    ),
+    _mutant(
+        "D16-rename",
+        "a store is renamed while a node runs",
+        "stores/test_system_name.py::test_store_is_not_renamed_while_a_node_runs",
+        ("_remove_crashed_nodes", "anyio.current_time() + CRASHED_AFTER", "anyio.current_time()"),
+    ),
+    _mutant(
         "D15-stay",
         "empty rows stay for ever",
         "durable/test_cleanup.py::test_number_of_rows_stops_growing_under_constant_load",
@@ -441,6 +453,12 @@ MUTANTS = [
         "a node with a store accepts peers without the stored secret",
         "durable/test_stored_secret.py::test_node_requires_the_stored_secret_unless_its_program_opens_it",
         ("StoredSecret.verify", "not self.is_required", "not proof"),
+    ),
+    _mutant(
+        "W3-sidecar",
+        "a node without credentials announces a public address",
+        "remote/test_listener.py::test_node_behind_a_sidecar_requires_insecure_or_a_secret",
+        ("check_open_node", "not is_loopback(host)", "False"),
     ),
     _mutant(
         "W3-side",

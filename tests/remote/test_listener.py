@@ -143,6 +143,14 @@ def test_host_off_loopback_requires_insecure_or_a_secret(host: str) -> None:
     assert local_node(host=host, secret=SECRET).name == NAME
 
 
+def test_node_behind_a_sidecar_requires_insecure_or_a_secret() -> None:
+    """W3: others reach the node at ``host``, although it listens on loopback."""
+    with pytest.raises(SettingsError, match=r"anybody who can reach 192\.0\.2\.7 .* store=, tls= or secret="):
+        local_node(host="192.0.2.7", bind_host="127.0.0.1")
+    assert local_node(host="192.0.2.7", bind_host="127.0.0.1", insecure=True).name == NAME
+    assert local_node(host="192.0.2.7", bind_host="127.0.0.1", secret=SECRET).name == NAME
+
+
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", ""])
 def test_wildcard_address_cannot_be_advertised(host: str) -> None:
     with pytest.raises(SettingsError, match=f"^host must be the address at which .* and bind_host='{host}' beside it, not"):

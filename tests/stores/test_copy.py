@@ -192,6 +192,13 @@ def test_shared_data_is_copied_if_its_revision_is_that_of_a_removed_row(tmp_path
     assert [row["state"] for row in content(target)["casty_entity"]] == [b"values"]
 
 
+def test_copy_belongs_to_the_system_of_the_source(source: str, target: str) -> None:
+    """D16: otherwise, a test system that gets a backup by mistake would fire the timers of production."""
+    use(target, lambda store: store.register_system("staging"))
+    copy(source, target)
+    assert use(target, lambda store: store.register_system("staging")) == "shop"
+
+
 def test_copy_has_another_id_and_neither_members_nor_secret(source: str, target: str) -> None:
     copy(source, target)
     assert use(target, lambda store: store.open()) != use(source, lambda store: store.open())

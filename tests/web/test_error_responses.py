@@ -234,7 +234,7 @@ async def test_call_that_is_under_way_when_its_client_ends_has_an_unknown_outcom
         statuses.append(status_of(caught.value))
 
     async with (
-        ClusteredActorSystem("shop", "127.0.0.1", 0, store=MemoryStore()) as system,
+        ClusteredActorSystem("shop", "127.0.0.1", 0, store=MemoryStore(), insecure=True) as system,
         anyio.create_task_group() as tasks,
     ):
         system.serve(Slow)

@@ -55,7 +55,7 @@ def add_one(reply_to: ActorRef[int]) -> Add:
 
 @asynccontextmanager
 async def open_node(store: str) -> AsyncGenerator[ClusteredActorSystem]:
-    async with ClusteredActorSystem("bench", "127.0.0.1", 0, "node-1", store=store) as system:
+    async with ClusteredActorSystem("bench", "127.0.0.1", 0, "node-1", store=store, insecure=True) as system:
         system.spawn(Behaviors.sharded(counter), "counter")
         await system.wait_for(1)
         yield system

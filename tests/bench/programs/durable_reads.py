@@ -36,7 +36,7 @@ def durable_counter(entity_id: str) -> Behavior[Message]:
 
 @asynccontextmanager
 async def open_node(path: Path) -> AsyncGenerator[ClusteredActorSystem]:
-    async with ClusteredActorSystem(SYSTEM, HOST, 0, "node-1", store=SqliteStore(path)) as system:
+    async with ClusteredActorSystem(SYSTEM, HOST, 0, "node-1", store=SqliteStore(path), insecure=True) as system:
         system.spawn(Behaviors.sharded(counter), "plain")
         system.spawn(Behaviors.sharded(durable_counter), "durable")
         await system.wait_for(1)

@@ -85,7 +85,7 @@ async def measure(ports: dict[str, int]) -> Result:
 async def serve(variant: str, store: str) -> None:
     """Run a node, and print its port."""
     async with ClusteredActorSystem(
-        "bench", "127.0.0.1", 0, "node-1", store=store, settings=settings_for(variant)
+        "bench", "127.0.0.1", 0, "node-1", store=store, insecure=True, settings=settings_for(variant)
     ) as system:
         system.serve(Meter)
         await system.wait_for(1)

@@ -40,7 +40,7 @@ async def measure(port: int) -> Result:
 
 async def serve(store: str) -> None:
     """Run the node, and print its port."""
-    async with ClusteredActorSystem("bench", "127.0.0.1", 0, "node-1", store=store) as system:
+    async with ClusteredActorSystem("bench", "127.0.0.1", 0, "node-1", store=store, insecure=True) as system:
         system.serve(Steps)
         await system.wait_for(1)
         print(system.address.port, flush=True)

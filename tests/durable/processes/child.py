@@ -14,7 +14,7 @@ class DurableChild(Child):
     """A node with a store. The option `store` is a connection string or a path."""
 
     def make(self) -> ClusteredActorSystem:
-        return make(self.options, store=self.options["store"])
+        return make(self.options, store=self.options["store"], insecure=True)  # the clients do not use the store
 
     def populate(self, system: ClusteredActorSystem) -> None:
         for name, entity in KINDS.items():
