@@ -179,7 +179,7 @@ class UnsupportedTypeError(EncodeError, TypeError):
 
 
 class MessageTooLargeError(EncodeError):
-    """An encoded message is larger than ``LinkSettings.max_message``. Raised at the sender."""
+    """A message is larger than ``LinkSettings.max_message``, or would take too much memory. Raised at the sender."""
 
 
 class InvalidCallError(UsageError, TypeError):

@@ -119,7 +119,7 @@ class LinkSettings(SettingsSection):
         max_frame: largest frame, 1024 bytes or more. Larger messages are split, so that heartbeats do not wait behind them.
             There is no reason to raise it.
         max_message: largest encoded message, ``max_frame`` or more. The sender of a larger one gets an error. The smaller
-            value of both ends applies.
+            value of both ends applies. It also sets `max_decoded`.
         queue: maximum number of bytes that wait to be written, ``max_message`` or more. If the queue is full, `tell` creates
             dead letters and `send` waits. Replies may use four times as much, because ``reply_to.tell(...)`` cannot wait.
         handshake_timeout: time from dialling or accepting a connection until its handshake must be complete.
@@ -146,6 +146,14 @@ class LinkSettings(SettingsSection):
         check_count("LinkSettings.max_message", self.max_message, self.max_frame, _LARGEST_FRAME)
         check_count("LinkSettings.queue", self.queue, self.max_message)
         check_number("LinkSettings.dead_after", self.dead_after, "seconds, keep_alive or more", self.keep_alive)
+
+    @property
+    def max_decoded(self) -> int:
+        """The estimated memory of the largest decoded message, in bytes: 12 times ``max_message``, and at least 4 MiB.
+
+        Typical records take 5 to 10 times their encoded size.
+        """
+        return max(12 * self.max_message, 4 * 1024 * 1024)
 
 
 @dataclass(frozen=True, slots=True)

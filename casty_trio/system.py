@@ -598,7 +598,7 @@ class ClusteredActorSystem(WorkflowAccess, ActorSystem):
             tls, secret, name, "node", runtime.node_id, env=env, limits=limits, address_map=address_map, stored=stored
         )
         self._runtime = runtime
-        codec = Codec(check_types("messages", messages), converter=converter)
+        codec = Codec(check_types("messages", messages), converter=converter, max_decoded=limits.max_decoded)
         checks = env.check_serialization if check_serialization is None else check_serialization
         self._cluster = ClusterRuntime(
             Node(runtime, addresses, codec=codec, connector=connector, check_serialization=checks, insecure=insecure),

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
@@ -60,6 +61,11 @@ class LocalRef(MailboxRef[M]):
         self.incarnation: int = cell.runtime.next_incarnation()
         self.mask: int = cell.runtime.high_water_mask
         self._next_high_water = 0  # the number of queued messages that causes the next `MailboxHighWater`
+
+    @property
+    def max_bytes(self) -> float:
+        """The memory with which the mailbox is full."""
+        return math.inf if self._mailbox.load is None else self._mailbox.load.max_bytes
 
     @property
     def address(self) -> ActorAddress:

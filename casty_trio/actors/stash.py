@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from casty_trio.actors.mailbox_channel import ENDED_ASK, MailboxChannel
-from casty_trio.actors.message_size import estimate_size
 from casty_trio.actors.refs import AskedMessage, MailboxRef, ReplySlot
 from casty_trio.errors import StashFullError
 from casty_trio.model import context
 from casty_trio.model.keyed_message import KeyedMessage, without_key
+from casty_trio.serialization.size_estimate import estimate_size
 
 if TYPE_CHECKING:
     from casty_trio.actors.current_message import PresentMessage

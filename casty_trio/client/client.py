@@ -180,7 +180,7 @@ class ClusterClient(WorkflowAccess, Asker):
         check_name(system_name, "system")
         env = env if env is not None else default_env.get()()
         settings = merge_settings(settings, link=link)
-        codec = Codec(check_types("messages", messages), converter=converter)
+        codec = Codec(check_types("messages", messages), converter=converter, max_decoded=settings.link.max_decoded)
         given = _check_contact_points(contact_points, has_store=store is not None)
         if given and (tls is not None or secret is not None):
             store = None  # it has nothing to add, and may be away

@@ -776,11 +776,15 @@ class ClientRequests:
             if change.payload:
                 raise RequestRefusedError(f"this change of a {change.kind} has no item")
             return
+        limit = self._codec.codec.memory_limit  # `decode` applies none, because it is made for stored values
+        may_be_too_large = limit.check_body("the item", change.payload)
         try:
             item = self._codec.decode(change.payload)
         except DecodeError as error:
             how = "use the value on the nodes, too, or pass messages=[...] to their systems"
             raise RequestRefusedError(f"{self._runtime.node_id} cannot decode the item ({how}): {error}") from error
+        if may_be_too_large:
+            limit.check_value("the item", item)
         if change.kind == "set":
             hash(item)
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from casty_trio.actors.mailbox import MESSAGES_WAITING, StoredItem
+from casty_trio.actors.message_size import MessageLoad
 from casty_trio.durable.outcome import Outcome
 from casty_trio.errors import (
     CastyError,
@@ -24,6 +26,9 @@ if TYPE_CHECKING:
 
 MOST_MESSAGES: Final = 100
 """The largest number of messages that an actor reads at once."""
+
+MAX_MEMORY: Final = 32 * 1024 * 1024
+"""The bytes of decoded messages at which a read ends, unless the mailbox has a lower limit."""
 
 RETRY_ADVICE: Final = "After a correction, send it again with 'python -m casty_trio state retry STORE %d'"
 
@@ -89,7 +94,7 @@ class ActorInbox:
         self._cell.dispatcher.drop_requests()
         limit = MOST_MESSAGES + len(self._unhandled)
         found = await self._read(limit)
-        items: list[object] = []
+        ready: list[StoredMessage] = []
         is_blocked, due = False, 0
         for stored in found:
             if stored.name and stored.position not in self._unhandled:
@@ -106,13 +111,26 @@ class ActorInbox:
             is_blocked = is_blocked or (stored.failures > 0 and stored.delay > 0)
             if is_blocked:  # a failed message or timer that is not due yet holds back the later ones
                 continue
-            items.append(self._decode(stored))
+            ready.append(stored)
+        items = self._decode_first(ready)
         if due < limit:
             self._repeats_left = 0
-        if due >= limit and not is_blocked:  # otherwise, a search wakes the actor when the failed message is due
+        # If a failed message blocks the others, a search wakes the actor when it is due.
+        if len(items) < len(ready) or (due >= limit and not is_blocked):
             items.append(MESSAGES_WAITING)
         self._cell.ref.put_next(items)
         self._cell.meter.backdate(len(items))
+
+    def _decode_first(self, messages: list[StoredMessage]) -> list[object]:
+        """Decode messages until they fill the memory of the mailbox. The next read returns the others again."""
+        items: list[object] = []
+        load = MessageLoad(math.inf, min(self._cell.ref.max_bytes, MAX_MEMORY))
+        for stored in messages:
+            if load.is_full:
+                break
+            items.append(item := self._decode(stored))
+            load.add(item.message)
+        return items
 
     def _decode(self, stored: StoredMessage) -> StoredItem:
         """A message that cannot be decoded fails when its turn comes."""

@@ -23,12 +23,16 @@ from casty_trio.serialization.json_values import from_json
 from casty_trio.serialization.pydantic_models import generic_origin
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import runtime_class
+from casty_trio.sharding.entity_mailbox import entity_bound
 
 VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
 
 
 class Method:
     """One public method of an entity class.
+
+    Parameters:
+        max_bytes: that of the entity's `Mailbox`. A call waits there encoded, so the limit applies to its arguments here.
 
     Attributes:
         name: its name.
@@ -41,7 +45,8 @@ class Method:
         UnsupportedTypeError: an annotation is missing, or its values cannot be sent.
     """
 
-    def __init__(self, cls: type, name: str, function: Any, codec: StateCodec) -> None:
+    def __init__(self, cls: type, name: str, function: Any, codec: StateCodec, max_bytes: float | None = None) -> None:
+        self._memory_limit = codec.codec.memory_limit.for_mailbox(max_bytes)
         self.name: str = name
         self.title: str = f"{cls.__name__}.{name}"
         if not inspect.iscoroutinefunction(function) and not inspect.iscoroutinefunction(inspect.unwrap(function)):
@@ -100,11 +105,21 @@ class Method:
         """Decode the arguments of a `Call`. ``stored`` is that of `Codec.decode`.
 
         Raises:
-            InvalidCallError: an argument is missing or unknown, or does not fit its annotation.
+            InvalidCallError: an argument is missing or unknown, or does not fit its annotation; or the arguments are too
+                large.
         """
         self._check_names(arguments)
+        limit = self._memory_limit
         try:
-            return {name: self.parameters[name].decode(value, stored=stored) for name, value in arguments.items()}
+            # Several arguments may stay within the limit, and exceed it together.
+            are_large = len(arguments) > 1 and not stored and sum(map(len, arguments.values())) > limit.unchecked
+            may_be_too_large = are_large and limit.check_body("the call", b"".join(arguments.values()))
+            values = {
+                name: self.parameters[name].decode(each, stored=stored, limit=limit) for name, each in arguments.items()
+            }
+            if may_be_too_large:
+                limit.check_value("the call", values)
+            return values
         except DecodeError as error:
             raise InvalidCallError(f"{self} has got a wrong argument: {error}") from error
 
@@ -161,7 +176,10 @@ class EntityType:
         self.index: EntityIndex = EntityIndex(cls.__name__, self.state_type, self.options.index, codec)
         self._state_classes: list[Any] = [generic_origin(runtime_class(each)) for each in union_members(self.state_type)]
         self.resources: dict[str, resource[Any]] = resources_of(cls)
-        self.methods: dict[str, Method] = {name: Method(cls, name, each, codec) for name, each in _public_functions(cls)}
+        max_bytes = entity_bound(self.options.mailbox).max_bytes
+        self.methods: dict[str, Method] = {
+            name: Method(cls, name, each, codec, max_bytes) for name, each in _public_functions(cls)
+        }
 
     def method(self, name: str) -> Method:
         """Return a public method.

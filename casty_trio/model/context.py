@@ -59,8 +59,8 @@ class Mailbox:
             is room, if the actor is an entity or on the same node. So two actors that do this to each other may wait for
             ever.
         max_bytes: estimated memory of the decoded messages at which the mailbox is full, or ``math.inf``. The stash has the
-            same limit. A single message is never too large. The default is 32 MiB for an entity with a finite ``capacity``,
-            and otherwise no limit.
+            same limit. A message from another process that exceeds it alone is refused, and so is such a call of an
+            entity's method. The default is 32 MiB for an entity with a finite ``capacity``, and otherwise no limit.
 
     Raises:
         SettingsError: a value is out of range.

@@ -23,6 +23,7 @@ from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.ask import AskSlot
 from casty_trio.actors.circular_asks import actor_running_in, blocking_actor, is_held
+from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.refs import AskableRef, ReplySlot, repeat_or_fail
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.service_nursery import ServiceNursery
@@ -66,6 +67,7 @@ from casty_trio.remote.connection import (
 from casty_trio.remote.peers import ClusterHooks, Peer, Peers, RemoteRef, on_reply
 from casty_trio.serialization import refs
 from casty_trio.serialization.codec import Codec
+from casty_trio.serialization.memory_limit import MemoryLimit
 from casty_trio.serialization.refs import REPLY, EncodedMessage, pack_reply, unpack_reply
 from casty_trio.settings import LinkSettings
 from casty_trio.transport import messages as wire
@@ -393,7 +395,8 @@ class Node:
         if target is None or frame.name == wire.FAILED:
             self._on_no_message(connection, frame, slot, target)
             return
-        message = self.decode(connection, frame, slot, forward=type(target) in FORWARDING_REFS)
+        limit = self.codec.memory_limit.for_mailbox(target.max_bytes) if isinstance(target, LocalRef) else None
+        message = self.decode(connection, frame, slot, forward=type(target) in FORWARDING_REFS, limit=limit)
         if message is REFUSED:
             return
         try:
@@ -443,15 +446,28 @@ class Node:
         allowed = refs.is_reply(frame.path) or self.cluster.is_exposed(address)
         return self.peers.ref(address, dial=True) if allowed else None
 
-    def decode(self, connection: PeerConnection, frame: Any, slot: RemoteReplyRef | None, *, forward: bool = False) -> Any:
+    def decode(
+        self,
+        connection: PeerConnection,
+        frame: Any,
+        slot: RemoteReplyRef | None,
+        *,
+        forward: bool = False,
+        limit: MemoryLimit | None = None,
+    ) -> Any:
         """Decode the message in a frame; with ``forward``, it stays encoded for the node that gets it next.
 
-        A message that cannot be decoded is refused alone, and the result is `REFUSED`.
+        A message that cannot be decoded is refused alone, and the result is `REFUSED`. So is one that exceeds ``limit``,
+        which is that of the connection by default.
         """
         try:
-            if forward:
-                return EncodedMessage(frame.name, bytes(frame.body), connection.read_ref, self.codec.decode)
-            return self.codec.decode(frame.name, frame.body, connection.read_ref)
+            if not forward:
+                return self.codec.decode(frame.name, frame.body, connection.read_ref, limit=limit)
+            decode = self.codec.decode if limit is None else partial(self.codec.decode, limit=limit)
+            message = EncodedMessage(frame.name, bytes(frame.body), connection.read_ref, decode)
+            if len(frame.body) > (limit := limit or self.codec.memory_limit).unchecked:
+                limit.check_value(frame.name, (message.parts, message.refs))  # its refs are decoded already
+            return message
         except DecodeError as error:
             self.refuse_message(connection, frame, slot, error)
             return REFUSED

@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from casty_trio.errors import DecodeError, EncodeError
+from casty_trio.serialization.memory_limit import MemoryLimit
 from casty_trio.serialization.state_codec import StateCodec, encode
 from casty_trio.serialization.type_names import set_wire_name
 
@@ -58,14 +59,15 @@ class AnnotationCodec:
             codec.codec.check_copy(held, self._name, copy)
         return encoded
 
-    def decode(self, encoded: bytes, *, stored: bool = False) -> Any:
-        """Decode a value. ``stored`` is that of `Codec.decode`.
+    def decode(self, encoded: bytes, *, stored: bool = False, limit: MemoryLimit | None = None) -> Any:
+        """Decode a value. ``stored`` and ``limit`` are those of `Codec.decode`.
 
         Raises:
-            DecodeError: the value does not fit the annotation.
+            DecodeError: the value does not fit the annotation, or is too large.
         """
+        codec = self._codec
         try:
-            held = self._codec.codec.decode(self._name, self._prefix + encoded, self._codec.read_ref, stored=stored)
+            held = codec.codec.decode(self._name, self._prefix + encoded, codec.read_ref, stored=stored, limit=limit)
         except DecodeError as error:
             raise type(error)(str(error).removeprefix(f"{self._name}: ")) from error.__cause__
         return getattr(held, self._field)

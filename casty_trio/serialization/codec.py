@@ -7,6 +7,7 @@ imported because a message names it. Decoding raises `DecodeError` and nothing e
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -20,6 +21,7 @@ from msgspec.msgpack import Decoder, Encoder, Ext
 from casty_trio.errors import (
     DecodeError,
     EncodeError,
+    MessageTooLargeError,
     SettingsError,
     UnknownTypeNameError,
     UnsupportedTypeError,
@@ -32,6 +34,7 @@ from casty_trio.model.traced_message import TracedMessage, bare_message, with_co
 from casty_trio.serialization.cattrs_hooks import CattrsHooks, custom_type_test, identity
 from casty_trio.serialization.encoding_errors import MESSAGE_TYPE, name_of, unsupported_type
 from casty_trio.serialization.fingerprints import fingerprint
+from casty_trio.serialization.memory_limit import MemoryLimit
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
 from casty_trio.serialization.pydantic_models import generic_origin, is_from_pydantic
 from casty_trio.serialization.refs import ZONED_TIME, EncodedMessage, RefReader, RefWriter
@@ -76,6 +79,8 @@ _decode_keyed: Final[StrictDecoder[tuple[AskKey, msgspec.Raw]]] = strict_decoder
 _ENVELOPE: Final = re.compile(r"(?:\$keyed:(?:\$traced:)?|\$traced:)(?!\$keyed:|\$traced:)")
 """Matches the names of envelopes. Each kind occurs once at most, and the key is the outer one."""
 
+_ENVELOPES: Final = (KeyedMessage, TracedMessage)
+
 _INVALID_VALUE: Final = re.compile(r"(?<=Invalid )((?:enum )?value) (?:.*(?= - at `[^`]*`$)|.*)")
 """Finds the value of a field in the error texts of msgspec."""
 
@@ -113,6 +118,10 @@ class Codec:
             form. It is copied. Its hooks turn values into None, bools, numbers, text, bytes, lists and dicts. If a hook
             passes parts of a value to its converter, create it with a hook factory that takes the converter, so that it uses
             the copy.
+        max_decoded: the memory in bytes that a decoded message may take. Stored values have no limit.
+
+    Attributes:
+        memory_limit: checks ``max_decoded``.
 
     Examples:
         >>> codec = Codec()
@@ -121,7 +130,10 @@ class Codec:
         ('list', ['a', 1])
     """
 
-    def __init__(self, types: Iterable[object] = (), *, converter: cattrs.Converter | None = None) -> None:
+    def __init__(
+        self, types: Iterable[object] = (), *, converter: cattrs.Converter | None = None, max_decoded: float = math.inf
+    ) -> None:
+        self.memory_limit: MemoryLimit = MemoryLimit(max_decoded, "LinkSettings.max_message")
         self._write_ref: RefWriter = _refuse_refs
         self._read_ref: RefReader = _refuse_refs
         self._encoder = Encoder(enc_hook=self._encode_other)
@@ -240,18 +252,15 @@ class Codec:
 
         Raises:
             EncodeError: a value in it cannot be encoded, and the text contains its field; or it is too deep.
+            MessageTooLargeError: it is not stored, and has so many parts that it would exceed `memory_limit`.
             UnsupportedTypeError: values of its class cannot be sent.
         """
         entry = self._by_class.get(type(message))
         if entry is None:
             if isinstance(message, EncodedMessage):
                 return message.name, message.encode(write_ref)
-            if isinstance(message, KeyedMessage):
-                name, body = self.encode(message.message, write_ref)
-                return KEYED + name, _encode_keyed(message.key, body)
-            if isinstance(message, TracedMessage):
-                name, body = self.encode(message.message, write_ref)
-                return TRACED + name, encode_message((message.context, msgspec.Raw(body)))
+            if isinstance(message, _ENVELOPES):
+                return self._encode_envelope(message, write_ref)
             if (builtin := as_builtin(message)) is not message:
                 return self.encode(builtin, write_ref, stored=stored)
             entry = self._learn(type(message))
@@ -261,8 +270,9 @@ class Codec:
         before, self._write_ref = self._write_ref, write_ref
         try:
             if entry.is_bounded and not entry.untagged:
-                return entry.name, entry.encode(message)
-            return entry.name, self._encode_checked(message, entry, stored)
+                body = entry.encode(message)
+            else:
+                body = self._encode_checked(message, entry, stored)
         except UnsupportedTypeError:
             raise
         except Exception as problem:  # methods and hooks of the program may raise anything
@@ -270,28 +280,46 @@ class Codec:
             raise EncodeError(f"{self._place_of_fault(message)} cannot be encoded: {reason}") from problem
         finally:
             self._write_ref = before
+        if len(body) > self.memory_limit.unchecked and not stored:
+            # The receiver checks again, but the sender of a `tell` would not get its error.
+            self.memory_limit.check_body(name_of(type(message)), body, MessageTooLargeError)
+        return entry.name, body
 
-    def decode(self, name: str, body: bytes | memoryview, read_ref: RefReader, *, stored: bool = False) -> Any:
+    def decode(
+        self,
+        name: str,
+        body: bytes | memoryview,
+        read_ref: RefReader,
+        *,
+        stored: bool = False,
+        limit: MemoryLimit | None = None,
+    ) -> Any:
         """Decode a message.
 
         Parameters:
             name: wire name of its type.
             body: encoded message.
             read_ref: decodes the refs in it.
-            stored: whether it comes from a store. Then no validators run: their rules may have changed since it was stored.
+            stored: whether it comes from a store. Then no validators run and no limit applies: both may have changed since
+                it was stored.
+            limit: replaces `memory_limit`.
 
         Raises:
             UnknownTypeNameError: no type with this name is registered.
-            DecodeError: the body does not match the type, or is too deep. There are no other exceptions.
+            DecodeError: the body does not match the type, or is too deep or too large. There are no other exceptions.
         """
         if name.startswith("$") and _ENVELOPE.match(name):
-            return self._decode_envelope(name, body, read_ref)
+            return self._decode_envelope(name, body, read_ref, limit)
+        limit = limit or self.memory_limit
         before, self._read_ref = self._read_ref, read_ref
         hooks = self._hooks
         hooks.checks_models = not stored
         try:
             entry = self._by_name.get(name) or self._entry_named(name)
+            may_be_too_large = len(body) > limit.unchecked and not stored and limit.check_body(name, body)
             message = entry.decode(body)
+            if may_be_too_large:
+                limit.check_value(name, message)
             if not entry.is_bounded and len(body) > MAX_DEPTH:
                 check_size(message, lambda reason: DecodeError(f"{name}: {reason}"))
             hooks.checks_models = False
@@ -311,12 +339,18 @@ class Codec:
             self._read_ref = before
             hooks.checks_models = hooks.has_checked = False
 
-    def _decode_envelope(self, name: str, body: bytes | memoryview, read_ref: RefReader) -> Any:
+    def _encode_envelope(self, envelope: KeyedMessage | TracedMessage, write_ref: RefWriter) -> tuple[str, bytes]:
+        name, body = self.encode(envelope.message, write_ref)
+        if isinstance(envelope, KeyedMessage):
+            return KEYED + name, _encode_keyed(envelope.key, body)
+        return TRACED + name, encode_message((envelope.context, msgspec.Raw(body)))
+
+    def _decode_envelope(self, name: str, body: bytes | memoryview, read_ref: RefReader, limit: MemoryLimit | None) -> Any:
         if name.startswith(KEYED):
             key, inner = _decode_keyed(body)
-            return KeyedMessage(key, self.decode(name.removeprefix(KEYED), bytes(inner), read_ref))
+            return KeyedMessage(key, self.decode(name.removeprefix(KEYED), bytes(inner), read_ref, limit=limit))
         context, inner = _decode_traced(body)
-        return with_context(context, self.decode(name.removeprefix(TRACED), bytes(inner), read_ref))
+        return with_context(context, self.decode(name.removeprefix(TRACED), bytes(inner), read_ref, limit=limit))
 
     def check_copy(self, value: object, name: str, copy: object) -> None:
         """Check that a value with a wire name has survived encoding and decoding.

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias, cast
 
 import msgspec
 
-from casty_trio.errors import CastyError, DecodeError, EncodeError, StateVersionError
+from casty_trio.errors import CastyError, DecodeError, EncodeError, MessageTooLargeError, StateVersionError
 from casty_trio.model.failures import describe_error
 from casty_trio.model.message_types import union_members
 from casty_trio.model.ref import ActorRef
@@ -163,9 +163,15 @@ class StateCodec:
         return self._row(name, body), copy
 
     def encode_message(self, message: object) -> bytes:
-        """Encode and check a message as `encode` does. It may be a `TracedMessage`."""
+        """Encode and check a message as `encode` does. It may be a `TracedMessage`.
+
+        Raises:
+            MessageTooLargeError: it exceeds `Codec.memory_limit`. A message that is stored already is never refused.
+        """
         context, content = split_context(message)
-        stored = self.encode(content)
+        stored, copy = self.encode_with_copy(content)
+        if len(stored) > self.codec.memory_limit.unchecked:
+            self.codec.memory_limit.check_value(name_of(class_of(content)), copy, MessageTooLargeError)
         return stored if context is None else encode((*decode_row(stored), context))
 
     def decode_message(self, stored: bytes) -> Any:

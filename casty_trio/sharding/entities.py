@@ -57,6 +57,7 @@ from casty_trio.model.behavior import STOPPED, Behaviors, Daemons, Sharded
 from casty_trio.model.context import Behavior, Mailbox
 from casty_trio.model.entity import EntityInfo, EntityStore, Passivation, daemon_id
 from casty_trio.model.ref import ActorRef
+from casty_trio.serialization.memory_limit import MemoryLimit
 from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.sharding.entity_mailbox import EntityActorRef, EntityMailbox, entity_bound
 from casty_trio.sharding.held_messages import (
@@ -393,6 +394,7 @@ class EntityChildren(Children[ActorCell[Any]]):
 
     Attributes:
         mailbox: the bound for each entity.
+        memory_limit: the limit for one message from another process.
         router: finds the owners of shards.
         outgoing: the messages that leave with shards.
         targets: the target of messages for each entity that has an actor, even if the actor is stopping.
@@ -418,6 +420,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         self.node: NodeContext = node
         self.behavior: Sharded[Any] = behavior
         self.mailbox: Mailbox = entity_bound(behavior.mailbox)
+        self.memory_limit: MemoryLimit = node.remote.codec.memory_limit.for_mailbox(self.mailbox.max_bytes)
         self.entity_ref: Callable[[str], ActorRef[Any]] = entity_ref
         self._on_shard_stopped = on_shard_stopped
         self.router: ShardRouter = ShardRouter(node, self, cell.name, behavior)

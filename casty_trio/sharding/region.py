@@ -33,7 +33,6 @@ from anyio.lowlevel import checkpoint
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.deferred_messages import Mode
 from casty_trio.actors.local_refs import LocalRef
-from casty_trio.actors.message_size import estimate_size
 from casty_trio.actors.policy import ActorPolicy
 from casty_trio.actors.refs import AskableRef, LastingRef, ReplySlot, WatchableRef
 from casty_trio.cluster.state_machines import EffectQueue
@@ -52,6 +51,7 @@ from casty_trio.model.keyed_message import KeyedMessage
 from casty_trio.model.ref import ActorRef, DaemonsRef, Destination
 from casty_trio.model.statistics import ActorKind, RegionState
 from casty_trio.model.traced_message import TracedMessage
+from casty_trio.serialization.size_estimate import estimate_size
 from casty_trio.sharding.coordinator import describe_config
 from casty_trio.sharding.entities import EntityChildren
 from casty_trio.sharding.held_messages import AcceptedMessage, IncomingHandOff

@@ -106,6 +106,10 @@ class SingletonRef(LocalRef[M], LastingRef[M]):
     forwards_messages: ClassVar[bool] = True
     manager: SingletonManager
 
+    @property
+    def max_bytes(self) -> float:
+        return self.manager.max_bytes
+
     def instance(self) -> WatchableRef[Any]:
         return self.manager.instance()
 
@@ -391,6 +395,7 @@ class SingletonManager:
     Attributes:
         cell: see above.
         name: the name of the singleton.
+        max_bytes: that of ``mailbox``.
         cluster: the membership of this node.
     """
 
@@ -402,6 +407,7 @@ class SingletonManager:
         self._path = cell.path
         self._behavior = behavior
         self._mailbox = mailbox
+        self.max_bytes: float = math.inf if mailbox is None else mailbox.max_bytes or math.inf
         self._service = service
         self.cluster: ClusterService = service.cluster
         self._runtime = service.cluster.runtime

@@ -124,7 +124,7 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
     def _send(self, message: object) -> tuple[RemoteMethod, dict[str, Any]]:
         codec = self._target.gateway.codec
         codec.declare(type(message))  # only `receive` decodes it, and that names the classes
-        return self._proxy.send, {"message": check_size(codec.encode(message))}
+        return self._proxy.send, {"message": check_size(codec.encode_message(message))}
 
     async def _read(self, *, waits: bool) -> tuple[WorkflowInfo, WorkflowReply]:
         target = self._target

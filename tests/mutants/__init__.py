@@ -527,6 +527,24 @@ MUTANTS = [
         ("Feeds._open", "self._call_after_timeout(...)", "None"),
     ),
     _mutant(
+        "W11",
+        "a message with too many containers is decoded",
+        "serialization/test_memory_limit.py::test_message_with_too_many_containers_is_refused_before_it_is_decoded",
+        ("MemoryLimit.check_body", "containers > allowed", "False"),
+    ),
+    _mutant(
+        "W11-measured",
+        "a decoded message is not measured",
+        "serialization/test_memory_limit.py::test_message_whose_arrays_become_sets_is_refused",
+        ("MemoryLimit.check_value", "estimate_size(...) > self.max_bytes", "False"),
+    ),
+    _mutant(
+        "W11-mailbox",
+        "one message may exceed the limit of its mailbox",
+        "serialization/test_memory_limit.py::test_ask_that_exceeds_the_mailbox_alone_is_refused",
+        ("MemoryLimit.for_mailbox", "max_bytes >= self.max_bytes", "True"),
+    ),
+    _mutant(
         "W9",
         "a sender encodes values of any depth",
         "serialization/test_depth.py::test_deeper_value_is_refused_at_the_sender",

@@ -515,3 +515,14 @@ def test_default_mailbox_takes_a_burst_of_small_tells_up_to_its_limit(monkeypatc
     monkeypatch.setattr(entity_mailbox, "DEFAULT_CAPACITY", 10)
     monkeypatch.setattr(entity_mailbox, "DEFAULT_BURST", 100)
     on_one_node(body)
+
+
+def test_first_waiting_message_counts_towards_the_memory() -> None:
+    """S9."""
+
+    async def body(sim: Simulation, node: ClusteredActorSystem, sink: Sink, hot: ActorRef[Item]) -> None:
+        for number in range(5):
+            hot.tell(Item(number, text=bytes(300_000)))
+        assert node.statistics().dead_letters == 3
+
+    on_one_node(body, mailbox=Mailbox(max_bytes=500_000))
