@@ -76,7 +76,7 @@ async def fill(path: Path) -> None:
         carts.tell(ShardEnvelope("ann", "tea"))
         carts.tell(ShardEnvelope("a/b", "jam"))
         await wait_stored(node, 2)
-    async with ActorSystem(store=SqliteStore(path)) as system:
+    async with ActorSystem("shop", store=SqliteStore(path)) as system:
         ref = system.spawn(ledger())
         for item in ("tea", "jam"):
             ref.tell(item)
@@ -114,7 +114,7 @@ def test_projection_is_listed_reset_and_removed(
     store, sales = new_database() if is_postgres else str(tmp_path / "shop.db"), Sales()
 
     async def project() -> None:
-        async with ActorSystem(store=store) as system:
+        async with ActorSystem("shop", store=store) as system:
             sell(system.spawn(till("a")), 1, 3)
             system.spawn(sales.projection(), "sales")
             while len(sales.numbers) < 3:  # noqa: ASYNC110 - there is no reply to wait for

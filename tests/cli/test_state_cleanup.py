@@ -182,10 +182,10 @@ def test_deletion_that_no_owner_confirms_ends_with_a_note(
 @pytest.mark.slow
 def test_singleton_becomes_an_entity(location: str, capsys: Capture) -> None:
     async def before() -> None:
-        async with ActorSystem(store=location) as system:
+        async with ActorSystem("shop", store=location) as system:
             await ask(system, system.spawn(with_events("tickets")), "note 1", "note 2", "note 3")
             await ask(system, system.spawn(with_events("other")), "note other")
-        async with ActorSystem(store=location) as system:
+        async with ActorSystem("shop", store=location) as system:
             await ask(system, system.spawn(with_events("tickets")), "note 4", "timer 1000")
 
     async def after() -> tuple[str, ...]:

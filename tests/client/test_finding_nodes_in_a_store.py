@@ -14,7 +14,7 @@ import pytest
 import trio
 from psycopg.conninfo import make_conninfo
 
-from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, MemoryStore
+from casty_trio import ActorSystem, Behaviors, ClusterClient, ClusteredActorSystem, MemoryStore
 from casty_trio.errors import ConnectError
 from casty_trio.stores import StateStore
 from casty_trio.stores.member_directory import rotate_secret
@@ -83,15 +83,16 @@ async def test_client_names_a_missing_file_and_does_not_create_it(tmp_path: Path
 
 
 @pytest.mark.parametrize(
-    ("name", "reason"), [("bank", "has no cluster named 'bank'"), ("shop", "no node of 'shop' is running")]
+    ("previous", "reason"),
+    [(ActorSystem, "has no cluster named 'shop'"), (ClusteredActorSystem, "no node of 'shop' is running")],
 )
-def test_client_names_the_reason_why_the_store_has_no_node(name: str, reason: str) -> None:
+def test_client_names_the_reason_why_the_store_has_no_node(previous: type[ActorSystem], reason: str) -> None:
     async def scenario(sim: Simulation) -> None:
         store = MemoryStore()
-        async with ClusteredActorSystem("shop", store=store, env=sim.env("a")):
+        async with previous("shop", store=store, env=sim.env("a")):
             pass
         with pytest.raises(ConnectError, match=reason):
-            await ClusterClient(system_name=name, store=store, env=sim.env("client")).__aenter__()
+            await ClusterClient(system_name="shop", store=store, env=sim.env("client")).__aenter__()
 
     simulate(scenario, seed=1)
 

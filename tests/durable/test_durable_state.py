@@ -405,7 +405,7 @@ async def test_actor_starts_with_the_initial_state_after_a_deletion() -> None:
 async def test_second_owner_stops_the_first() -> None:
     """D2: the last to load the state wins, and a change of the former owner is refused."""
     store = MemoryStore()
-    async with ActorSystem("one", store=store) as one, ActorSystem("two", store=store) as two:
+    async with ActorSystem(store=store) as one, ActorSystem(store=store) as two:
         first = one.spawn(account("ann"))
         assert await one.ask(first, deposit(100)) == 100
         second = two.spawn(account("ann"))
@@ -434,7 +434,7 @@ async def test_unclear_commit_takes_effect_once(failure: Any) -> None:
 async def test_unclear_commit_is_lost_if_another_owner_has_written() -> None:
     """D2, D4: the other owner keeps its claim."""
     store = FaultyStore()
-    async with ActorSystem("one", store=store) as one, ActorSystem("two", store=store) as two:
+    async with ActorSystem(store=store) as one, ActorSystem(store=store) as two:
         first = one.spawn(account("ann"))
         await one.ask(first, deposit(1))
         store.open_gate = anyio.Event()

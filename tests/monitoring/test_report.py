@@ -228,7 +228,7 @@ async def test_new_system_counts_the_messages_that_a_former_one_has_set_aside() 
         former.serve(Note)
         await former.entity(Note, "ann").invite("bob")
         await former.settle()
-    async with ActorSystem("later", store=store) as system:
+    async with ActorSystem("test", store=store) as system:
         await anyio.sleep(6)
         assert store_report(system).set_aside == 1
 

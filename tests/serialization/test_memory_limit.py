@@ -238,7 +238,7 @@ def test_reply_and_result_that_take_too_much_memory_are_refused() -> None:
     async def body(node: ClusteredActorSystem, client: ClusterClient) -> None:
         with pytest.raises(ReplyDecodeError, match="bytes of memory"):
             await client.ask(client.entity_ref("importer", "a"), partial(Import, [], wanted=TOO_LARGE))
-        with pytest.raises(ReplyDecodeError, match="bytes of memory"):
+        with pytest.raises(ActorFailedError, match="bytes of memory"):
             await client.entity(Sheet, "a").export(TOO_LARGE)
 
     with_client(body)

@@ -55,6 +55,7 @@ async def test_system_that_may_only_read_finds_the_store_available(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = MemoryStore()
+    await store.register_system("casty")
     store._database.connection.execute("PRAGMA query_only = ON")
     async with ActorSystem(store=store):
         await anyio.sleep(200)

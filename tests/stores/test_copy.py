@@ -252,7 +252,7 @@ def ledger() -> Behavior[ActorRef[int]]:
 
 async def test_copy_is_one_snapshot_while_a_node_commits(source: str, target: str) -> None:
     """D10."""
-    async with ActorSystem(store=source) as system:
+    async with ActorSystem("shop", store=source) as system:
         ref = system.spawn(ledger())
 
         async def add() -> int:
@@ -266,7 +266,7 @@ async def test_copy_is_one_snapshot_while_a_node_commits(source: str, target: st
         await anyio.to_thread.run_sync(copy, source, target, commit_meanwhile)
         assert await add() > len(before)
     assert content(target) | {"casty_age": []} == before | {"casty_age": []}
-    async with ActorSystem(store=target) as system:
+    async with ActorSystem("shop", store=target) as system:
         assert await system.ask(system.spawn(ledger()), lambda reply_to: reply_to) == 2
 
 
