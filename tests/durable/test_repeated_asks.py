@@ -265,6 +265,7 @@ def test_client_repeats_an_ask_until_there_is_room_for_it() -> None:
                     return await client.ask(accounts, lambda r: ShardEnvelope("ann", deposit(amount)(r)), timeout=60)
 
                 assert await ask(1) == 1
+                await anyio.sleep(1)  # until the client knows that the type is durable
                 store.after_commit = disconnect
                 assert await ask(5) == 6
             nursery.cancel_scope.cancel()
