@@ -362,6 +362,11 @@ class Codec:
         check_copy(bare_message(value), bare_message(copy), trust_equality=not entry.may_use_hooks)
 
     @property
+    def inspector(self) -> TypeInspector:
+        """The structure of types, as this codec encodes them."""
+        return self._inspector
+
+    @property
     def names(self) -> tuple[str, ...]:
         """The wire names of all registered types, sorted."""
         return tuple(sorted(self._by_name))

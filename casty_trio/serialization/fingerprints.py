@@ -12,7 +12,7 @@ from hashlib import sha256
 from typing import Any, get_args
 
 from casty_trio.errors import UnsupportedTypeError
-from casty_trio.serialization.type_inspection import TypeInfo, TypeInspector, TypeKind, fields_of, is_data
+from casty_trio.serialization.type_inspection import TypeInfo, TypeInspector, TypeKind, declaring_class, fields_of, is_data
 from casty_trio.serialization.type_names import upcasters_of, wire_name
 
 
@@ -57,11 +57,11 @@ class _Description:
                 parts = list(info.cls.__members__)
             case TypeKind.ITEMS:
                 parts.append("...")
-            case _ if is_data(_class_of(info)) and info not in self.classes:
+            case _ if is_data(declaring_class(info)) and info not in self.classes:
                 self.classes.append(info)
             case _:
                 pass
-        cls = _class_of(info)
+        cls = declaring_class(info)
         return f"{wire_name(cls) if isinstance(cls, type) else '?'}[{','.join(parts)}]"
 
     def fields(self, info: TypeInfo) -> str:
@@ -71,9 +71,4 @@ class _Description:
             with suppress(UnsupportedTypeError):  # this may be the reason for the hook
                 fields = fields_of(info.annotation)
         described = [f"{field.name}/{field.key}:{self.name(field.annotation)}" for field in fields]
-        return f"{len(upcasters_of(_class_of(info)))}({','.join(described)})"
-
-
-def _class_of(info: TypeInfo) -> Any:
-    """The class of a type. For a typed dict, this is the class that declares the keys."""
-    return getattr(info.annotation, "__origin__", info.annotation) if info.kind is TypeKind.DATA else info.cls
+        return f"{len(upcasters_of(declaring_class(info)))}({','.join(described)})"

@@ -80,7 +80,7 @@ class StateCodec:
         write_ref: encodes refs that outlive their nodes, of entities and singletons; returns None for others.
         read_ref: decodes them.
         foreign: whether another program may decode the values, so that this one need not know their classes.
-        warn: called with a text for the log, once for each class whose upcasters are not called.
+        warn: logs a warning about a stored class; see `warn_once`.
 
     Attributes:
         read_ref: as above.
@@ -100,7 +100,7 @@ class StateCodec:
         self._fingerprints: dict[tuple[Any, ...], bytes] = {}
         self._foreign = foreign
         self._warn = warn
-        self._warned: set[type] = set()  # classes for which `warn` was called
+        self._warned: set[Hashable] = set()
         self._write_ref = write_ref
         self.read_ref: RefReader = read_ref
 
@@ -112,12 +112,18 @@ class StateCodec:
         if is_repeated:
             return
         for cls, stored in self.codec.nested_classes(types).items():
-            if isinstance(cls, type) and upcasters_of(cls) and cls not in self._warned:
-                self._warned.add(cls)
-                self._warn(
+            if isinstance(cls, type) and upcasters_of(cls):
+                self.warn_once(
+                    (cls, "upcasters"),
                     f"{name_of(cls)} has upcasters, which are not called for values inside {name_of(stored)}: "
-                    "convert them in an upcaster of the class that is stored"
+                    "convert them in an upcaster of the class that is stored",
                 )
+
+    def warn_once(self, key: tuple[type, str], text: str) -> None:
+        """Log a warning, unless this system has logged one for the same class and topic."""
+        if key not in self._warned:
+            self._warned.add(key)
+            self._warn(text)
 
     def fingerprint(self, *types: Any) -> bytes:
         """See `Codec.fingerprint`. Repeated calls cost little."""

@@ -432,6 +432,11 @@ class TypeInspector:
         return TypeInfo(TypeKind.UNION, whole, parts=members)
 
 
+def declaring_class(info: TypeInfo) -> Any:
+    """Return the class of a type. For a typed dict, this is the class that declares the keys."""
+    return getattr(info.annotation, "__origin__", info.annotation) if info.kind is TypeKind.DATA else info.cls
+
+
 def parts_with_places(info: TypeInfo, place: str) -> Iterator[tuple[Any, str]]:
     """Yield the types that a type contains, each with the name of the nearest field for error texts."""
     if info.kind is TypeKind.DATA:

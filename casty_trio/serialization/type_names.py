@@ -24,6 +24,7 @@ C = TypeVar("C", bound=type)
 NAME_LIMIT = 200
 _ATTRIBUTE = "__casty_wire_name__"
 _UPCASTERS = "__casty_upcasters__"
+_REMOVED = "__casty_removed_fields__"
 
 SCALARS: tuple[type, ...] = (
     *(type(None), bool, int, float, str, bytes, bytearray),
@@ -44,7 +45,7 @@ Upcaster = Callable[[Any], Any]
 """Converts the plain fields of one version of a stored class to those of the next version."""
 
 
-def message(name: str, *, upcasters: Sequence[Upcaster] = ()) -> Callable[[C], C]:
+def message(name: str, *, upcasters: Sequence[Upcaster] = (), removed_fields: Sequence[str] = ()) -> Callable[[C], C]:
     """Give a class a fixed name on the wire. The name stays the same when you move or rename the class.
 
     Put the decorator above or below ``@dataclass`` or ``@attrs.frozen``. Subclasses do not inherit the name.
@@ -54,10 +55,13 @@ def message(name: str, *, upcasters: Sequence[Upcaster] = ()) -> Callable[[C], C
         upcasters: for classes that durable actors store: functions that convert the fields of older versions, in most cases
             a dict. The first one converts version 1 to 2, the next one 2 to 3, and so on. New fields with a default need no
             upcaster. Messages and replies between running programs are not converted, nor are values inside another class.
+        removed_fields: the names of fields that the class had before. The next change of a stored state deletes their
+            values, also if the class is inside the state. Other fields that the class does not have are kept.
 
     Raises:
-        UnsupportedTypeError: the name is not allowed, or another class has it. If the same class is defined again, as after
-            a reload or in a notebook, the new one replaces the old one in systems and clients that are created later.
+        UnsupportedTypeError: the name is not allowed, another class has it, or ``removed_fields`` is no list of names. If
+            the same class is defined again, as after a reload or in a notebook, the new one replaces the old one in systems
+            and clients that are created later.
 
     Examples:
         >>> from dataclasses import dataclass
@@ -74,6 +78,8 @@ def message(name: str, *, upcasters: Sequence[Upcaster] = ()) -> Callable[[C], C
         raise UnsupportedTypeError(
             f"{name!r} is not a valid wire name: use 1 to {NAME_LIMIT} printable characters, and not the name of a builtin"
         )
+    if isinstance(removed_fields, str) or not all(isinstance(each, str) for each in removed_fields):
+        raise UnsupportedTypeError(f'removed_fields must be a list of names, such as ["note"], not {removed_fields!r:.200}')
 
     def give(cls: C) -> C:
         other = _named.get(name)
@@ -81,6 +87,7 @@ def message(name: str, *, upcasters: Sequence[Upcaster] = ()) -> Callable[[C], C
             raise UnsupportedTypeError(f"{_place(cls)} and {_place(other)} have the same wire name {name!r}: rename one")
         set_wire_name(cls, name)
         setattr(cls, _UPCASTERS, tuple(upcasters))
+        setattr(cls, _REMOVED, frozenset(removed_fields))
         _named[name] = cls
         return cls
 
@@ -96,6 +103,11 @@ def upcasters_of(cls: type) -> tuple[Upcaster, ...]:
     """The upcasters that `message` has given to a class."""
     upcasters: tuple[Upcaster, ...] = generic_origin(cls).__dict__.get(_UPCASTERS, ())
     return upcasters
+
+
+def removed_fields_of(cls: type) -> frozenset[str]:
+    """The fields that `message` has declared as removed, for a class and its base classes."""
+    return frozenset[str]().union(*(base.__dict__.get(_REMOVED, ()) for base in cls.__mro__))
 
 
 def named_class(name: str) -> type | None:
