@@ -19,6 +19,7 @@ from casty_trio.serialization.generated_defaults import generated_values
 from casty_trio.serialization.pydantic_models import generic_origin
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import is_data, runtime_class
+from casty_trio.serialization.unknown_fields import UnknownFields, find_unknown_fields
 from casty_trio.stores.state_store import UNCHANGED
 
 KEPT_EVENTS: Final = 64 * 1024
@@ -68,6 +69,7 @@ class DurableState:
         self._accepted: set[type] = set()  # see `_is_accepted`
         self._codec = codec
         self._encoded: bytes | None = None  # None stands for the initial state of an event-sourced actor
+        self._unknown: UnknownFields | None = None  # the store has them, and `_encoded` does not
         self._events: list[bytes] = []  # the events after the encoded state
         self._event_bytes = 0
         self._snapshot_revision = 0
@@ -89,13 +91,16 @@ class DurableState:
             DecodeError: the stored state cannot be read, or the handler does not accept its class.
         """
         self._keep(stored, revision)
-        self.is_stored, self.generated = stored is not None, []
+        self.is_stored, self.generated, self._unknown = stored is not None, [], None
         self.loads += 1
         self.value = self._create(stored)
         if self.is_event_sourced:
             return
         # This release may encode the same state in another way, for example with a new field. That is no change.
-        if stored is None or self._try_encode(self.value) not in (stored, None):
+        encoded = None if stored is None else self._try_encode(self.value)
+        if stored is not None and encoded != stored:
+            self._unknown = find_unknown_fields(self._codec, stored, self._behavior.movable_type())
+        if stored is None or encoded not in (stored, None):
             self._encoded, self.value = self._codec.encode_with_copy(self.value)
             self.generated = generated_values(self.value, self._create(stored), stored)
 
@@ -162,6 +167,14 @@ class DurableState:
         encoded, copy = self._codec.encode_with_copy(state)
         return NewState(copy, encoded)
 
+    def with_unknown_fields(self, encoded: bytes) -> bytes:
+        """Return the bytes to store for a new state: they also have the stored fields that this release does not know.
+
+        Raises:
+            EncodeError: the change could lose such a field.
+        """
+        return encoded if self._unknown is None else self._unknown.add_to(encoded)
+
     def differs(self, encoded: bytes | None) -> bool:
         """Whether an encoding describes another state than that after the last message."""
         current = self._encoded
@@ -184,6 +197,8 @@ class DurableState:
         if outcome.state_revision != UNCHANGED:
             self._keep(new_state.encoded, outcome.revision)
             self.is_stored, self.generated = True, []
+            if self._unknown is not None and outcome.state is not None:  # their objects may have moved
+                self._unknown = find_unknown_fields(self._codec, outcome.state)
         elif outcome.events:
             self._add_events(outcome.events)
         else:

@@ -82,10 +82,14 @@ class Transaction:
         self._new_state = new_state
 
     def store_state(self, new_state: NewState, revisions: int = 1) -> None:
-        """Store a state, and raise the revision. A state without an encoding deletes the stored one."""
+        """Store a state, and raise the revision. A state without an encoding deletes the stored one.
+
+        Raises:
+            EncodeError: the change could lose a stored field that this release does not know. The caller has to roll back.
+        """
         self._new_state, outcome = new_state, self.outcome
         outcome.revision = outcome.state_revision = self._revision + revisions
-        outcome.state = new_state.encoded
+        outcome.state = None if new_state.encoded is None else self.storage.state.with_unknown_fields(new_state.encoded)
 
     def finish(self, *, is_final: bool = True) -> Outcome:
         """Add the sends to the changes of the store, and let the actor continue with the new state.

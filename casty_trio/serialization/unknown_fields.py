@@ -91,7 +91,7 @@ def find_unknown_fields(codec: StateCodec, stored: bytes, expected: Any = None) 
     if not classes:
         return None
     for cls, example in classes.items():
-        codec.warn_once((cls, "unknown"), f"{_describe(example)}, and keeps. {_remedy(example)}")
+        codec.warn_once((cls, "unknown"), f"{_describe(example)}. It stays in the store. {_remedy(example)}")
     # This release adds its own new fields to each object that it stores, so they do not show that an object has changed.
     ignored = frozenset(finder.missing)
     return UnknownFields(codec, _ObjectFinder(codec, ignored).find(name, plain) if ignored else objects, ignored)

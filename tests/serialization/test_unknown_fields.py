@@ -22,6 +22,12 @@ from casty_trio.serialization.unknown_fields import find_unknown_fields
 from tests.serialization.generated_messages import CODEC, MESSAGES, FakeRef, read_ref, write_ref
 from tests.serialization.stored import state_codec
 
+TUPLE: Any = tuple  # type checkers accept no variables in the arguments of the classes themselves
+DICT: Any = dict
+LIST: Any = list
+SET: Any = set
+SEQUENCE: Any = Sequence
+
 Fields = list[tuple[str, Any]]
 Change = Callable[[Any, Any], Any]
 """Takes the value of the state's field and the class of the items, and returns the next value."""
@@ -102,9 +108,9 @@ PLACES: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     "optional": (lambda item: item | None, lambda item: item),
     "union": (lambda item: item | dict[str, int] | int, lambda item: item),
     "any": (lambda item: Any, lambda item: {"a": item}),
-    "tuple": (lambda item: tuple[int, item], lambda item: (1, item)),
-    "dict": (lambda item: dict[int, dict[str, item]], lambda item: {1: {"a": item}}),
-    "dict of pairs": (lambda item: dict[frozenset[int], item], lambda item: {frozenset([1]): item}),
+    "tuple": (lambda item: TUPLE[int, item], lambda item: (1, item)),
+    "dict": (lambda item: DICT[int, DICT[str, item]], lambda item: {1: {"a": item}}),
+    "dict of pairs": (lambda item: DICT[frozenset[int], item], lambda item: {frozenset([1]): item}),
 }
 
 
@@ -124,7 +130,7 @@ def test_field_in_a_union_without_tags_is_kept() -> None:
 
 
 def test_times_and_refs_in_the_field_stay_the_same() -> None:
-    releases = Releases(lambda item: tuple[item, dict[ActorRef[int], int]])
+    releases = Releases(lambda item: TUPLE[item, dict[ActorRef[int], int]])
     note, refs = [datetime(2030, 1, 1, tzinfo=ZoneInfo("Asia/Tokyo")), FakeRef("a"), b"a"], {FakeRef("b"): 1}
     found, _ = releases.after((releases.item(1, note), refs), lambda _, item: (item(2), refs))
     assert repr(found.note) == repr(note)
@@ -143,19 +149,19 @@ def test_times_and_refs_in_the_field_stay_the_same() -> None:
     ids=["append", "insert", "append an equal one", "reverse", "remove", "clear"],
 )
 def test_unchanged_items_of_a_list_keep_their_fields(change: Change, notes: list[str | None]) -> None:
-    releases = Releases(lambda item: Sequence[item], with_default)
+    releases = Releases(lambda item: SEQUENCE[item], with_default)
     items = [releases.item(1, "a"), releases.item(2, "b"), releases.item(3, "c")]
     assert [each.note for each in releases.after(items, change)] == notes
 
 
 def test_items_of_a_set_keep_their_fields() -> None:
-    releases = Releases(lambda item: set[item], with_default)
+    releases = Releases(lambda item: SET[item], with_default)
     items = {releases.item(size, str(size)) for size in range(9)}
     assert releases.after(items, lambda old, item: old | {item(9)}) == items | {releases.item(9, None)}
 
 
 def test_object_that_moves_takes_its_field_along() -> None:
-    releases = Releases(lambda item: tuple[dict[str, item], list[item]])
+    releases = Releases(lambda item: TUPLE[DICT[str, item], LIST[item]])
     assert releases.after(({"a": releases.item(1)}, []), lambda old, _: ({}, [old[0]["a"]])) == ({}, [releases.item(1)])
 
 
@@ -172,7 +178,7 @@ def test_object_that_moves_takes_its_field_along() -> None:
     ids=["changed item", "one of two equal items", "swap", "other key and content", "moved and replaced", "moved onto"],
 )
 def test_change_is_refused_if_the_owner_of_a_field_is_not_clear(change: Callable[[Any, Any, Any], Any]) -> None:
-    releases = Releases(lambda item: tuple[dict[str, item], list[item]])
+    releases = Releases(lambda item: TUPLE[DICT[str, item], LIST[item]])
     named = {"a": releases.item(1, "a"), "b": releases.item(2, "b")}
     items = [releases.item(3, "c"), releases.item(4, "d"), releases.item(4, "e")]
     with pytest.raises(EncodeError, match=r"Item has the field 'note'.*removed_fields=\['note'\]"):
@@ -192,14 +198,14 @@ def test_no_item_that_stays_in_a_list_loses_its_field_or_gets_that_of_another_si
         assert all(each.note[0] == each.size for each in found)
 
 
-LISTS = Releases(lambda item: list[item])
+LISTS = Releases(lambda item: LIST[item])
 
 
 def test_new_field_of_this_release_does_not_count_as_a_change_of_an_item() -> None:
     def renamed(name: str, fields: Fields) -> Any:
         return with_default(name, fields if len(fields) > 1 else [*fields, ("remark", Any)])
 
-    releases = Releases(lambda item: list[item], renamed)
+    releases = Releases(lambda item: LIST[item], renamed)
     assert releases.after([releases.item(1)], lambda old, item: [*old, item(2)])[0] == releases.item(1)
 
 
@@ -216,7 +222,7 @@ def test_removed_field_is_deleted_also_in_a_changed_item() -> None:
     def define(name: str, fields: Fields) -> Any:
         return message("unknown.Item", removed_fields=["note"])(make_dataclass(name, fields))
 
-    releases = Releases(lambda item: list[item], define)
+    releases = Releases(lambda item: LIST[item], define)
     assert b"note" not in releases.stored_after([releases.item(1)], lambda _, item: [item(2)])
 
 
