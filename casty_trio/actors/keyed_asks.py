@@ -11,11 +11,12 @@ import re
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Set
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from enum import Enum
 from hashlib import sha256
 from typing import Any, Final, cast, get_origin
+from zoneinfo import ZoneInfo
 
 import attrs
 import msgspec
@@ -25,11 +26,22 @@ from casty_trio.errors import EncodeError
 from casty_trio.model.entity import ShardEnvelope
 from casty_trio.model.keyed_message import AskKey, KeyedMessage
 from casty_trio.model.ref import ActorRef
+from casty_trio.serialization.field_defaults import FieldDefault, defaults_of
 from casty_trio.serialization.pydantic_models import is_model
+from casty_trio.serialization.type_inspection import class_of
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.validation import check_text
 
-__all__ = ["KEY_LIFETIME", "AskKey", "KeyedMessage", "fingerprint", "keyed_ask_id", "with_key"]
+__all__ = [
+    "KEY_LIFETIME",
+    "AskKey",
+    "KeyedMessage",
+    "fingerprint",
+    "is_same_request",
+    "keyed_ask_id",
+    "request_fingerprint",
+    "with_key",
+]
 
 KEY_LIFETIME: Final = 24 * 60 * 60
 """Seconds for which the reply to an ask with an idempotency key is kept."""
@@ -39,6 +51,8 @@ EMPTY: Final[dict[int, object]] = {id(list): (), id(tuple): (), id(dict): {}, id
 
 MOST_LEVELS: Final = 200
 """The deepest nesting of a value that has a fingerprint."""
+
+DIGEST_BYTES: Final = 16
 
 _EXACT: Final = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # the context of the thread would round
 
@@ -54,7 +68,7 @@ def with_key(msg_factory: Callable[[ActorRef[Any]], Any], idempotency_key: str, 
 
     def wrap(content: object) -> KeyedMessage:
         text = f"ask {wire_name(type(content))} {idempotency_key}"
-        return KeyedMessage(AskKey(text, fingerprint(content), KEY_LIFETIME), content)
+        return KeyedMessage(AskKey(text, request_fingerprint(content), KEY_LIFETIME), content)
 
     message = msg_factory(reply_to)
     if isinstance(message, ShardEnvelope):
@@ -79,29 +93,65 @@ def fingerprint(value: object) -> bytes:
     Raises:
         EncodeError: the value is nested too deeply, or contains itself.
     """
-    return _digest(value, MOST_LEVELS)[:16]
+    return _digest(value, MOST_LEVELS, False)[:DIGEST_BYTES]
 
 
-def _digest(value: object, levels: int) -> bytes:
+def request_fingerprint(value: object) -> bytes:
+    """The fingerprint for a key that the program has chosen. Compare it with `is_same_request`.
+
+    A repeated request is parsed again, so a default factory gives it another id or time. If there are such fields, a
+    second digest follows that leaves them out. Nested calls and steps use `fingerprint` alone: their caller continues with
+    its own values, which must be those that the first call has stored.
+
+    Raises:
+        EncodeError: see `fingerprint`.
+    """
+    whole, given = fingerprint(value), _digest(value, MOST_LEVELS, True)[:DIGEST_BYTES]
+    return whole if given == whole else whole + given
+
+
+def is_same_request(first: bytes, second: bytes) -> bool:
+    """Whether two fingerprints stand for the same values, or for the same given values."""
+    return first[:DIGEST_BYTES] == second[:DIGEST_BYTES] or first[-DIGEST_BYTES:] == second[-DIGEST_BYTES:]
+
+
+def _digest(value: object, levels: int, only_given: bool) -> bytes:
     if not levels:
         raise EncodeError(f"a call with an idempotency key has a value with more than {MOST_LEVELS} levels, or with a cycle")
     if isinstance(value, Enum):
-        return _digest(value.value, levels - 1)
+        return _digest(value.value, levels - 1, only_given)
     if (fields := _fields_of(value)) is not None:
-        pairs = {_digest(name, levels - 1) + _digest(field, levels - 1) for name, field in fields.items()}
-        pairs -= {_digest(name, levels - 1) + _digest(default, levels - 1) for name, default in _defaults_of(value)}
-        content = b"d" + _class_name(value) + b"".join(sorted(pairs))
+        content = b"d" + _class_name(value) + _digest_fields(value, fields, levels - 1, only_given)
     elif isinstance(value, Set):
-        content = b"e" + b"".join(sorted([_digest(item, levels - 1) for item in cast("Set[object]", value)]))
+        content = b"e" + b"".join(sorted([_digest(item, levels - 1, only_given) for item in cast("Set[object]", value)]))
     elif isinstance(value, list | tuple | deque):
-        content = b"l" + b"".join([_digest(item, levels - 1) for item in cast("Iterable[object]", value)])
+        content = b"l" + b"".join([_digest(item, levels - 1, only_given) for item in cast("Iterable[object]", value)])
     elif isinstance(value, bytes | bytearray | memoryview):
         content = b"b" + bytes(cast("bytes", value))
     elif hasattr(value, "get_secret_value"):  # all secrets of pydantic have the same text
-        return _digest(cast("Any", value).get_secret_value(), levels - 1)
+        return _digest(cast("Any", value).get_secret_value(), levels - 1, only_given)
     else:
         content = _text_of(value).encode(errors="surrogatepass")
     return sha256(content).digest()
+
+
+def _digest_fields(value: object, fields: Mapping[Any, Any], levels: int, only_given: bool) -> bytes:
+    """The digests of the fields of an object, except defaults. With ``only_given``, also except filled-in fields."""
+    digests = {name: _digest(field, levels, only_given) for name, field in fields.items()}
+    for name, default in defaults_of(class_of(value)).items():
+        if name not in digests:
+            continue
+        if default.factory is None:
+            is_default = digests[name] == _digest(default.value, levels, only_given)
+        elif only_given and not _was_given(value, name, default):
+            # The program may have changed a list or an object after the factory has made it, and nothing records that.
+            is_default = _is_immutable(fields[name]) or digests[name] == _digest(default.make(), levels, True)
+        else:  # other factories than those of empty builtins may vary
+            empty = EMPTY.get(id(get_origin(default.factory) or default.factory))
+            is_default = empty is not None and digests[name] == _digest(empty, levels, only_given)
+        if is_default:
+            del digests[name]
+    return b"".join(sorted({_digest(name, levels, only_given) + digest for name, digest in digests.items()}))
 
 
 def _class_name(value: object) -> bytes:
@@ -125,23 +175,20 @@ def _fields_of(value: Any) -> Mapping[Any, Any] | None:
     return dict(value) if is_model(cls) else None
 
 
-def _defaults_of(value: Any) -> list[tuple[str, object]]:
-    """The names and defaults of an object's fields. A factory counts only if it is an empty builtin: others may vary."""
-    cls: Any = type(cast("object", value))
-    found: list[tuple[str, object, object]] = []  # name, default and factory
-    if isinstance(value, msgspec.Struct):  # `msgspec.structs.fields` would evaluate the annotations
-        defaults = zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False)
-        found = [(name, default, getattr(default, "factory", None)) for name, default in defaults]
-    elif hasattr(cls, "_field_defaults"):
-        found = [(name, default, None) for name, default in cls._field_defaults.items()]
-    elif dataclasses.is_dataclass(cls):
-        found = [(field.name, field.default, field.default_factory) for field in dataclasses.fields(cls)]
-    elif attrs.has(cls):
-        optional = [field for field in attrs.fields(cls) if field.default is not attrs.NOTHING]
-        found = [(field.name, field.default, getattr(field.default, "factory", None)) for field in optional]
-    elif is_model(cls):
-        found = [(name, field.default, field.default_factory) for name, field in cls.model_fields.items()]
-    return [(name, EMPTY.get(id(get_origin(factory) or factory), default)) for name, default, factory in found]
+def _was_given(value: object, name: str, default: FieldDefault) -> bool:
+    """Whether the program may have given the value of a field that has a default factory.
+
+    A pydantic model records which fields it was given. Other classes do not. To ignore their field could confirm a request
+    that was never handled, so it counts, unless the class itself leaves it out of ``==``.
+    """
+    given: Set[str] | None = getattr(value, "__pydantic_fields_set__", None)
+    return default.is_compared if given is None else name in given
+
+
+def _is_immutable(value: object) -> bool:
+    """Whether a value has no parts, and a hash of its own, as a UUID, a time or a string has."""
+    has_parts = isinstance(value, tuple | frozenset) or _fields_of(value) is not None
+    return not has_parts and class_of(value).__hash__ not in (None, object.__hash__)
 
 
 def _text_of(value: object) -> str:
@@ -158,11 +205,17 @@ def _text_of(value: object) -> str:
         case Decimal() if value.is_finite():
             return f"m{value.normalize(_EXACT)}"
         case datetime() if value.utcoffset() is not None:
-            return f"t{value - datetime.min.replace(tzinfo=UTC)}"
+            return f"t{value - datetime.min.replace(tzinfo=UTC)}{_zone_key(value)}"
         case ReplySlot():
             return "r"
         case ActorRef():
             return f"a{value.path}"
         case _:  # the default text of an object contains its address in memory
             text = str(value)
-            return "o" + (type(value).__qualname__ if " at 0x" in text else text)
+            return "o" + (type(value).__qualname__ if " at 0x" in text else text) + _zone_key(value)
+
+
+def _zone_key(value: object) -> str:
+    """The name of a time's `ZoneInfo`, which the receiver gets, too. Nothing for other values."""
+    zone = value.tzinfo if isinstance(value, datetime | time) else None
+    return f"[{zone.key}]" if isinstance(zone, ZoneInfo) else ""

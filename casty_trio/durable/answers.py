@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from casty_trio.actors.keyed_asks import KEY_LIFETIME, AskKey, keyed_ask_id
+from casty_trio.actors.keyed_asks import KEY_LIFETIME, AskKey, is_same_request, keyed_ask_id
 from casty_trio.actors.refs import ReplySlot, format_ask_id
 from casty_trio.errors import DecodeError, EncodeError, KeyReusedError, ReplyNotSentError, StateVersionError
 from casty_trio.stores.state_store import StoredAnswer
@@ -16,7 +16,11 @@ if TYPE_CHECKING:
     from casty_trio.held_calls import HeldCall
     from casty_trio.serialization.state_codec import StateCodec
 
-REUSED: Final = "the idempotency key was used before with other arguments: use a new key for each new request"
+REUSED: Final = (
+    "the idempotency key was used before with other arguments, and that call was handled: use a new key for each new "
+    "request. If a default_factory gives a repeated request another value, use a pydantic model, or mark the field of the "
+    "dataclass with compare=False"
+)
 
 
 class KeyedReply(msgspec.Struct, frozen=True, array_like=True):
@@ -70,7 +74,7 @@ def repeat_reply(path: str, slot: ReplySlot, stored: bytes, codec: StateCodec) -
             keyed = msgspec.msgpack.decode(stored, type=KeyedReply)
             if keyed.last_round is not None and keyed.last_round < slot.key.round:
                 return False
-            if keyed.fingerprint != slot.key.fingerprint:
+            if not is_same_request(keyed.fingerprint, slot.key.fingerprint):
                 slot.fail(KeyReusedError(f"{path}: {REUSED}"))
                 return True
             stored = keyed.reply

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from casty_trio.actors.keyed_asks import fingerprint
+from casty_trio.actors.keyed_asks import request_fingerprint
 from casty_trio.entities.application_errors import ErrorCodec, fields_of
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.messages import Raised, Refused, Returned
@@ -56,7 +56,7 @@ async def encode_arguments(entity_type: EntityType, entity_id: str, query: Argum
     try:
         method = entity_type.method(query.method)
         values = method.convert_json(query.given())
-        return EncodedArguments(method.encode_arguments(values), fingerprint(values))
+        return EncodedArguments(method.encode_arguments(values), request_fingerprint(values))
     except InvalidCallError as error:
         return Refused(str(error))
 

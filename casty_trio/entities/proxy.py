@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol, cast
 
 import msgspec
 
-from casty_trio.actors.keyed_asks import KEY_LIFETIME, AskKey, KeyedMessage, fingerprint
+from casty_trio.actors.keyed_asks import KEY_LIFETIME, AskKey, KeyedMessage, fingerprint, request_fingerprint
 from casty_trio.entities.entity_type import EntityType, Method
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Call, Raised, Refused, Returned
@@ -91,7 +91,9 @@ class RemoteMethod:
         nested = None if outer is None or not outer.is_open else outer.nested
         own_key = None
         if target.key is not None:
-            own_key = user_key(method.name, target.key, fingerprint(identity), 0 if nested is None else nested.position)
+            own_key = user_key(
+                method.name, target.key, request_fingerprint(identity), 0 if nested is None else nested.position
+            )
         call: Any
         if nested is None:
             call = self._call(partial(self._ask, arguments, own_key))

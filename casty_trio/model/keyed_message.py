@@ -12,7 +12,7 @@ class AskKey(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         text: identifies the ask among those of one actor. It contains the method, or the class of the message.
-        fingerprint: the `fingerprint` of the arguments.
+        fingerprint: the `fingerprint` or `request_fingerprint` of the arguments.
         keep: seconds for which the reply is kept in addition to the usual ten minutes; at most `KEY_LIFETIME` count.
         message: position of a stored message, or 0. The reply is also kept as long as this message is in the store.
         round: rises when a nested call is to be asked again. A stored read or refusal counts only up to its own round.

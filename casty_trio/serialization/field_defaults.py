@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import attrs
@@ -35,7 +36,8 @@ class FieldDefault(NamedTuple):
             return NO_DEFAULT
 
 
-def defaults_of(cls: Any) -> dict[str, FieldDefault]:
+@lru_cache(maxsize=1024)
+def defaults_of(cls: Any) -> Mapping[str, FieldDefault]:
     """Return the defaults of a class by the names of their fields. No annotation is evaluated."""
     if is_model(cls):
         own = getattr(cls, "__dataclass_fields__", {})

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass
-from datetime import UTC, date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any, NamedTuple
-from uuid import UUID
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import attrs
 import msgspec
@@ -14,7 +16,7 @@ import pydantic
 import pytest
 
 from casty_trio import message
-from casty_trio.actors.keyed_asks import AskKey, KeyedMessage, fingerprint
+from casty_trio.actors.keyed_asks import AskKey, KeyedMessage, fingerprint, is_same_request, request_fingerprint
 from casty_trio.errors import DecodeError, EncodeError
 from casty_trio.serialization.codec import Codec
 
@@ -72,8 +74,10 @@ def test_different_values_have_different_fingerprints() -> None:
         [{"x": 1}, [1], DataPoint(1), AttrsPoint(1), StructPoint(1), ModelPoint(x=1), TuplePoint(1)],
         [pydantic.SecretStr("right"), pydantic.SecretStr("wrong")],
         [Decimal(10**30 + 1), Decimal(10**30 + 2)],
+        [datetime(2020, 1, 1, tzinfo=zone) for zone in (UTC, ZoneInfo("Europe/London"), ZoneInfo("Europe/Lisbon"))],
+        [time(9, tzinfo=zone) for zone in (None, ZoneInfo("Europe/London"), ZoneInfo("Asia/Tokyo"))],
     ],
-    ids=["classes", "secrets", "long decimals"],
+    ids=["classes", "secrets", "long decimals", "zones of datetimes", "zones of times"],
 )
 def test_values_that_look_alike_have_different_fingerprints(values: list[object]) -> None:
     assert len({fingerprint(value) for value in values}) == len(values)
@@ -98,6 +102,66 @@ def test_a_new_field_counts_only_if_it_differs_from_its_default(later: type) -> 
     earlier = fingerprint(make_dataclass("Point", ["x"])(1))
     assert fingerprint(later(x=1)) == earlier
     assert earlier not in (fingerprint(later(x=1, y=2)), fingerprint(later(x=1, tags=["new"])))
+
+
+class Origin(pydantic.BaseModel):
+    trace: UUID = pydantic.Field(default_factory=uuid4)
+    city: str = ""
+
+
+class Order(pydantic.BaseModel):
+    item: str = "tea"
+    id: UUID = pydantic.Field(default_factory=uuid4)
+    tags: list[str] = pydantic.Field(default_factory=lambda: ["new"])
+    origin: Origin = pydantic.Field(default_factory=Origin)
+
+
+def is_repeated(first: object, second: object) -> bool:
+    return is_same_request(request_fingerprint({"orders": [first]}), request_fingerprint({"orders": [second]}))
+
+
+def test_fields_that_a_model_fills_in_do_not_count_for_a_request() -> None:
+    assert is_repeated(Order(), Order())
+    assert is_repeated(Order(origin=Origin(city="Rome")), Order(origin=Origin(city="Rome")))
+
+
+def test_copy_of_a_request_with_all_its_values_is_the_same_request() -> None:
+    order = Order()
+    assert is_repeated(order, Order.model_validate(order.model_dump()))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda order: setattr(order, "item", "milk"),
+        lambda order: setattr(order, "id", uuid4()),
+        lambda order: order.tags.append("urgent"),
+        lambda order: setattr(order.origin, "city", "Rome"),
+    ],
+    ids=["other field", "assigned", "changed list", "changed object"],
+)
+def test_value_that_the_program_has_set_counts_for_a_request(change: Callable[[Order], None]) -> None:
+    change(order := Order())
+    assert not is_repeated(Order(), order)
+
+
+def test_filled_in_fields_count_for_nested_calls_and_steps() -> None:
+    assert fingerprint(Order()) != fingerprint(Order())
+
+
+@pytest.mark.parametrize(
+    ("cls", "is_ignored"),
+    [
+        (make_dataclass("Order", [("id", UUID, field(default_factory=uuid4))]), False),
+        (attrs.make_class("Order", {"id": attrs.field(factory=uuid4)}), False),
+        (msgspec.defstruct("Order", [("id", UUID, msgspec.field(default_factory=uuid4))]), False),
+        (make_dataclass("Order", [("id", UUID, field(default_factory=uuid4, compare=False))]), True),
+        (attrs.make_class("Order", {"id": attrs.field(factory=uuid4, eq=False)}), True),
+    ],
+    ids=["dataclass", "attrs", "msgspec", "compare=False", "eq=False"],
+)
+def test_field_that_may_have_been_given_counts_unless_its_class_ignores_it(cls: type, is_ignored: bool) -> None:
+    assert is_repeated(cls(), cls()) == is_ignored
 
 
 def test_fingerprint_does_not_depend_on_the_process() -> None:

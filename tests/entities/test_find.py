@@ -399,7 +399,7 @@ def user_class(make_class: Callable[..., Any] = make_dataclass, **defaults: Any)
     fields = [("visits", int, 0), *((name, str, default) for name, default in defaults.items())]
     profile: Any = make_class("Profile", fields)
 
-    class User(Entity[profile], index=list(defaults)):  # type: ignore[valid-type] # each release has its own class
+    class User(Entity[profile], index=list(defaults)):
         async def visit(self, values: dict[str, str]) -> None:
             for name, value in {"visits": 1, **values}.items():
                 setattr(self.state, name, value)
@@ -407,7 +407,7 @@ def user_class(make_class: Callable[..., Any] = make_dataclass, **defaults: Any)
     return User
 
 
-async def run_release(store: StateStore, cls: Any, **visits: dict[str, str]) -> None:
+async def run_release(store: MemoryStore, cls: Any, **visits: dict[str, str]) -> None:
     async with TestSystem(store=store) as system:
         system.serve(cls)
         for user, values in visits.items():
@@ -415,7 +415,7 @@ async def run_release(store: StateStore, cls: Any, **visits: dict[str, str]) -> 
         await anyio.sleep(0.1)  # of virtual time, in which the index is filled
 
 
-async def found_by(store: StateStore, cls: Any, **values: str) -> list[str]:
+async def found_by(store: MemoryStore, cls: Any, **values: str) -> list[str]:
     async with TestSystem(store=store) as system:
         system.serve(cls)
         return await ids(system.find(cls, **values))

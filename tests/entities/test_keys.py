@@ -7,8 +7,10 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from typing import Literal
+from uuid import UUID, uuid4
 
 import anyio
+import pydantic
 import pytest
 
 from casty_trio import ActorFailedError, ApplicationError, ClusterClient, ClusteredActorSystem, Entity, Env, MemoryStore
@@ -131,6 +133,26 @@ async def test_call_with_a_key_gets_the_first_result_for_a_day(system: TestSyste
     assert await tea.reserve(amount=5) == 5
     await system.advance(timedelta(minutes=11))
     assert await tea.reserve(5) == 10
+
+
+class Purchase(pydantic.BaseModel):
+    item: str
+    id: UUID = pydantic.Field(default_factory=uuid4)
+
+
+class Buyer(Entity[int]):
+    async def place(self, purchase: Purchase) -> UUID:
+        self.state += 1
+        return purchase.id
+
+
+async def test_repeated_request_gets_the_first_result_although_its_model_fills_in_a_field(system: TestSystem) -> None:
+    """E3."""
+    system.serve(Buyer)
+    buyer = system.entity(Buyer, "ann", idempotency_key="a")
+    assert await buyer.place(Purchase(item="tea")) == await buyer.place(Purchase(item="tea"))
+    with pytest.raises(KeyReusedError):
+        await buyer.place(Purchase(item="tea", id=uuid4()))
 
 
 async def test_key_with_other_arguments_raises(system: TestSystem) -> None:

@@ -557,6 +557,18 @@ MUTANTS = [
         ("Codec.check_copy", "not entry.may_use_hooks", "True"),
     ),
     _mutant(
+        "W12",
+        "an old release drops the fields of a new one",
+        "entities/test_unknown_fields.py::test_old_release_keeps_new_fields_through_several_changes",
+        ("DurableState.with_unknown_fields", "self._unknown is None", "True"),
+    ),
+    _mutant(
+        "W12-refusal",
+        "a changed item of a list loses its unknown field",
+        "entities/test_unknown_fields.py::test_change_that_could_lose_a_field_fails_and_is_rolled_back",
+        ("_match_moved", "old.cls in new_classes", "False"),
+    ),
+    _mutant(
         "W10-zone",
         "a stored time comes back in UTC",
         "serialization/test_zoned_times.py::test_time_keeps_its_zone_at_any_place",
@@ -843,7 +855,13 @@ MUTANTS = [
         "E3-arguments",
         "a key with other arguments gets the first reply",
         "durable/test_idempotency_keys.py::test_key_with_other_arguments_raises",
-        ("repeat_reply", "keyed.fingerprint != slot.key.fingerprint", "False"),
+        ("repeat_reply", "not is_same_request(keyed.fingerprint, slot.key.fingerprint)", "False"),
+    ),
+    _mutant(
+        "E3-filled",
+        "a field that a model fills in makes a repeated request another one",
+        "entities/test_keys.py::test_repeated_request_gets_the_first_result_although_its_model_fills_in_a_field",
+        ("request_fingerprint", "True", "False"),
     ),
     _mutant(
         "E3-concurrent",
