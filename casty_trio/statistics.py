@@ -11,7 +11,6 @@ from casty_trio.model.statistics import (
     MembershipStatistics,
     PeerStatistics,
     RegionState,
-    SystemStatistics,
 )
 from casty_trio.monitoring.reports import (
     Histogram,
@@ -42,7 +41,6 @@ __all__ = [
     "RegionState",
     "StepReport",
     "StoreReport",
-    "SystemStatistics",
     "TypeReport",
     "WorkflowReport",
 ]

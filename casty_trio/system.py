@@ -46,7 +46,6 @@ from casty_trio.model.statistics import (
     MembershipStatistics,
     PeerStatistics,
     RegionState,
-    SystemStatistics,
 )
 from casty_trio.monitoring.inspector import Inspector
 from casty_trio.monitoring.node_report import report_node, report_system
@@ -476,10 +475,6 @@ class ActorSystem(System):
 
     def _report(self) -> NodeReport:
         return report_system(self._runtime)
-
-    def statistics(self) -> SystemStatistics:
-        """Return the numbers of actors, messages and asks. This call visits every running actor."""
-        return self._runtime.statistics()
 
     def tree(self) -> str:
         """Return the running actors as text: name, state, and number of queued messages, stashed ones included.

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from casty_trio import ActorRef, ActorSystem, ClusteredActorSystem
     from casty_trio.actors.cell import ActorCell
-    from casty_trio.actors.runtime import ActorRuntime
+    from casty_trio.actors.runtime import ActorRuntime, MessageCounts
     from casty_trio.cluster.service import ClusterService
     from casty_trio.cluster_runtime.runtime import ClusterRuntime
     from casty_trio.remote.node import Node
@@ -23,6 +23,7 @@ __all__ = [
     "event_subscribers_of",
     "is_downed",
     "member_of",
+    "message_counts",
     "node_of",
     "observations_of",
     "runtime_of",
@@ -36,8 +37,13 @@ def runtime_of(system: ActorSystem) -> ActorRuntime:
 
 
 def actors_of(system: ActorSystem) -> Iterator[ActorCell[Any]]:
-    """All actors of a system, as `ActorSystem.statistics` visits them."""
+    """All actors of a system."""
     return system._runtime._root.descendants()
+
+
+def message_counts(system: ActorSystem) -> MessageCounts:
+    """The exact numbers of messages to the local actors of a system."""
+    return system._runtime.count_messages()
 
 
 def event_subscribers_of(system: ActorSystem) -> list[ActorRef[Any]]:

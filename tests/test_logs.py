@@ -103,7 +103,7 @@ async def test_system_continues_if_the_logging_of_the_program_fails(
             stopped.tell(1)
         await trio.testing.wait_all_tasks_blocked()
         stopped.tell(1)
-        assert system.statistics().dead_letters == 2
+        assert system.report().dead_letters == 2
         assert await system.ask(other, Get) == 0
 
 

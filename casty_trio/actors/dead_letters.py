@@ -53,7 +53,7 @@ class DeadLetterReporter:
             message: the message.
             recipient: the ref to which it was sent.
             reason: why it was not delivered.
-            sent: whether the statistics count it as ``sent`` and ``dead``, because no handler of a local actor got it.
+            sent: whether `MessageCounts` counts it as ``sent`` and ``dead``, because no handler of a local actor got it.
             late: whether it is a late or second reply. That is harmless, and must not use up the log lines for losses.
         """
         self.sent += sent

@@ -11,7 +11,7 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from anyio.lowlevel import checkpoint
@@ -51,12 +51,27 @@ from casty_trio.model.deadlines import Expiring, ScheduledCall
 from casty_trio.model.events import Event
 from casty_trio.model.ref import ActorRef, BroadcastRef
 from casty_trio.model.services import ServiceKey
-from casty_trio.model.statistics import SystemStatistics
 from casty_trio.settings import ASK_TIMEOUT, ActorSettings, Settings, SettingsSection, merge_settings
 from casty_trio.validation import check_instance, check_seconds, message_factory_error
 
 if TYPE_CHECKING:
     from casty_trio.actors.spans import Tracer
+
+
+class MessageCounts(NamedTuple):
+    """The messages to the local actors of a system. At any checkpoint, ``sent == handled + dead + queued`` (L4).
+
+    Attributes:
+        sent: the messages from any sender, including timers and stashes.
+        handled: the messages that were passed to a handler.
+        dead: the messages that became dead letters.
+        queued: the messages that wait in mailboxes.
+    """
+
+    sent: int
+    handled: int
+    dead: int
+    queued: int
 
 
 class ActorRuntime:
@@ -491,7 +506,7 @@ class ActorRuntime:
         self.event_stream.publish(event_type, *fields)
 
     def retire(self, sent: int, handled: int) -> None:
-        """Add the counts of an actor that ends to the statistics."""
+        """Keep the counts of an actor that ends, for `count_messages`."""
         self._retired_sent += sent
         self._retired_handled += handled
 
@@ -507,18 +522,14 @@ class ActorRuntime:
         text = "%s had to stop, and its work was cancelled (%s); to give it more time in a planned stop, raise %s"
         self._throttled_log.warning(path, text, path, work, setting)
 
-    def statistics(self) -> SystemStatistics:
-        """Count actors and messages; see `ActorSystem.statistics`."""
+    def count_messages(self) -> MessageCounts:
+        """Count the messages to local actors. The call visits every running actor."""
         cells = list(self._root.descendants())
-        return SystemStatistics(
-            actors=len(cells),
+        return MessageCounts(
             sent=self._retired_sent + self._dead_letters.sent + sum(cell.mailbox.sent for cell in cells),
             handled=self._retired_handled + sum(cell.dispatcher.handled for cell in cells),
             dead=self._dead_letters.sent,
             queued=sum(cell.queued for cell in cells),
-            asks=len(self.asks),
-            dead_letters=self._dead_letters.count,
-            cancelled_work=self.meters.cancelled_work,
         )
 
     def tree(self) -> str:

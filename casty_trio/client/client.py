@@ -629,15 +629,15 @@ class ClusterClient(WorkflowAccess, Asker):
     def statistics(self) -> ClientStatistics:
         """Return the present counters and gauges."""
         parts, link = self._parts, self._parts.contact.link
-        local = parts.runtime.actors.statistics()
+        local = parts.runtime.actors
         return ClientStatistics(
-            asks=local.asks,
+            asks=len(local.asks),
             connections=parts.contact.connections,
-            dropped=parts.runtime.dropped + local.dead_letters,
+            dropped=parts.runtime.dropped + local.dead_letter_count,
             link=link.statistics() if link is not None else None,
             held=parts.contact.buffered,
             streams=len(parts.router),
-            actors=local.actors,
+            actors=local.meters.actors,
             topics=len(parts.topics),
         )
 

@@ -651,7 +651,7 @@ class StreamRouter:
 
     def _reopen(self) -> None:
         """Replace lost connections if the client has actors: a node reaches them only over its own connection."""
-        for uid in list(self._lost) if self._runtime.actors.statistics().actors else ():
+        for uid in list(self._lost) if self._runtime.actors.meters.actors else ():
             if uid in self._members and self._members[uid].status in SERVING:
                 self._to_member(self._members[uid])
 

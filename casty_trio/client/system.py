@@ -18,7 +18,6 @@ from casty_trio.model.pubsub import PubSub
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import Listing, ReceptionistMessage, ServiceKey
 from casty_trio.model.shared_data import SharedData
-from casty_trio.model.statistics import SystemStatistics
 from casty_trio.settings import ASK_TIMEOUT
 from casty_trio.workflows.access import WorkflowAccess
 
@@ -101,9 +100,6 @@ class ClientSystem(WorkflowAccess, System):
     @property
     def event_stream(self) -> EventStream:
         return self._actors.event_stream
-
-    def statistics(self) -> SystemStatistics:
-        return self._actors.statistics()
 
     def tree(self) -> str:
         return self._actors.tree()

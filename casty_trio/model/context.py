@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from casty_trio.model.ref import ActorRef, BroadcastRef
     from casty_trio.model.services import Listing, ReceptionistMessage, ServiceKey
     from casty_trio.model.shared_data import SharedData
-    from casty_trio.model.statistics import SystemStatistics
     from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
 
 
@@ -374,10 +373,6 @@ class System(Asker):
     @abstractmethod
     def event_stream(self) -> EventStream:
         """The stream that sends events to actors."""
-
-    @abstractmethod
-    def statistics(self) -> SystemStatistics:
-        """Return the numbers of actors, messages and asks; see `ActorSystem.statistics`."""
 
     @abstractmethod
     def tree(self) -> str:

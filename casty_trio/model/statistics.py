@@ -73,30 +73,6 @@ class RegionState(msgspec.Struct, frozen=True):
     shards: dict[int, tuple[str, ...]]
 
 
-class SystemStatistics(msgspec.Struct, frozen=True):
-    """The counters of a system; see `ActorSystem.statistics`. At any checkpoint, ``sent == handled + dead + queued``.
-
-    Attributes:
-        actors: number of running actors.
-        sent: number of messages to local actors, from any sender, including their timers and stashes.
-        handled: number of messages that were passed to a handler.
-        dead: number of messages to local actors that became dead letters.
-        queued: number of messages that wait in mailboxes.
-        asks: number of asks of this system that wait for a reply.
-        dead_letters: number of all dead letters, including late replies and messages to unknown actors.
-        cancelled_work: number of entities and singletons that had to stop before their work had ended.
-    """
-
-    actors: int
-    sent: int
-    handled: int
-    dead: int
-    queued: int
-    asks: int
-    dead_letters: int
-    cancelled_work: int
-
-
 class AccessStatistics(msgspec.Struct, frozen=True):
     """Connections that other nodes and clients have opened to a node; see `ClusteredActorSystem.access_statistics`.
 

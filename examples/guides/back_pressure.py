@@ -25,7 +25,7 @@ async def feed(system: ActorSystem, ref: ActorRef[int]) -> int:
     most = 0
     for number in range(20):
         await ref.send(number)
-        most = max(most, system.statistics().queued)
+        most = max(most, sum(each.queued for each in system.report().types))
     await ref.send(-1)
     await system.wait_stopped(ref)
     return most
@@ -46,7 +46,7 @@ async def main() -> None:
             await ref.send(-1)
             await system.wait_stopped(ref)
             print(f"tell, {mailbox.overflow}: {stored[:-1]}")
-        print(f"{system.statistics().dead_letters} dead letters")
+        print(f"{system.report().dead_letters} dead letters")
 
 
 if __name__ == "__main__":

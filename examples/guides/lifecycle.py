@@ -54,7 +54,7 @@ async def main() -> None:
             print(describe(event))
             if isinstance(event, DeadLetter):
                 break
-        print(f"{system.statistics().dead_letters} dead letter")
+        print(f"{system.report().dead_letters} dead letter")
 
 
 if __name__ == "__main__":

@@ -34,7 +34,7 @@ async def main(port: int, file: str) -> None:
             system.spawn(Behaviors.sharded(customer), SHARD_TYPE)
             print(system.address.port, flush=True)
             await anext(signals)
-            handled = system.statistics().handled
+            handled = system.report().type(SHARD_TYPE).handled
     print(f"The node has handled {handled} messages, and leaves.")
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import anyio
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, AskError, Behavior, Behaviors
-from casty_trio.statistics import SystemStatistics
+from tests.internals import message_counts
 
 Ctx = ActorContext[Any]
 Ref = ActorRef[Any]
@@ -131,6 +131,14 @@ def silent() -> Behavior[Any]:
     return Behaviors.receive(lambda ctx, message: None)
 
 
-def assert_no_message_lost(statistics: SystemStatistics) -> None:
+def assert_no_message_lost(system: ActorSystem) -> None:
     """Assert that every message was handled, is queued or became a dead letter (L4)."""
-    assert statistics.sent == statistics.handled + statistics.dead + statistics.queued, statistics
+    counts = message_counts(system)
+    assert counts.sent == counts.handled + counts.dead + counts.queued, counts
+
+
+def assert_nothing_is_left(system: ActorSystem) -> None:
+    """Assert that a system has no actors, queued messages or open asks, and has lost no message."""
+    report = system.report()
+    assert (report.actors, message_counts(system).queued, report.open_asks) == (0, 0, 0)
+    assert_no_message_lost(system)

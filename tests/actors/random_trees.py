@@ -33,10 +33,10 @@ from casty_trio.errors import StashFullError, SystemClosedError
 from casty_trio.events import ActorStarted, DeadLetter
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import Simulation, wait_all_tasks_blocked
-from tests.actors.helpers import Ctx, Ref, assert_no_message_lost
+from tests.actors.helpers import Ctx, Ref, assert_no_message_lost, assert_nothing_is_left
 from tests.actors.supervised_actors import Boom
 from tests.event_loops import running_tasks
-from tests.internals import runtime_of
+from tests.internals import message_counts, runtime_of
 
 MAX_DEPTH = 3
 OPERATIONS = {
@@ -167,9 +167,7 @@ class Tracker:
         self.errors += [f"{ref} never stopped" for ref in self.refs if not self.stopped[ref]]
         self.errors += [f"{number}: found {self.found[number]} times" for number in self.not_found_once()]
         self.errors += [f"hooks of {ref}: {ran}" for ref, ran in self.hooks.items() if not HOOK_ORDER.fullmatch(ran)]
-        final = self.system.statistics()
-        assert_no_message_lost(final)
-        assert (final.actors, final.queued, final.asks) == (0, 0, 0)
+        assert_nothing_is_left(self.system)
         assert self.errors == []
 
     def not_found_once(self) -> list[int]:
@@ -385,13 +383,13 @@ async def scenario(end: str, rng: Random, env: Env | None = None, record: Callab
                     raise KeyError
                 await anyio.sleep(30)
                 await wait_all_tasks_blocked()
-                assert_no_message_lost(system.statistics())
+                assert_no_message_lost(system)
                 tracker.check_watches()
         except* (Boom, KeyError, StashFullError) as group:
             outcome = "by " + ", ".join(sorted({type(error).__name__ for error in flatten_group(group)}))
     assert running_tasks() == before
     tracker.check_final_state()
-    record(outcome, tracker.sent, tracker.terminated, system.statistics().dead)
+    record(outcome, tracker.sent, tracker.terminated, message_counts(system).dead)
     return tracker.terminated
 
 
@@ -413,7 +411,7 @@ async def disturb(tracker: Tracker, nursery: TaskGroup) -> None:
                 await anyio.sleep(rng.choice([0.0, 0.1, 1.0]))
             case 2:
                 await wait_all_tasks_blocked()
-                assert_no_message_lost(system.statistics())
+                assert_no_message_lost(system)
             case 3 | 4:
                 nursery.start_soon(tracker.ask, ref)
             case 5 if rng.random() < 0.3:

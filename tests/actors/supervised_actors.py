@@ -10,7 +10,7 @@ from casty_trio import ActorSystem, Behavior, Behaviors, Directive, OneForOneStr
 from casty_trio.events import Event
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
-from tests.actors.helpers import Ctx, Ref, assert_no_message_lost, recorder
+from tests.actors.helpers import Ctx, Ref, assert_no_message_lost, assert_nothing_is_left, recorder
 from tests.event_loops import running_tasks
 
 Log = list[Any]
@@ -27,10 +27,8 @@ async def checked_system(*, settings: ActorSettings | None = None) -> AsyncItera
     async with ActorSystem(settings=settings) as system:
         yield system
         await wait_all_tasks_blocked()
-        assert_no_message_lost(system.statistics())
-    final = system.statistics()
-    assert (final.actors, final.queued, final.asks) == (0, 0, 0)
-    assert_no_message_lost(final)
+        assert_no_message_lost(system)
+    assert_nothing_is_left(system)
     assert running_tasks() == before
 
 

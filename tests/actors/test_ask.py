@@ -41,7 +41,7 @@ from tests.actors.helpers import (
 )
 from tests.actors.supervised_actors import checked_system
 from tests.event_loops import running_tasks
-from tests.internals import runtime_of
+from tests.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 
@@ -53,7 +53,7 @@ async def test_ask_returns_the_reply_of_plain_and_coroutine_handlers() -> None:
             ref = system.spawn(make(3))
             total: int = await system.ask(ref, Get)
             assert total == 3
-        assert system.statistics().asks == 0
+        assert system.report().open_asks == 0
 
 
 @pytest.mark.parametrize("factory", [Get, 3, None, "text"])
@@ -65,7 +65,7 @@ async def test_ask_without_a_message_factory_raises_a_usage_error(factory: Any) 
             factory = Get(ref)  # a message instead of a factory
         with pytest.raises(UsageError, match="an ask takes a function of the reply ref"):
             await system.ask(ref, factory)
-        assert system.statistics().asks == 0
+        assert system.report().open_asks == 0
 
 
 @pytest.mark.parametrize("watch", [False, True])
@@ -125,8 +125,8 @@ async def test_ask_of_a_stopped_actor_fails_at_once() -> None:
         await system.stop(ref)
         with pytest.raises(ActorStoppedError, match="/stopped"):
             await system.ask(ref, Get, timeout=math.inf)
-        assert (system.statistics().dead, system.statistics().asks) == (1, 0)
-        assert_no_message_lost(system.statistics())
+        assert (message_counts(system).dead, system.report().open_asks) == (1, 0)
+        assert_no_message_lost(system)
 
 
 async def test_stop_fails_queued_asks_and_the_ask_being_handled(autojump_clock: MockClock) -> None:
@@ -142,7 +142,7 @@ async def test_stop_fails_queued_asks_and_the_ask_being_handled(autojump_clock: 
         assert anyio.current_time() == 2
         assert [type(each) for each in results] == [ActorStoppedError] * 3
         assert sum("while it handled" in str(each) for each in results) == 1
-        assert (system.statistics().handled, system.statistics().dead) == (1, 2)
+        assert (message_counts(system).handled, message_counts(system).dead) == (1, 2)
 
 
 async def test_actor_that_stops_itself_fails_only_queued_asks() -> None:
@@ -245,7 +245,7 @@ async def test_ask_of_the_dead_letters_fails_at_once() -> None:
     async with ActorSystem() as system:
         with pytest.raises(UnknownActorError):
             await system.ask(system.dead_letters, Get, timeout=math.inf)
-        assert system.statistics().dead_letters == 1
+        assert system.report().dead_letters == 1
 
 
 @pytest.mark.parametrize("overflow", ["drop_new", "reject"])
@@ -259,8 +259,8 @@ async def test_ask_of_a_full_mailbox_fails_at_once(overflow: Any) -> None:
         ref.tell("queued")
         with pytest.raises(MailboxFullError):
             await system.ask(ref, Get, timeout=math.inf)
-        assert (system.statistics().dead, system.statistics().queued) == (1, 1)
-        assert_no_message_lost(system.statistics())
+        assert (message_counts(system).dead, message_counts(system).queued) == (1, 1)
+        assert_no_message_lost(system)
         gated.gate.set()
         await wait_all_tasks_blocked()
         assert gated.handled == ["first", "queued"]
@@ -295,7 +295,7 @@ async def test_actor_that_asks_itself_gets_an_error_at_once(mailbox: Mailbox | N
         for _ in range(2):
             reply: str = await system.ask(ref, Get)
             assert reply == "caught"
-        assert system.statistics().sent == 2
+        assert message_counts(system).sent == 2
 
 
 async def test_errors_of_nested_asks_are_chained_as_causes() -> None:
@@ -346,7 +346,7 @@ async def test_ten_thousand_asks_leave_no_tasks_deadlines_or_garbage() -> None:
             gc.enable()
         assert running_tasks() == before
         assert len(runtime_of(system).deadlines._heap) <= 128
-        assert (system.statistics().asks, system.statistics().queued) == (0, 0)
+        assert (system.report().open_asks, message_counts(system).queued) == (0, 0)
 
 
 async def test_errors_of_asks_are_in_no_reference_cycle(autojump_clock: MockClock) -> None:
@@ -426,7 +426,7 @@ async def test_ask_whose_message_factory_raises_sends_nothing() -> None:
         ref = system.spawn(counter())
         with pytest.raises(KeyError, match="mine"):
             await system.ask(ref, factory)
-        assert (system.statistics().sent, system.statistics().asks) == (0, 0)
+        assert (message_counts(system).sent, system.report().open_asks) == (0, 0)
 
 
 @pytest.mark.parametrize("asks_itself", [False, True])
@@ -455,7 +455,7 @@ async def test_reply_to_an_ask_that_was_never_sent_is_a_dead_letter(asks_itself:
         [reply_to] = reply_refs
         assert runtime_of(system).find_ask(reply_to.address.incarnation) is None
         reply_to.tell("late")
-        assert system.statistics().dead_letters == 1
+        assert system.report().dead_letters == 1
 
 
 async def test_reply_refs_have_unique_addresses_and_compare_by_value() -> None:

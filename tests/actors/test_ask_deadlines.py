@@ -13,6 +13,7 @@ from casty_trio.events import DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Gated, Get, Ref, ask_into, assert_no_message_lost, counter, recorder, silent
 from tests.event_loops import run
+from tests.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 
@@ -34,7 +35,7 @@ def test_each_ask_ends_exactly_at_its_own_timeout(loop_name: str, timeouts: list
             async with anyio.create_task_group() as nursery:
                 for timeout in timeouts:
                     nursery.start_soon(ask_and_time_out, timeout)
-            assert system.statistics().asks == 0
+            assert system.report().open_asks == 0
 
     run(program, loop_name)
 
@@ -50,7 +51,7 @@ async def test_thousands_of_asks_can_time_out_at_the_same_moment(autojump_clock:
         assert anyio.current_time() == 7
         assert {type(each) for each in results} == {AskTimeoutError}
         assert len(results) == 5_000
-        assert system.statistics().asks == 0
+        assert system.report().open_asks == 0
 
 
 @pytest.mark.parametrize("timeout", [math.nan, -1.0, -math.inf])
@@ -60,7 +61,7 @@ async def test_ask_with_an_invalid_timeout_sends_nothing(timeout: float) -> None
         ref = system.spawn(counter())
         with pytest.raises(UsageError, match="timeout"):
             await system.ask(ref, Get, timeout=timeout)
-        assert system.statistics().sent == 0
+        assert message_counts(system).sent == 0
         with pytest.raises(AskTimeoutError):
             await system.ask(system.spawn(silent()), Get, timeout=0)
 
@@ -78,7 +79,7 @@ async def test_queued_message_of_a_cancelled_ask_is_skipped(autojump_clock: Mock
                 nursery.start_soon(ask_into, [], system, ref, 5.0, "queued")
         assert scope.cancelled_caught
         assert anyio.current_time() == 1
-        assert system.statistics().asks == 0
+        assert system.report().open_asks == 0
         gated.gate.set()
         await wait_all_tasks_blocked()
         assert [message.tag for message in gated.handled] == ["first"]
@@ -88,7 +89,7 @@ async def test_queued_message_of_a_cancelled_ask_is_skipped(autojump_clock: Mock
         assert isinstance(skipped.message, Get)
         assert skipped.recipient == ref
         assert "nobody waits" in skipped.reason
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
 
 
 async def test_late_and_second_replies_are_dead_letters(autojump_clock: MockClock) -> None:
@@ -112,8 +113,8 @@ async def test_late_and_second_replies_are_dead_letters(autojump_clock: MockCloc
         await refs[1].send(3)
         await wait_all_tasks_blocked()
         assert [(letter.message, letter.recipient) for letter in letters] == [(2, refs[0]), (3, refs[1])]
-        assert system.statistics().dead_letters == 2
-        assert_no_message_lost(system.statistics())
+        assert system.report().dead_letters == 2
+        assert_no_message_lost(system)
 
 
 async def test_ask_with_infinite_timeout_waits_for_its_reply(autojump_clock: MockClock) -> None:
@@ -124,7 +125,7 @@ async def test_ask_with_infinite_timeout_waits_for_its_reply(autojump_clock: Moc
         nursery.start_soon(ask_into, results, system, ref, math.inf, "reply")
         nursery.start_soon(ask_into, results, system, system.spawn(silent()), 50.0)
         await wait_all_tasks_blocked()
-        assert system.statistics().asks == 2
+        assert system.report().open_asks == 2
         await anyio.sleep(80_000)
         assert [type(each) for each in results] == [AskTimeoutError]
         gated.gate.set()

@@ -74,5 +74,5 @@ async def test_reply_ref_cannot_be_asked_with_watch() -> None:
         slot = AskSlot(runtime_of(system), system.dead_letters, 1.0, anyio.current_time())
         with pytest.raises(UsageError):
             await system.ask(slot, Get, watch=True)
-        now = system.statistics()
-        assert (now.dead_letters, now.asks) == (0, 0)
+        now = system.report()
+        assert (now.dead_letters, now.open_asks) == (0, 0)

@@ -22,6 +22,7 @@ from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, assert_no_message_lost, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised
 from tests.event_loops import running_tasks
+from tests.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 
@@ -303,7 +304,7 @@ async def test_pipe_delivers_results_and_failures_as_messages() -> None:
             ref.tell(pipe)
             await wait_all_tasks_blocked()
         assert log == [1, "2", ("failed", failure), ("failed", mapper_failure)]
-        now = system.statistics()
+        now = message_counts(system)
         assert (now.sent, now.handled, now.dead) == (8, 8, 0)
 
 
@@ -379,8 +380,8 @@ async def test_failing_adapter_fails_its_actor() -> None:
         adapters[0].tell("7")  # an adapter still works after a restart
         await wait_all_tasks_blocked()
         assert log == [7]
-        assert_no_message_lost(system.statistics())
-        assert system.statistics().queued == 0
+        assert_no_message_lost(system)
+        assert message_counts(system).queued == 0
 
 
 async def test_ask_through_an_adapter_gets_replies_and_failures() -> None:
@@ -408,7 +409,7 @@ async def test_ask_through_an_adapter_gets_replies_and_failures() -> None:
             await system.ask(adapter, lambda reply_to: {"inner": "fails"})
         with pytest.raises(ActorFailedError):
             await system.ask(adapter, lambda reply_to: {"wrong": "fails"})
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
         await system.stop(ref)
         adapter.tell({"inner": "too late"})
         await wait_all_tasks_blocked()

@@ -93,7 +93,7 @@ async def test_actors_that_ask_each_other_at_the_same_time_are_a_circle() -> Non
         second.tell(first)
         await wait_all_tasks_blocked()
         assert len(raised) == 1
-        assert system.statistics().asks == 0
+        assert system.report().open_asks == 0
 
 
 async def test_ask_in_a_nursery_of_the_handler_can_close_a_circle() -> None:

@@ -58,7 +58,7 @@ async def test_deep_tree_can_be_displayed_counted_and_stopped() -> None:
         chain = Chain()
         top = system.spawn(chain.behavior(), "top")
         await chain.complete.wait()
-        assert system.statistics().actors == LEVELS + 1
+        assert system.report().actors == LEVELS + 1
         lines = system.tree().splitlines()
         assert len(lines) == LEVELS + 2
         assert lines[-1].endswith("└── c  running, 0 queued")

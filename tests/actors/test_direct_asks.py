@@ -30,7 +30,7 @@ from casty_trio.events import DeadLetter, LoopBlocked, SpyEvent
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, async_counter, counter, recorder
-from tests.internals import runtime_of
+from tests.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 
@@ -179,7 +179,7 @@ async def test_stashed_ask_gets_its_reply_later() -> None:
         async with anyio.create_task_group() as nursery:
             nursery.start_soon(ask)
             await wait_all_tasks_blocked()
-            assert (replies, system.statistics().queued) == ([], 1)
+            assert (replies, message_counts(system).queued) == ([], 1)
             ref.tell("open")
         assert replies == ["late"]
 
@@ -322,7 +322,7 @@ async def test_ask_in_a_cancelled_scope_sends_nothing(make: Callable[[], Behavio
                 assert await system.ask(ref, Get) == 0
             await system.ask(ref, Get)
         assert scope.cancelled_caught
-        assert system.statistics().sent == 1
+        assert message_counts(system).sent == 1
 
 
 async def test_other_tasks_run_during_an_endless_loop_of_asks(autojump_clock: MockClock) -> None:
@@ -334,7 +334,7 @@ async def test_other_tasks_run_during_an_endless_loop_of_asks(autojump_clock: Mo
                 nursery.start_soon(_cancel_after_ten_checkpoints, scope)
                 while True:
                     await system.ask(ref, Get)
-        assert system.statistics().handled < 20_000
+        assert message_counts(system).handled < 20_000
 
 
 async def test_other_tasks_run_after_handlers_took_a_millisecond(autojump_clock: MockClock) -> None:

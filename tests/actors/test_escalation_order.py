@@ -56,10 +56,10 @@ async def test_ancestor_that_resumes_keeps_the_actors_in_between() -> None:
         leaf = Behaviors.supervise(scripted_actor([]), always(Directive.escalate))
         ref = system.spawn(nest(2, leaf, always(Directive.resume), []), "top")
         await wait_all_tasks_blocked()
-        before = system.statistics().actors
+        before = system.report().actors
         ref.tell(Boom())
         await wait_all_tasks_blocked()
-        assert system.statistics().actors == before - 1
+        assert system.report().actors == before - 1
         assert system.lookup("/top/child/sibling") is not None
         assert system.lookup("/top/child/child") is None
 

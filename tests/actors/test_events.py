@@ -13,7 +13,7 @@ from casty_trio.events import ActorFailed, ActorStarted, DeadLetter, Event, Lagg
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Gated, assert_no_message_lost, counter, recorder
 from tests.event_loops import run
-from tests.internals import runtime_of
+from tests.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 
@@ -179,8 +179,8 @@ async def test_stopped_subscriber_is_removed_from_the_event_stream(when: str) ->
         for _ in range(10):
             system.dead_letters.tell("one")
         await wait_all_tasks_blocked()
-        assert system.statistics().dead_letters == 10
-        assert_no_message_lost(system.statistics())
+        assert system.report().dead_letters == 10
+        assert_no_message_lost(system)
 
 
 @pytest.mark.parametrize("overflow", ["drop_new", "drop_oldest", "reject"])
@@ -198,9 +198,9 @@ async def test_full_subscriber_of_dead_letters_causes_no_loop(overflow: Any) -> 
             system.dead_letters.tell(number)
         await wait_all_tasks_blocked()
         assert [event.message for event in received] == list(range(100))
-        assert system.statistics().dead == 98
-        assert system.statistics().queued == 2
-        assert_no_message_lost(system.statistics())
+        assert message_counts(system).dead == 98
+        assert message_counts(system).queued == 2
+        assert_no_message_lost(system)
         gated.gate.set()
 
 
@@ -243,8 +243,8 @@ async def test_two_full_subscribers_of_dead_letters_do_not_recurse() -> None:
             system.event_stream.subscribe(ref, DeadLetter)
             subscribers.append(gated)
         system.dead_letters.tell("unwanted")
-        assert system.statistics().queued == 2 * capacity
-        assert_no_message_lost(system.statistics())
+        assert message_counts(system).queued == 2 * capacity
+        assert_no_message_lost(system)
         for gated in subscribers:
             gated.gate.set()
         await wait_all_tasks_blocked()
@@ -264,7 +264,7 @@ async def test_subscriber_with_a_full_mailbox_does_not_disturb_stopping_actors()
         refs[0].tell("not a number")
         for ref in refs:
             await system.stop(ref)
-        assert system.statistics().actors == 1
+        assert system.report().actors == 1
         gated.gate.set()
 
 

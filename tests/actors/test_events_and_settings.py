@@ -301,7 +301,7 @@ async def logged_dead_letters(settings: ActorSettings) -> object:
         async with ActorSystem(settings=settings) as system:
             for number in range(50):
                 system.dead_letters.tell(number)
-            assert system.statistics().dead_letters == 50
+            assert system.report().dead_letters == 50
     finally:
         logger.removeHandler(handler)
         logger.setLevel(level)

@@ -229,12 +229,12 @@ async def test_stopped_subscribers_get_no_events() -> None:
             system.event_stream.subscribe(ref, Event)
         for ref in refs:
             await system.stop(ref)
-        before = system.statistics().dead_letters  # events that were queued when they stopped
+        before = system.report().dead_letters  # events that were queued when they stopped
         system.event_stream.subscribe(refs[0], Event)  # subscribes after the stop
         for _ in range(5):
             await system.stop(system.spawn(counter()))
         await wait_all_tasks_blocked()
-        assert system.statistics().dead_letters == before
+        assert system.report().dead_letters == before
         assert not event_subscribers_of(system)
 
 
@@ -311,7 +311,7 @@ async def test_stop_cancels_the_pipes_of_an_actor() -> None:
         await system.stop(ref)
         gate.set()
         await wait_all_tasks_blocked()
-        assert system.statistics().dead_letters == 0
+        assert system.report().dead_letters == 0
 
 
 async def test_actors_can_use_the_same_timer_key(autojump_clock: MockClock) -> None:
@@ -326,7 +326,7 @@ async def test_actors_can_use_the_same_timer_key(autojump_clock: MockClock) -> N
         await system.stop(refs[0])
         await anyio.sleep(1)
         assert logs == [["tick"] * 2, ["tick"] * 3]
-        assert system.statistics().dead_letters == 0
+        assert system.report().dead_letters == 0
 
 
 async def test_timed_out_asks_leave_no_watches_or_deadlines(autojump_clock: MockClock) -> None:
@@ -339,7 +339,7 @@ async def test_timed_out_asks_leave_no_watches_or_deadlines(autojump_clock: Mock
                 await system.ask(busy, Get, timeout=0.01, watch=True)
         assert not busy.cell.extras.watches.watchers
         assert len(runtime_of(system).asks._heap) < 200
-        assert system.statistics().asks == 0
+        assert system.report().open_asks == 0
 
 
 @pytest.mark.parametrize("waits", ["actor", "asker"])

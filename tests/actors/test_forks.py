@@ -114,7 +114,7 @@ async def test_refs_raise_in_a_forked_process() -> None:
             nursery.cancel_scope.cancel()
         for error in errors:
             check_error(error)
-        assert system.statistics().dead_letters == 0
+        assert system.report().dead_letters == 0
 
 
 async def test_refs_of_a_node_raise_in_a_forked_process() -> None:

@@ -14,7 +14,7 @@ from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, Panic, async_counter, counter, kept_cancellation, recorder
 from tests.cancelled_nursery import fail_when_cancelled
 from tests.event_loops import running_tasks
-from tests.internals import runtime_of
+from tests.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 
@@ -232,7 +232,7 @@ async def test_actor_that_catches_cancelled_still_stops(autojump_clock: MockCloc
         await system.stop(ref, grace=2)
         assert anyio.current_time() == 2
         assert handled == [1]
-        assert system.statistics().dead == 1
+        assert message_counts(system).dead == 1
 
 
 @pytest.mark.parametrize("kind", ["cancellation", "panic", "panic in a nursery"])

@@ -15,9 +15,19 @@ from trio.testing import MockClock
 from casty_trio import ActorRef, ActorStopped, ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy
 from casty_trio.errors import SystemClosedError
 from casty_trio.testing import wait_all_tasks_blocked
-from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, counter, hung, recorder, silent
+from tests.actors.helpers import (
+    Ctx,
+    Get,
+    Ref,
+    assert_no_message_lost,
+    assert_nothing_is_left,
+    counter,
+    hung,
+    recorder,
+    silent,
+)
 from tests.event_loops import only_on_asyncio, only_on_trio, running_tasks
-from tests.internals import runtime_of
+from tests.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 
@@ -62,7 +72,7 @@ async def test_no_task_remains_after_the_block(size: str, leaf: Any, ending: str
                 top = system.spawn(tree(depth, width, leaf), "top")
                 if ending != "before actors start":
                     await wait_all_tasks_blocked()
-                    assert system.statistics().actors >= depth * width
+                    assert system.report().actors >= depth * width
                     top.tell("not a number")
                     await wait_all_tasks_blocked()
                 match ending:
@@ -83,9 +93,7 @@ async def test_no_task_remains_after_the_block(size: str, leaf: Any, ending: str
     assert outer.cancelled_caught == (ending == "cancel" or (ending == "timeout" and leaf is hung))
     limit = {"cancel": 0.0, "timeout": 1.0}.get(ending, 5.0) if leaf is hung and ending != "before actors start" else 0.0
     assert anyio.current_time() == limit
-    statistics = system.statistics()
-    assert (statistics.actors, statistics.queued, statistics.asks) == (0, 0, 0)
-    assert_no_message_lost(statistics)
+    assert_nothing_is_left(system)
 
 
 async def test_cancelled_parent_turns_queued_messages_into_dead_letters(autojump_clock: MockClock) -> None:
@@ -113,8 +121,8 @@ async def test_cancelled_parent_turns_queued_messages_into_dead_letters(autojump
                 await anyio.sleep_forever()
         nursery.cancel_scope.deadline = anyio.current_time() + 1
     assert stopped == ["/parent"]
-    assert (system.statistics().actors, system.statistics().dead) == (0, 2)
-    assert_no_message_lost(system.statistics())
+    assert (system.report().actors, message_counts(system).dead) == (0, 2)
+    assert_no_message_lost(system)
 
 
 async def test_children_of_an_actor_that_ends_get_the_default_grace(autojump_clock: MockClock) -> None:
@@ -197,7 +205,7 @@ async def test_actors_of_a_cancelled_system_run_until_the_body_has_ended(autojum
                 with anyio.CancelScope(shield=True):
                     await anyio.sleep(1)
                     assert await system.ask(system.spawn(counter()), Get) == 0
-    assert (anyio.current_time(), system.statistics().actors) == (2, 0)
+    assert (anyio.current_time(), system.report().actors) == (2, 0)
 
 
 @only_on_trio
@@ -214,11 +222,11 @@ async def test_cancelled_system_spawns_no_actors(autojump_clock: MockClock) -> N
             finally:
                 with anyio.CancelScope(shield=True):
                     await anyio.sleep(1)
-                    assert system.statistics().actors == 0
+                    assert system.report().actors == 0
                     with pytest.raises(SystemClosedError):
                         system.spawn(counter())
                     ref.tell("late")
-    assert system.statistics().dead == 1
+    assert message_counts(system).dead == 1
 
 
 async def test_spawn_raises_no_other_error_while_a_cancelled_system_ends() -> None:
@@ -257,7 +265,7 @@ async def test_cancelled_actor_spawns_no_children(autojump_clock: MockClock) -> 
             system.spawn(Behaviors.receive(receive)).tell("go")
             await anyio.sleep_forever()
     assert len(errors) == 1
-    assert system.statistics().actors == 0
+    assert system.report().actors == 0
 
 
 async def test_exit_of_an_actor_leaves_the_block_although_the_body_was_asking_it() -> None:
@@ -394,7 +402,7 @@ async def test_stopped_actors_are_garbage_collected(caplog: pytest.LogCaptureFix
         gc.collect()
         assert sum(ref() is not None for ref in refs) == 0
         assert len(refs) == 1_000
-        assert system.statistics().actors == 0
+        assert system.report().actors == 0
 
 
 async def spawn_and_stop(system: ActorSystem, refs: list[weakref.ref[ActorRef[Any]]]) -> None:
@@ -472,4 +480,4 @@ async def test_message_sent_after_the_block_is_a_dead_letter() -> None:
         await wait_all_tasks_blocked()
     ref.tell("late")
     assert received == ["in time"]
-    assert system.statistics().dead_letters == 1
+    assert system.report().dead_letters == 1

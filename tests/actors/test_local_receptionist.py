@@ -73,7 +73,7 @@ async def test_subscription_by_ask_ends_with_its_first_listing() -> None:
         system.spawn(Behaviors.discoverable(echo(), key=ECHO), "b")
         assert not [*runtime_of(system).services._subscriptions.items()]
         assert len([*runtime_of(system).services._offered.items()]) == 2
-        assert system.statistics().dead_letters == 0
+        assert system.report().dead_letters == 0
 
 
 async def test_registered_actors_are_found_sorted_by_path() -> None:
@@ -274,7 +274,7 @@ async def test_receptionist_refuses_invalid_arguments() -> None:
         assert paths(await system.lookup(ECHO)) == ["/a"]
         assert receptionist.path == "/$receptionist"
     receptionist.tell(Register(ECHO, mine))
-    assert system.statistics().dead_letters == 1
+    assert system.report().dead_letters == 1
 
 
 @pytest.mark.parametrize("request_type", [Find, Subscribe, Unsubscribe])

@@ -11,6 +11,7 @@ from casty_trio.errors import SelfAskError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Gated, Get, Ref, assert_no_message_lost, recorder
+from tests.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 
@@ -42,12 +43,12 @@ async def test_overflow_rule_selects_the_dropped_message(overflow: Any, kept: li
                     ref.tell(message)
             else:
                 ref.tell(message)
-            assert system.statistics().queued >= 2
+            assert message_counts(system).queued >= 2
         await wait_all_tasks_blocked()
         assert [(letter.message, letter.recipient) for letter in dead_letters] == [(message, ref) for message in dropped]
         assert all("full" in letter.reason for letter in dead_letters)
-        assert system.statistics().queued == 2
-        assert_no_message_lost(system.statistics())
+        assert message_counts(system).queued == 2
+        assert_no_message_lost(system)
         gated.gate.set()
         await wait_all_tasks_blocked()
         assert gated.handled == ["in hand", *kept]
@@ -70,7 +71,7 @@ async def test_ended_asks_make_room_in_a_full_mailbox(overflow: Any) -> None:
         gated.gate.set()
         await wait_all_tasks_blocked()
         assert gated.handled == ["in hand", "first", "second"]
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
 
 
 async def test_full_mailbox_takes_the_events_about_its_own_ended_asks() -> None:
@@ -110,7 +111,7 @@ async def test_drop_oldest_drops_one_message_even_if_it_is_none() -> None:
         gated, ref = await spawn_with_full_mailbox(system, "drop_oldest", capacity=1)
         for message in (None, None, "last"):
             ref.tell(message)
-        assert (system.statistics().dead, system.statistics().queued) == (3, 1)
+        assert (message_counts(system).dead, message_counts(system).queued) == (3, 1)
         gated.gate.set()
         await wait_all_tasks_blocked()
         assert gated.handled == ["in hand", "last"]
@@ -141,7 +142,7 @@ async def test_piped_results_need_no_room_in_the_mailbox() -> None:
         gate.set()
         await wait_all_tasks_blocked()
         assert received == ["begin", "result", "last"]
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
 
 
 async def test_piped_results_become_dead_letters_when_their_actor_stops() -> None:
@@ -161,7 +162,7 @@ async def test_piped_results_become_dead_letters_when_their_actor_stops() -> Non
         gate.set()
         await wait_all_tasks_blocked()
         assert [letter.message for letter in dead_letters] == ["unhandled"]
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
 
 
 async def test_waiting_senders_are_served_in_order() -> None:
@@ -179,13 +180,13 @@ async def test_waiting_senders_are_served_in_order() -> None:
                 nursery.start_soon(sender, number)
                 await wait_all_tasks_blocked()
             assert done == []
-            assert system.statistics().queued == 2
+            assert message_counts(system).queued == 2
             ref.tell("dropped")
             gated.gate.set()
         await wait_all_tasks_blocked()
         assert sorted(done) == list(range(10))
         assert gated.handled == ["in hand", 0, 1, *(f"sent {number}" for number in range(10))]
-        assert system.statistics().dead == 1
+        assert message_counts(system).dead == 1
 
 
 async def test_cancelled_send_delivers_nothing() -> None:
@@ -208,7 +209,7 @@ async def test_cancelled_send_delivers_nothing() -> None:
             gated.gate.set()
         await wait_all_tasks_blocked()
         assert gated.handled == ["in hand", 0, 1, "sent 1", "sent 3"]
-        assert (system.statistics().sent, system.statistics().dead) == (5, 0)
+        assert (message_counts(system).sent, message_counts(system).dead) == (5, 0)
 
 
 @pytest.mark.parametrize("bounded", [True, False])
@@ -223,7 +224,7 @@ async def test_send_is_a_checkpoint_before_it_sends(bounded: bool) -> None:
         await ref.send("sent")
         await wait_all_tasks_blocked()
         assert received == ["sent"]
-        assert system.statistics().sent == 1
+        assert message_counts(system).sent == 1
 
 
 async def test_messages_of_waiting_senders_become_dead_letters_at_stop() -> None:
@@ -241,9 +242,9 @@ async def test_messages_of_waiting_senders_become_dead_letters_at_stop() -> None
             gated.gate.set()
         await wait_all_tasks_blocked()
         assert [letter.message for letter in dead_letters] == [0, 1, "sent 0", "sent 1", "sent 2"]
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
         await ref.send("late")
-        assert system.statistics().dead == 6
+        assert message_counts(system).dead == 6
 
 
 async def test_capacity_holds_for_senders_that_send_again_at_once() -> None:
@@ -253,7 +254,7 @@ async def test_capacity_holds_for_senders_that_send_again_at_once() -> None:
     def receive(ctx: Ctx, message: Any) -> None:
         nonlocal max_queued
         received.append(message)
-        max_queued = max(max_queued, system.statistics().queued)
+        max_queued = max(max_queued, message_counts(system).queued)
 
     async def sender(sender_id: int) -> None:
         for number in range(50):
@@ -302,7 +303,7 @@ async def test_default_mailbox_has_no_limit(autojump_clock: MockClock) -> None:
         ref = system.spawn(gated.behavior, mailbox=Mailbox())
         for number in range(5_000):
             ref.tell(number)
-        assert (system.statistics().queued, system.statistics().dead) == (5_000, 0)
+        assert (message_counts(system).queued, message_counts(system).dead) == (5_000, 0)
 
 
 async def test_child_can_have_a_bounded_mailbox() -> None:
@@ -317,7 +318,7 @@ async def test_child_can_have_a_bounded_mailbox() -> None:
     async with ActorSystem() as system:
         system.spawn(Behaviors.setup(setup))
         await wait_all_tasks_blocked()
-        assert system.statistics().dead == 2
+        assert message_counts(system).dead == 2
 
 
 async def test_rejected_message_fails_the_actor_that_sent_it() -> None:
@@ -331,7 +332,7 @@ async def test_rejected_message_fails_the_actor_that_sent_it() -> None:
             assert stop.ref == sender
             assert isinstance(stop.failure, MailboxFullError)
             break
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
         await system.stop(ref, grace=0)
 
 
@@ -376,13 +377,13 @@ async def test_drop_oldest_drops_unstashed_messages_first() -> None:
         for message in "abcdef":
             ref.tell(message)
             assert ref.cell.queued == 4
-            assert_no_message_lost(system.statistics())
+            assert_no_message_lost(system)
         await wait_all_tasks_blocked()
         assert [letter.message for letter in dead_letters] == [1, 2, 3, 4, "a", "b"]
         stashing.gate.set()
         await wait_all_tasks_blocked()
         assert stashing.handled == [0, "c", "d", "e", "f"]
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
 
 
 @pytest.mark.parametrize("overflow", ["drop_new", "drop_oldest", "reject"])
@@ -410,4 +411,4 @@ async def test_senders_wait_while_unstashed_messages_exceed_the_capacity(overflo
         await wait_all_tasks_blocked()
         assert stashing.handled == [0, 1, 2, 3, 4, *"abcde"]
         assert max(queued_counts) <= 2
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)

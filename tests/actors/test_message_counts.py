@@ -27,9 +27,9 @@ from casty_trio.actors.ask import AskSlot
 from casty_trio.errors import SystemClosedError
 from casty_trio.events import ActorStarted, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
-from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, counter, recorder
+from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, assert_nothing_is_left, counter, recorder
 from tests.event_loops import run, running_tasks
-from tests.internals import runtime_of
+from tests.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 
@@ -119,7 +119,7 @@ class Program:
             case "sleep":
                 await anyio.sleep(0.4)
             case _:
-                assert_no_message_lost(self.system.statistics())
+                assert_no_message_lost(self.system)
                 await anyio.lowlevel.checkpoint()
 
     def tell(self, ref: Ref, command: str) -> None:
@@ -167,16 +167,14 @@ def test_accepted_messages_are_handled_or_become_dead_letters(
             if not stop_at_once:
                 await anyio.sleep(10)
                 await wait_all_tasks_blocked()
-                counts = system.statistics()
-                assert_no_message_lost(counts)
-                assert len(dead_letters) == counts.dead_letters
+                counts = message_counts(system)
+                assert_no_message_lost(system)
+                assert len(dead_letters) == system.report().dead_letters
                 # the recorder of dead letters has received one message for each
                 assert counts.sent - len(dead_letters) >= program.accepted
                 assert program.started_asks == program.finished_asks
-        final = system.statistics()
         assert program.started_asks == program.finished_asks
-        assert (final.actors, final.queued, final.asks) == (0, 0, 0)
-        assert_no_message_lost(final)
+        assert_nothing_is_left(system)
         assert running_tasks() == before
 
     run(main, loop_name)
@@ -280,8 +278,8 @@ def test_children_stop_before_their_parents(
                 if ending == "raise":
                     raise KeyError
         assert running_tasks() == before
-        assert_no_message_lost(system.statistics())
-        assert system.statistics().actors == 0
+        assert_no_message_lost(system)
+        assert system.report().actors == 0
 
     run(main, loop_name)
     check_order(events)
@@ -306,14 +304,14 @@ async def test_statistics_add_up_at_every_checkpoint() -> None:
         await wait_all_tasks_blocked()
         ref.tell(1)
         ref.tell(2)
-        counts = system.statistics()
+        counts = message_counts(system)
         assert (counts.sent, counts.handled, counts.queued) == (2, 0, 2)
         async with anyio.create_task_group() as nursery:
             nursery.start_soon(system.stop, ref)
             for _ in range(5):
-                assert_no_message_lost(system.statistics())
+                assert_no_message_lost(system)
                 await anyio.lowlevel.checkpoint()
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
 
 
 async def test_statistics_include_stopped_actors_and_descendants() -> None:
@@ -329,10 +327,17 @@ async def test_statistics_include_stopped_actors_and_descendants() -> None:
             ref.tell(1)
             total: int = await system.ask(ref, Get)
             assert total == 1
-            assert system.statistics().actors == 2
+            assert system.report().actors == 2
             await system.stop(ref)
-        counts = system.statistics()
-        assert (counts.actors, counts.sent, counts.handled, counts.dead, counts.queued, counts.asks) == (0, 12, 12, 0, 0, 0)
+        counts = message_counts(system)
+        assert (
+            system.report().actors,
+            counts.sent,
+            counts.handled,
+            counts.dead,
+            counts.queued,
+            system.report().open_asks,
+        ) == (0, 12, 12, 0, 0, 0)
         assert repr(system) == "<ActorSystem casty with 0 actors>"
 
 
@@ -344,5 +349,5 @@ async def test_repeated_ask_that_an_actor_refuses_is_a_dead_letter() -> None:
         ref.deliver(Get(slot), slot)
         await wait_all_tasks_blocked()
         assert isinstance(slot.error, OutcomeUnknownError)
-        counts = system.statistics()
+        counts = message_counts(system)
         assert (counts.sent, counts.dead, counts.queued) == (1, 1, 0)

@@ -14,6 +14,7 @@ from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, Ref, async_counter, counter, recorder
 from tests.event_loops import run, running_tasks
+from tests.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 
@@ -259,7 +260,7 @@ async def test_failure_in_setup_stops_the_actor(kind: str) -> None:
         await system.wait_stopped(ref)
         await wait_all_tasks_blocked()
         assert events == [ActorFailed(ref, boom)]
-        assert system.statistics().dead == 1
+        assert message_counts(system).dead == 1
         total: int = await system.ask(system.spawn(counter(), "bad"), Get)
         assert total == 0
 
@@ -301,7 +302,7 @@ async def test_spawn_refuses_values_that_are_no_initial_behaviour(first: Any) ->
         before = len(running_tasks())
         with pytest.raises(UsageError):
             system.spawn(first, "bad")
-        assert system.statistics().actors == 0
+        assert system.report().actors == 0
         total: int = await system.ask(system.spawn(Behaviors.setup(parent), "bad"), Get)
         assert total == 0
         assert len(errors) == 1
@@ -314,7 +315,7 @@ async def test_setup_can_return_stopped() -> None:
         ref = system.spawn(Behaviors.setup(lambda ctx: Behaviors.stopped()))
         ref.tell("message")
         await system.wait_stopped(ref)
-        assert (system.statistics().actors, system.statistics().dead) == (0, 1)
+        assert (system.report().actors, message_counts(system).dead) == (0, 1)
 
 
 async def test_stop_iteration_in_a_handler_is_a_failure() -> None:

@@ -132,7 +132,7 @@ async def test_message_stashed_after_the_end_is_a_dead_letter() -> None:
         await wait_all_tasks_blocked()
         assert [(letter.message, letter.recipient) for letter in dead_letters] == [("late", ref)]
         assert len(contexts[0].stash) == 0
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
 
 
 @pytest.mark.parametrize("restarted", [False, True])
@@ -178,9 +178,9 @@ async def test_subscriptions_of_adapters_end_with_their_actor() -> None:
         await system.stop(ref)
         system.event_stream.subscribe(adapters[2], DeadLetter)  # its actor has stopped, so this subscribes nothing
         assert not event_subscribers_of(system)
-        before = system.statistics().dead_letters
+        before = system.report().dead_letters
         system.dead_letters.tell("one")
-        assert system.statistics().dead_letters == before + 1
+        assert system.report().dead_letters == before + 1
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from casty_trio.events import DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Get, assert_no_message_lost, counter, recorder
 from tests.event_loops import run, running_tasks
-from tests.internals import runtime_of
+from tests.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 
@@ -50,7 +50,7 @@ async def test_messages_to_the_dead_letters_ref_are_published() -> None:
         await wait_all_tasks_blocked()
         assert [letter.message for letter in dead_letters] == [1, 2]
         assert {letter.recipient for letter in dead_letters} == {system.dead_letters}
-        assert (system.statistics().dead_letters, system.statistics().dead) == (2, 0)
+        assert (system.report().dead_letters, message_counts(system).dead) == (2, 0)
 
 
 def test_ref_takes_messages_after_the_event_loop_has_ended(loop_name: str) -> None:
@@ -62,7 +62,7 @@ def test_ref_takes_messages_after_the_event_loop_has_ended(loop_name: str) -> No
 
     system, ref = run(main, loop_name)
     ref.tell(1)
-    assert system.statistics().dead_letters == 1
+    assert system.report().dead_letters == 1
 
 
 def test_reply_ref_takes_replies_after_the_event_loop_has_ended(loop_name: str) -> None:
@@ -77,7 +77,7 @@ def test_reply_ref_takes_replies_after_the_event_loop_has_ended(loop_name: str) 
 
     system, reply_to = run(main, loop_name)
     reply_to.tell(2)
-    assert system.statistics().dead_letters == 1
+    assert system.report().dead_letters == 1
 
 
 async def test_refs_cannot_be_pickled() -> None:
@@ -100,7 +100,7 @@ async def test_copying_a_ref_returns_the_same_ref(mailbox: Mailbox | None) -> No
             each.tell(1)
         total: int = await system.ask(ref, Get)
         assert total == 3
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
 
 
 async def test_tasks_are_named_after_actors() -> None:

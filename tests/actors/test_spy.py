@@ -11,6 +11,7 @@ from casty_trio.events import ActorFailed, SpyEvent
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, async_counter, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor
+from tests.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 
@@ -91,7 +92,7 @@ async def test_full_or_stopped_observer_does_not_affect_the_actor(overflow: Any)
         ref.tell(1)
         total = await system.ask(ref, Get)
         assert (total, failures) == (11, [])
-        assert system.statistics().dead >= 2
+        assert message_counts(system).dead >= 2
 
 
 async def test_actor_cannot_be_its_own_observer() -> None:

@@ -22,6 +22,7 @@ from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, assert_no_message_lost, counter
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor
+from tests.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 
@@ -65,15 +66,15 @@ async def test_unstashed_messages_come_in_order_before_newer_ones(waits: bool, c
         for number in range(count):
             ref.tell(number)
         await wait_all_tasks_blocked()
-        assert system.statistics().queued == count
+        assert message_counts(system).queued == count
         ref.tell("open")
         for number in range(count, count + 100):
             ref.tell(number)
             if number % 10 == 0:
-                assert_no_message_lost(system.statistics())
+                assert_no_message_lost(system)
         await wait_all_tasks_blocked()
         assert log == list(range(count + 100))
-        assert system.statistics().queued == 0
+        assert message_counts(system).queued == 0
 
 
 async def test_stashed_asks_keep_their_deadlines(autojump_clock: MockClock) -> None:
@@ -176,7 +177,7 @@ async def test_ask_fails_if_its_handler_stashes_it_and_raises() -> None:
         with pytest.raises(ActorFailedError):
             await system.ask(ref, Get)
         await wait_all_tasks_blocked()
-        assert system.statistics().dead == 1
+        assert message_counts(system).dead == 1
 
 
 @pytest.mark.parametrize("waits", [False, True])
@@ -246,7 +247,7 @@ async def test_stashed_messages_do_not_count_for_the_mailbox_capacity(overflow: 
             with pytest.raises(MailboxFullError):
                 ref.tell("too many")
         await wait_all_tasks_blocked()
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
 
 
 async def test_counts_add_up_for_every_kind_of_stashed_message(autojump_clock: MockClock) -> None:
@@ -275,8 +276,8 @@ async def test_counts_add_up_for_every_kind_of_stashed_message(autojump_clock: M
         await anyio.sleep(2)
         await system.stop(target)
         await wait_all_tasks_blocked()
-        assert_no_message_lost(system.statistics())
-        assert system.statistics().queued == 7
+        assert_no_message_lost(system)
+        assert message_counts(system).queued == 7
         ref.tell("open")
         await wait_all_tasks_blocked()
         assert log == ["7", "7", "new object", "tick", "tick", "new object", Terminated(target)]

@@ -24,6 +24,7 @@ from casty_trio.events import ActorFailed, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Gated, Get, Ref, ask_into, assert_no_message_lost, counter, hung, recorder, silent
 from tests.actors.supervised_actors import collect_events
+from tests.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 
@@ -43,8 +44,8 @@ async def test_stop_comes_before_queued_messages(mailbox: Mailbox | None) -> Non
             await wait_all_tasks_blocked()
             gated.gate.set()
         assert gated.handled == ["current"]
-        assert (system.statistics().handled, system.statistics().dead) == (1, 1_000)
-        assert_no_message_lost(system.statistics())
+        assert (message_counts(system).handled, message_counts(system).dead) == (1, 1_000)
+        assert_no_message_lost(system)
 
 
 @pytest.mark.parametrize("overflow", ["drop_new", "drop_oldest", "reject"])
@@ -70,8 +71,8 @@ async def test_full_mailbox_does_not_drop_a_stop(overflow: Any, first: str) -> N
                     ref.tell(number)
             gated.gate.set()
         assert gated.handled == ["current"]
-        assert system.statistics().actors == 0
-        assert_no_message_lost(system.statistics())
+        assert system.report().actors == 0
+        assert_no_message_lost(system)
 
 
 async def test_actor_stopped_before_it_starts_runs_no_setup() -> None:
@@ -89,7 +90,7 @@ async def test_actor_stopped_before_it_starts_runs_no_setup() -> None:
         await system.stop(ref)
         await wait_all_tasks_blocked()
         assert events == []
-        assert system.statistics().dead == 1
+        assert message_counts(system).dead == 1
         system.spawn(Behaviors.setup(setup), "brief")
 
 
@@ -118,7 +119,7 @@ async def test_message_whose_handler_is_cancelled_becomes_a_dead_letter(autojump
         await wait_all_tasks_blocked()
         reason = "its handler was cancelled: the actor had to stop"
         assert letters == [DeadLetter("x", ref, reason)]
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
 
 
 async def test_stashed_message_whose_handler_is_cancelled_becomes_one_dead_letter(autojump_clock: MockClock) -> None:
@@ -201,7 +202,7 @@ async def test_stopping_actor_keeps_no_asker_waiting(asks_before_the_stop: bool,
         await system.wait_stopped(parent)
         assert isinstance(answers[0], ActorStoppedError)
         assert anyio.current_time() == 0
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
 
 
 async def test_ask_whose_handler_is_cancelled_does_not_wait_for_the_hooks(autojump_clock: MockClock) -> None:
@@ -268,7 +269,7 @@ async def test_ctx_stop_accepts_only_children() -> None:
         assert log == ["refused"]
         parent.tell("stop child")
         await wait_all_tasks_blocked()
-        assert system.statistics().actors == 2
+        assert system.report().actors == 2
 
 
 async def test_name_can_be_used_again_after_stop() -> None:
@@ -286,7 +287,7 @@ async def test_name_can_be_used_again_after_stop() -> None:
         assert len({ref.address for ref in refs}) == 20
         assert len({ref.path for ref in refs}) == 1
         refs[0].tell("to the first")
-        assert system.statistics().dead == 1
+        assert message_counts(system).dead == 1
 
 
 async def test_name_can_be_used_again_when_the_stop_is_published() -> None:
@@ -322,7 +323,7 @@ async def test_spawn_with_a_used_name_does_not_affect_the_first_actor() -> None:
         assert total == 5
         assert len(errors) == 1
         assert isinstance(errors[0], ValueError)
-        assert system.statistics().actors == 2
+        assert system.report().actors == 2
 
 
 async def test_name_is_in_use_until_its_actor_has_stopped() -> None:
@@ -360,7 +361,7 @@ async def test_spawn_refuses_invalid_names(name: Any) -> None:
     async with ActorSystem() as system:
         with pytest.raises(SettingsError):
             system.spawn(counter(), name)
-        assert system.statistics().actors == 0
+        assert system.report().actors == 0
     with pytest.raises(SettingsError):
         ActorSystem(name)
 
@@ -409,8 +410,8 @@ async def test_system_cannot_be_used_outside_its_block() -> None:
     await system.stop(ref)
     await system.wait_stopped(ref)
     assert system.lookup(ref.path) is None
-    assert system.statistics().dead == 2
-    assert_no_message_lost(system.statistics())
+    assert message_counts(system).dead == 2
+    assert_no_message_lost(system)
 
 
 async def test_system_cannot_be_entered_twice() -> None:

@@ -24,6 +24,7 @@ from casty_trio.events import ActorFailed, ActorRestarted
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, ask_into, async_counter, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, always, checked_system, collect_events, supervised, with_hooks
+from tests.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 
@@ -235,7 +236,7 @@ async def test_stop_ends_the_backoff(autojump_clock: MockClock) -> None:
         await anyio.sleep(1)
         await system.stop(ref)
         assert anyio.current_time() == 1
-        assert system.statistics().dead == 1
+        assert message_counts(system).dead == 1
     assert log == ["pre_start", "setup", "pre_restart", "post_stop"]
 
 

@@ -50,7 +50,7 @@ async def run_system(ending: str, system: ActorSystem, log: Log, boom: Exception
 
 
 async def log_stopped_actors(system: ActorSystem, log: Log) -> None:
-    assert system.statistics().actors == 0
+    assert system.report().actors == 0
     log.append("stopped")
 
 

@@ -26,7 +26,7 @@ from casty_trio import (
 )
 from casty_trio.events import Event
 from casty_trio.testing import wait_all_tasks_blocked
-from tests.internals import actors_of
+from tests.internals import actors_of, message_counts
 
 pytestmark = pytest.mark.anyio
 
@@ -69,7 +69,7 @@ async def test_tell_from_another_thread_raises_an_error(run: Run, mailbox: Mailb
             ref.tell(2)
         await anyio.to_thread.run_sync(anyio.from_thread.run_sync, ref.tell, 3)
         assert await system.ask(ref, lambda reply_to: reply_to) == 7
-        counts = system.statistics()
+        counts = message_counts(system)
         assert (counts.handled, counts.queued) == (4, 0)
 
 
@@ -99,7 +99,7 @@ async def test_ask_of_a_system_in_another_thread_raises_an_error(run: Run, mailb
         with pytest.raises(UsageError, match=ERROR_TEXT):
             await anyio.to_thread.run_sync(run, ask_from_another_system, ref)
         assert await system.ask(ref, lambda reply_to: reply_to) == 0
-        assert system.statistics().handled == 1
+        assert message_counts(system).handled == 1
 
 
 async def test_subscription_to_events_from_another_thread_raises_an_error() -> None:
@@ -202,7 +202,7 @@ async def test_spawn_from_another_thread_raises_an_error() -> None:
 
         system.spawn(Behaviors.receive(receive), "parent").tell("go")
         await wait_all_tasks_blocked()
-    assert system.statistics().actors == 0
+    assert system.report().actors == 0
 
 
 async def test_tree_from_another_thread_raises_an_error() -> None:

@@ -15,7 +15,7 @@ from casty_trio.errors import SettingsError
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, counter
 from tests.actors.supervised_actors import Boom, Log, checked_system, scripted_actor, supervised
-from tests.internals import runtime_of
+from tests.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 
@@ -39,7 +39,7 @@ async def test_timers_send_messages_when_they_are_due(waits: bool, autojump_cloc
         assert log == [(1, "tick"), (2, "tick"), (2.5, "once")]
         timers = ref.cell.extras.timers
         assert (timers.is_active("once"), timers.is_active("tick")) == (False, True)
-        counts = system.statistics()
+        counts = message_counts(system)
         assert (counts.sent, counts.handled, counts.queued) == (5, 5, 0)
 
 
@@ -163,7 +163,7 @@ async def test_timer_messages_ignore_the_mailbox_capacity(mailbox: Mailbox, auto
         ref.tell("message")
         await anyio.sleep(10)
         assert sorted(log) == ["first", "message", "second"]
-        assert system.statistics().dead == 0
+        assert message_counts(system).dead == 0
 
 
 @pytest.mark.parametrize("ending", ["restart", "failure", "Behaviors.stopped", "system.stop", "end of the block"])
@@ -190,7 +190,7 @@ async def test_timers_end_when_their_actor_stops_or_restarts(ending: str, autoju
             await anyio.sleep(10)
             assert (system.lookup(ref.path) is not None) == (ending == "restart")
     assert log == []
-    assert (system.statistics().sent, system.statistics().dead) == (1, 0)
+    assert (message_counts(system).sent, message_counts(system).dead) == (1, 0)
 
 
 async def test_timer_message_dropped_by_a_stop_is_not_counted(autojump_clock: MockClock) -> None:
@@ -206,8 +206,8 @@ async def test_timer_message_dropped_by_a_stop_is_not_counted(autojump_clock: Mo
             ref.tell(busy)
             await anyio.sleep(1.5)
             await system.stop(ref)
-            counts = system.statistics()
-            assert (counts.sent, counts.handled, counts.dead, counts.dead_letters) == (1, 1, 0, 0)
+            counts = message_counts(system)
+            assert (counts.sent, counts.handled, counts.dead, system.report().dead_letters) == (1, 1, 0, 0)
 
 
 async def test_timers_started_after_the_end_of_an_actor_do_nothing(autojump_clock: MockClock) -> None:
@@ -224,7 +224,7 @@ async def test_timers_started_after_the_end_of_an_actor_do_nothing(autojump_cloc
         contexts[0].timers.once("very late", 1, "late")
         contexts[0].timers.periodic("very late too", 1, "late")
         await anyio.sleep(5)
-        assert system.statistics().sent == 0
+        assert message_counts(system).sent == 0
 
 
 @pytest.mark.parametrize("value", [-1.0, math.nan])

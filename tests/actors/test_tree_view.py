@@ -69,7 +69,7 @@ async def test_tree_shows_hundred_levels() -> None:
 
     async with checked_system() as system:
         system.spawn(nested_actor(100), "c")
-        while system.statistics().actors < 101:
+        while system.report().actors < 101:
             await anyio.lowlevel.checkpoint()
         await wait_all_tasks_blocked()
         assert len(system.tree().splitlines()) == 102

@@ -27,6 +27,7 @@ from casty_trio.model.address import ActorAddress
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Gated, Get, Ref, assert_no_message_lost, counter, hung, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised
+from tests.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 
@@ -141,7 +142,7 @@ async def test_full_mailbox_does_not_drop_terminated(overflow: Any) -> None:
         gated.gate.set()
         await wait_all_tasks_blocked()
         assert log == targets
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
 
 
 async def test_terminated_comes_after_unstashed_messages() -> None:
@@ -383,7 +384,7 @@ async def test_stopped_watcher_gets_no_terminated(autojump_clock: MockClock) -> 
         await wait_all_tasks_blocked()
         await system.stop(target)
         await system.stop(busy, grace=1)
-        assert system.statistics().dead == 0
+        assert message_counts(system).dead == 0
     assert len(log) <= 1
 
 

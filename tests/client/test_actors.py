@@ -165,10 +165,10 @@ def test_other_nodes_reach_a_local_actor_through_the_contact() -> None:
                 assert await two.ask(forwarded_ref, question("far away")) == "FAR AWAY"
                 assert received == [str(number) for number in range(20)]
                 assert sum(each.link.peer.role == "client" for each in node_of(two).connections) == 0
-            before = one.statistics().dead_letters
+            before = one.report().dead_letters
             forwarded_ref.tell(News("nobody"))
             await trio.sleep(1)
-            assert one.statistics().dead_letters == before + 1
+            assert one.report().dead_letters == before + 1
 
     simulate(scenario, 1)
 
@@ -272,7 +272,7 @@ def test_subscription_of_a_local_actor_ends_with_its_client() -> None:
         for _ in range(2):
             node.spawn(Behaviors.discoverable(newspaper("a"), key=key))
         assert subscriber not in runtime_of(node).services._subscriptions
-        assert node.statistics().dead_letters == 0
+        assert node.report().dead_letters == 0
 
     with_newspapers(program)
 
@@ -361,7 +361,7 @@ def test_l4_messages_that_wait_for_a_client_become_dead_letters_when_its_connect
             ref.tell(News("waits"))
         sim.network.cut("client-1", "node-1")
         await trio.sleep(0.1)
-        assert node.statistics().dead_letters == 10
+        assert node.report().dead_letters == 10
 
     with_newspapers(program)
 

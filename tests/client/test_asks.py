@@ -32,7 +32,7 @@ from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.actors.supervised_actors import collect_events
-from tests.internals import node_of, runtime_of
+from tests.internals import message_counts, node_of, runtime_of
 from tests.remote.nodes import until
 from tests.sim.shop import (
     SHARDS,
@@ -73,7 +73,7 @@ def test_ask_raises_the_error_text_of_a_failed_entity() -> None:
             await client.ask(carts, entity_request("a", Fail, "kaputt 100%"))
         assert trio.current_time() - before < 0.1
         assert await client.ask(carts, entity_request("a", GetAll)) == ()
-        assert_no_message_lost(node.statistics())
+        assert_no_message_lost(node)
 
     run_node_and_client(scenario)
 
@@ -120,7 +120,7 @@ def test_ask_fails_when_its_entity_is_stopped_while_handling_it() -> None:
             await node.stop(region, grace=2.0)
         with pytest.raises(ActorStoppedError, match="cart is stopping on node-1"):
             await client.ask(carts, entity_request("a", GetAll))
-        assert_no_message_lost(node.statistics())
+        assert_no_message_lost(node)
 
     run_node_and_client(scenario)
 
@@ -141,9 +141,8 @@ def test_queued_asks_fail_when_their_entity_stops() -> None:
             carts.tell(ShardEnvelope("a", Leave()))
             for _ in range(10):
                 nursery.start_soon(ask)
-        statistics = node.statistics()
-        assert statistics.dead == 10
-        assert_no_message_lost(statistics)
+        assert message_counts(node).dead == 10
+        assert_no_message_lost(node)
 
     run_node_and_client(scenario)
     assert ended == ["1"] * 10
@@ -160,7 +159,7 @@ def test_ask_of_an_unknown_entity_type_fails() -> None:
             await client.ask(other, entity_request("a", GetAll))
         other.tell(ShardEnvelope("a", Put(1)))
         await trio.sleep(4)
-        assert node.statistics().dead_letters == 2
+        assert node.report().dead_letters == 2
 
     run_node_and_client(scenario)
 
@@ -230,9 +229,8 @@ def test_message_with_unknown_wire_name_fails_alone() -> None:
             await client.ask(UnknownNameRef(client._parts.refs, "cart"), entity_request("a", GetAll))
         assert await client.ask(carts, entity_request("a", GetAll)) == ()
         assert client.statistics().connections == 1
-        statistics = node.statistics()
-        assert statistics.dead_letters == 2
-        assert_no_message_lost(statistics)
+        assert node.report().dead_letters == 2
+        assert_no_message_lost(node)
 
     run_node_and_client(scenario)
 
@@ -357,7 +355,7 @@ def test_late_reply_is_counted() -> None:
         with pytest.raises(AskTimeoutError):
             await client.ask(carts, entity_request("a", Late, 1, 3.0), timeout=1.0)
         await trio.sleep(5)
-        assert node.statistics().dead_letters == 1
+        assert node.report().dead_letters == 1
         sim.network.set_conditions(Conditions(delay=(0.4, 0.4)))
         with pytest.raises(AskTimeoutError):
             await client.ask(carts, entity_request("a", Late, 1, 0.3), timeout=1.0)
@@ -429,7 +427,7 @@ def test_log_names_the_class_of_a_lost_message_that_the_node_cannot_decode(caplo
 
     async def scenario(sim: Simulation, node: Node, client: ClusterClient, carts: Carts) -> None:
         client.service_ref("/nobody").tell(OnlyOnClient())
-        await until(lambda: node.statistics().dead_letters)
+        await until(lambda: node.report().dead_letters)
 
     run_node_and_client(scenario)
     reason = "nothing is exposed at /nobody; a node has to call client_receptionist().register_service"
@@ -467,7 +465,7 @@ def test_ask_in_a_cancelled_scope_sends_nothing() -> None:
             await client.ask(carts, entity_request("a", Late, 1, 0.0))
         assert scope.cancelled_caught
         assert await client.ask(carts, entity_request("a", GetAll)) == ()
-        assert node.statistics().sent == 1
+        assert message_counts(node).sent == 1
 
     run_node_and_client(scenario)
 
@@ -494,7 +492,7 @@ def test_node_skips_the_queued_message_of_an_ended_ask(how: str) -> None:
             await trio.sleep(5)
             assert recorded == [("Fail", "nobody waits for its reply any more")]
             assert await client.ask(carts, entity_request("a", GetAll)) == (1,)
-            assert_no_message_lost(node.statistics())
+            assert_no_message_lost(node)
             nursery.cancel_scope.cancel()
 
     run_node_and_client(scenario)

@@ -596,7 +596,7 @@ def test_two_hundred_clients_of_three_nodes_get_their_own_replies() -> None:
             async with trio.open_nursery() as nursery:
                 for number in range(200):
                     nursery.start_soon(run_client, sim, number, wrong)
-            assert [node.statistics().dead_letters for node in nodes] == [0, 0, 0]
+            assert [node.report().dead_letters for node in nodes] == [0, 0, 0]
 
     simulate(scenario, 1)
     assert wrong == []

@@ -11,7 +11,7 @@ from casty_trio.errors import HandshakeError, SettingsError, ShardCountError, Sy
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.client.fake_nodes import fake_node, serve, silent_node
-from tests.internals import node_of
+from tests.internals import message_counts, node_of
 from tests.sim.shop import (
     PORT,
     SHARDS,
@@ -368,7 +368,7 @@ def test_client_cannot_be_used_after_its_block() -> None:
             with pytest.raises(SystemClosedError, match="entered before"):
                 await client.__aenter__()
             await trio.sleep(1)
-            assert node.statistics().sent == 0
+            assert message_counts(node).sent == 0
 
     simulate(scenario, 1)
 

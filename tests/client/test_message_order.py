@@ -11,6 +11,7 @@ from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredAc
 from casty_trio.errors import MessageTooLargeError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
+from tests.internals import message_counts
 from tests.sim.shop import (
     NAME,
     SHARDS,
@@ -90,9 +91,8 @@ def test_ten_thousand_messages_arrive_in_order(kind: str, seed: int) -> None:
                         case _:
                             ref.tell(ShardEnvelope("a", Numbered(number, ballast)))
                 nursery.start_soon(ask, COUNT, b"")
-            statistics = node.statistics()
-            assert statistics.handled == COUNT + 1
-            assert_no_message_lost(statistics)
+            assert message_counts(node).handled == COUNT + 1
+            assert_no_message_lost(node)
 
     simulate(scenario, seed)
 

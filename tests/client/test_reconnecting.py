@@ -150,7 +150,7 @@ def test_written_asks_fail_and_held_messages_arrive(how: str, error: type[Except
             await wait_for_connections(client, 2)
         assert await client.ask(carts, entity_request("a", GetAll)) == tuple(range(100))
         assert client.statistics().dropped == 0
-        assert node.statistics().dead_letters == 0
+        assert node.report().dead_letters == 0
 
     async def ask_while_disconnected(client: ClusterClient, carts: Carts) -> None:
         # The ask is held together with the tells before it.

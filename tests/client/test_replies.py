@@ -102,7 +102,7 @@ def test_every_client_gets_its_own_replies(count: int) -> None:
             assert sums == [expected(number) for number in range(count)]
             await trio.sleep(1)
             assert not node_of(node).connections
-            assert node.statistics().dead_letters == 0
+            assert node.report().dead_letters == 0
 
     simulate(scenario, count)
 
@@ -118,7 +118,7 @@ async def test_every_client_gets_its_own_replies_over_tcp(count: int) -> None:
         clients = [lambda: ClusterClient([contact], NAME, link=settings, connect_timeout=60) for _ in range(count)]
         sums = await run_clients(clients)
         assert sums == [expected(number) for number in range(count)]
-        assert node.statistics().dead_letters == 0
+        assert node.report().dead_letters == 0
 
 
 # --- Forwarded reply refs ---------------------------------------------------------------------------------------------
@@ -202,7 +202,7 @@ def test_client_can_reply_to_another_client() -> None:
         assert not any(connection.incoming_asks for connection in node_of(node).connections)
         ref.tell("again")
         await trio.sleep(1)
-        assert one[0].statistics().dropped + node.statistics().dead_letters == 1
+        assert one[0].statistics().dropped + node.report().dead_letters == 1
 
     with_letterboxes(program)
 
@@ -264,7 +264,7 @@ def test_reply_to_a_client_that_has_left_is_a_dead_letter() -> None:
             with pytest.raises(UnknownActorError, match="not exposed"):
                 await other.ask(ref, lambda reply_to: "anybody?")
             await trio.sleep(1)
-            assert node.statistics().dead_letters == 3
+            assert node.report().dead_letters == 3
 
     simulate(scenario, 1)
 
@@ -350,7 +350,7 @@ def test_client_cannot_reach_unexposed_paths(path: str) -> None:
         assert received == []
         assert await client.ask(box, envelope(Collect)) == ()
         assert client.statistics().connections == 1
-        assert node.statistics().dead_letters == 2
+        assert node.report().dead_letters == 2
 
     with_letterboxes(program, clients=1)
 
@@ -411,7 +411,7 @@ def test_client_can_ask_and_forward_refs_of_entities() -> None:
                 assert len({second_ref, ref}) == 1
                 forwarded = await client.ask(introducers, entity_request("other", GetRef, ref))
                 assert forwarded == ref
-                assert node.statistics().actors == 3
+                assert node.report().actors == 3
 
     simulate(scenario, 1)
 

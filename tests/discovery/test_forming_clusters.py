@@ -157,7 +157,7 @@ def test_node_leaves_although_it_stays_in_the_directory(caplog: pytest.LogCaptur
             await system.wait_for(1)
             await system.leave()
             await trio.sleep(10)
-            assert system.statistics().actors == 0  # it still runs
+            assert system.report().actors == 0  # it still runs
 
     simulate(scenario, 1)
     assert re.search("this node is still in <.*FixedDirectory.*>: OSError: read only", caplog.text)

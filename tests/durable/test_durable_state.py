@@ -217,7 +217,7 @@ async def test_reply_of_a_timer_is_a_dead_letter_after_a_restart(autojump_clock:
     async with ActorSystem(store=store) as system:
         system.spawn(slow_account())
         await anyio.sleep(3)
-        assert system.statistics().dead_letters == 1
+        assert system.report().dead_letters == 1
 
 
 async def test_message_of_a_timer_can_contain_the_ref_of_the_dead_letters(autojump_clock: MockClock) -> None:
@@ -227,7 +227,7 @@ async def test_message_of_a_timer_can_contain_the_ref_of_the_dead_letters(autoju
         ref.tell(Deposit(5, system.dead_letters))
         assert await system.ask(ref, Balance) == 5
         await anyio.sleep(3)
-        assert system.statistics().dead_letters == 1
+        assert system.report().dead_letters == 1
 
 
 async def test_state_object_changed_by_a_failed_handler_is_restored() -> None:

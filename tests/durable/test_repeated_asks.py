@@ -623,7 +623,7 @@ def test_repeated_ask_replaces_its_first_message_in_the_stash() -> None:
 
             nursery.start_soon(open_later)
             assert await bank.systems[other].ask(front, lambda r: r, timeout=60) == "open"
-            assert bank.systems[home.node_id].statistics().dead_letters == 0
+            assert bank.systems[home.node_id].report().dead_letters == 0
             nursery.cancel_scope.cancel()
 
     simulate(scenario, 1)

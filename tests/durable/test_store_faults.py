@@ -45,6 +45,7 @@ from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import Panic
 from tests.cancelled_nursery import fail_when_cancelled
 from tests.durable.accounts import Balance, FaultyStore, account, account_entity, deposit
+from tests.internals import message_counts
 from tests.stores.postgres import new_database, shared_server
 
 pytestmark = pytest.mark.anyio
@@ -357,7 +358,7 @@ async def test_asks_that_time_out_while_the_store_is_unavailable_leave_the_mailb
             for ref in (running, system.spawn(account("bob"), mailbox=Mailbox(1_000))):
                 for _ in range(1_000):
                     nursery.start_soon(_expect_unavailable, system, ref)
-        assert system.statistics().queued < 10
+        assert message_counts(system).queued < 10
         store.unavailable = False
 
 
@@ -389,7 +390,7 @@ async def test_few_asks_that_change_nothing_are_handled_while_the_store_is_unava
         for _ in range(1_000):
             nursery.start_soon(lambda: system.ask(ann, Balance, timeout=100))
         await anyio.sleep(10)
-        queued, store.unavailable = system.statistics().queued, False
+        queued, store.unavailable = message_counts(system).queued, False
     assert queued > 700
 
 

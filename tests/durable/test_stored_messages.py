@@ -802,7 +802,7 @@ def test_unreadable_message_for_a_nondurable_entity_becomes_a_dead_letter() -> N
 
         async def check(system: ClusteredActorSystem) -> None:
             await anyio.sleep(5)
-            assert (received, system.statistics().dead_letters) == (["good"], 1)
+            assert (received, system.report().dead_letters) == (["good"], 1)
 
         await node.run(check)
 

@@ -158,7 +158,7 @@ async def test_timeout_in_a_handler_ends_only_its_block() -> None:
         silent: ActorRef[Get] = system.spawn(Behaviors.ignore())
         ref = system.spawn(replying(work))
         assert [await system.ask(ref, Get) for _ in range(2)] == ["too slow"] * 2
-        assert system.statistics().asks == 0
+        assert system.report().open_asks == 0
 
 
 async def gather(calls: list[Awaitable[Any]]) -> list[Any]:

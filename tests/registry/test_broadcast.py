@@ -158,10 +158,10 @@ def test_member_without_the_actor_reports_a_dead_letter() -> None:
             nodes.start("n3")
             await nodes.wait_formed(*THREE)
             without_actor = nodes.systems["n3"]
-            before = without_actor.statistics().dead_letters
+            before = without_actor.report().dead_letters
             broadcast_ref(nodes, "n1").tell(News(1))
             await wait_delivered()
-            assert without_actor.statistics().dead_letters == before + 1
+            assert without_actor.report().dead_letters == before + 1
             with pytest.raises(
                 BroadcastAskError, match=r"2 of 3 members have answered /news: n3: .*no such actor"
             ) as caught:
@@ -205,7 +205,7 @@ def test_message_before_any_member_is_up_is_a_dead_letter() -> None:
             system, ref = nodes.systems["n1"], broadcast_ref(nodes, "n1")
             ref.tell(News(1))
             await ref.send(News(2))
-            assert system.statistics().dead_letters == 2
+            assert system.report().dead_letters == 2
             assert await received_by(system) == ()
             with pytest.raises(BroadcastAskError, match="no member") as caught:
                 await system.ask(ref, Count)
@@ -231,7 +231,7 @@ def test_ask_timeout_carries_the_replies_received_in_time() -> None:
             assert [member.node_id for member in caught.value.replies] == ["n1", "n3"]
             assert [member.node_id for member in caught.value.missing] == ["n2"]
             assert await system.ask_or_none(ref, Count, timeout=2.0) is None
-            assert system.statistics().asks == 0
+            assert system.report().open_asks == 0
 
     run(scenario)
 
@@ -331,7 +331,7 @@ def test_cancelled_ask_leaves_no_pending_asks() -> None:
             system = nodes.systems["n1"]
             with trio.move_on_after(1.0):
                 await system.ask(broadcast_ref(nodes, "n1"), Hang, timeout=60.0, watch=True)
-            assert system.statistics().asks == 0
+            assert system.report().open_asks == 0
             assert sum(peer.asks for peer in system.peer_statistics()) == 0
 
     run(scenario)
@@ -438,7 +438,7 @@ def test_unencodable_message_reaches_no_other_node() -> None:
             await wait_delivered()
             counts = [await received_by(system) for name, system in nodes.systems.items() if name != "n1"]
             assert counts == [(), ()]
-            assert nodes.systems["n1"].statistics().asks == 0
+            assert nodes.systems["n1"].report().open_asks == 0
 
     run(scenario)
 

@@ -296,10 +296,10 @@ def test_contact_passes_on_messages_whose_type_it_does_not_have() -> None:
 def test_registered_topics_need_no_actors_and_no_subscriptions() -> None:
     async def program(nodes: Cluster, _: ClusterClient) -> None:
         system = nodes.systems["n1"]
-        actors = system.statistics().actors
+        actors = system.report().actors
         for number in range(25_000):
             system.client_receptionist().register_topic(room(number))
-        assert (system.statistics().actors, system.pubsub.topics()) == (actors, ())
+        assert (system.report().actors, system.pubsub.topics()) == (actors, ())
 
     with_client(program)
 

@@ -219,11 +219,11 @@ def test_subscriber_may_live_on_another_node() -> None:
             await trio.sleep(1.0)
             await one.stop(monitor)
             await trio.sleep(1.0)
-            dead_letters = one.statistics().dead_letters
+            dead_letters = one.report().dead_letters
             spawn_echo(one)
             await trio.sleep(1.0)
             assert received == [[], ["n2/echo"]]
-            assert one.statistics().dead_letters == dead_letters
+            assert one.report().dead_letters == dead_letters
 
     run(scenario)
 

@@ -240,7 +240,7 @@ def test_burst_of_publications_to_many_subscribers_fits_into_the_queue() -> None
             for number in range(64):
                 publisher.tell(News(number))
             received = await listeners.settle()
-            assert one.statistics().dead_letters == 0
+            assert one.report().dead_letters == 0
             assert received == {f"n2/subscriber-{number}": list(range(64)) for number in range(100)}
 
     run(scenario)
@@ -850,12 +850,12 @@ def test_late_and_undeliverable_topic_frames_are_no_protocol_errors() -> None:
             undeliverable = messages.Deliver(1, (("/gone", 3),), "int", messages.raw(b"\x01"))
             connection.link.write(FrameKind.DELIVER, messages.pack(undeliverable))
             await trio.sleep(0.5)
-            assert nodes.systems["n1"].statistics().dead_letters == 1
+            assert nodes.systems["n1"].report().dead_letters == 1
             targets = ("/gone", 3), ("/gone", 4)  # one dead letter for each
             unknown = messages.Deliver(2, targets, "no:Such", messages.raw(b"\x01"))
             connection.link.write(FrameKind.DELIVER, messages.pack(unknown))
             await trio.sleep(0.5)
-            assert nodes.systems["n1"].statistics().dead_letters == 3
+            assert nodes.systems["n1"].report().dead_letters == 3
             assert nodes.systems["n1"].protocol_errors == 0
 
     run(scenario)

@@ -198,7 +198,7 @@ def test_client_cannot_reach_unregistered_paths_and_topics() -> None:
         one.client_receptionist("partners").register_service(service_at(nodes, "n1"))
         one.client_receptionist().register_subscriber("/service", service_at(nodes, "n1"))
         one.pubsub.put(service_at(nodes, "n1"))
-        before = one.statistics().dead_letters
+        before = one.report().dead_letters
         for path in ("/service", "/", "/$receptionist", "/nobody"):
             with pytest.raises(UnknownActorError, match="nothing is exposed at"):
                 await ask_node(client, client.service_ref(path))
@@ -206,7 +206,7 @@ def test_client_cannot_reach_unregistered_paths_and_topics() -> None:
         client.send_to_all("/service", Note(2))
         client.publish("nothing", Note(3))
         assert await take_received(received) == {}
-        assert one.statistics().dead_letters == before + 7
+        assert one.report().dead_letters == before + 7
         assert await ask_node(client, client.service_ref("/service", receptionist="partners")) == "n1"
         client.send("/service", Note(5), receptionist="partners")
         client.publish("/service", Note(6))

@@ -226,7 +226,7 @@ def test_asks_above_the_quota_are_refused_and_counted() -> None:
             assert outcomes == refused + ["timeout"] * 4
             assert await client.ask(carts, entity_request("a", GetAll)) == ()
         assert node.access_statistics().overloaded == 6
-        assert node.statistics().dead_letters >= 6
+        assert node.report().dead_letters >= 6
 
     with_node(program)
 

@@ -83,7 +83,7 @@ def test_queue_to_another_node_is_bounded(connected: bool) -> None:
             arrived = [note.number for note in notes if 0 <= note.number < 100]
             assert arrived == sorted(arrived)
             assert len(arrived) + len(dead_letters) == 100
-            assert_no_message_lost(one.statistics())
+            assert_no_message_lost(one)
 
     simulate(scenario, 1)
 
@@ -105,7 +105,7 @@ def test_send_that_waits_for_room_ends_when_the_node_is_gone() -> None:
                 await trio.sleep(3)
                 assert len(nursery.child_tasks) == 3
                 await trio.sleep(20)
-            assert other.statistics().dead_letters + other.peer_statistics()[0].held == 4
+            assert other.report().dead_letters + other.peer_statistics()[0].held == 4
 
     simulate(scenario, 1)
 
@@ -157,7 +157,7 @@ def test_sends_to_a_former_process_end_when_the_present_one_answers() -> None:
                 async with trio.open_nursery() as nursery:
                     for number in range(3):
                         nursery.start_soon(former.send, Note(number, 0, BALLAST))
-            assert other.statistics().dead_letters == 3
+            assert other.report().dead_letters == 3
 
     simulate(scenario, 1)
 

@@ -37,14 +37,14 @@ def test_stopping_node_delivers_its_messages_and_signals() -> None:
                 for number in range(100):
                     ref.tell(Note(number))
                 unreachable.tell(Note(1))
-            assert other.statistics().dead_letters == 1
+            assert other.report().dead_letters == 1
             await until(lambda: lost_links)
             assert [note.number for note in notes] == list(range(100))
             assert [end.failure for end in received] == [None]
             assert "node-2 leaves" in lost_links[0].reason
             assert lost_links[0].unconfirmed == 0 or lost_links[0].unconfirmed < 100
             ref.tell(Note(1))
-            assert other.statistics().dead_letters == 2
+            assert other.report().dead_letters == 2
         assert running_tasks() == before
 
     simulate(scenario, 1)
@@ -148,7 +148,7 @@ def test_refs_of_a_stopped_node_make_dead_letters() -> None:
         await ref.send(Put(1))
         with pytest.raises(LinkClosedError, match="leaves"):
             peer.write(33, b"x", 0)
-        assert other.statistics().dead_letters == 2
+        assert other.report().dead_letters == 2
         assert running_tasks() == before
 
     simulate(scenario, 1)

@@ -49,7 +49,7 @@ def check_node(node: ClusteredActorSystem, notes: list[Note], others: int) -> No
     assert len(notes) == 10 * others
     assert len(node_of(node).connections) == others
     assert all(counts.connected and not counts.held for counts in node.peer_statistics())
-    assert node.statistics().dead_letters == 0
+    assert node.report().dead_letters == 0
 
 
 def run_crossing_dials(seed: int, count: int) -> None:
@@ -189,7 +189,7 @@ def run_breaking_connections(seed: int) -> int:
             for node in nodes:
                 assert len(node_of(node).connections) == 1
                 assert all(not counts.held and not counts.asks for counts in node.peer_statistics())
-                assert_no_message_lost(node.statistics())
+                assert_no_message_lost(node)
             for one, other in ((0, 2), (1, 1)):
                 peer = peer_of(nodes[one], other)
                 assert (peer.crossing_dials._accepting, peer.crossing_dials._confirmed) == (0, 0)

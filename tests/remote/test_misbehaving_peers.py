@@ -308,7 +308,7 @@ def test_invalid_ref_loses_only_its_message(ref: tuple[int, bytes]) -> None:
 
     async def program(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, carts: Any) -> None:
         code, payload = ref
-        before = node.statistics().dead_letters
+        before = node.report().dead_letters
         async with linked(sim) as link:
             body = pack(
                 (0, None, "cart", 10, "b", "tests.sim.shop:GetAll", {"reply_to": msgspec.msgpack.Ext(code, payload)})
@@ -318,7 +318,7 @@ def test_invalid_ref_loses_only_its_message(ref: tuple[int, bytes]) -> None:
             assert not link.reason
         # The long address is a valid ref without an actor, so only the reply becomes a dead letter.
         is_valid_ref = code == refs.ADDRESS and len(payload) > 100
-        assert node.statistics().dead_letters == before + 1 or is_valid_ref
+        assert node.report().dead_letters == before + 1 or is_valid_ref
         await trio.sleep(1)
 
     with_busy_client(program)
@@ -337,7 +337,7 @@ def test_client_cannot_make_another_node_dial_an_invented_address() -> None:
                 address = msgspec.msgpack.Ext(refs.ADDRESS, pack((NAME, "/$asks/5", "elsewhere", 1, 77, 5)))
                 body = pack((0, None, "cart", SHARDS, "b", "tests.sim.shop:GetAll", {"reply_to": address}))
                 link.write(FrameKind.ENTITY, body)
-                await until(lambda: one.statistics().dead_letters)  # the reply
+                await until(lambda: one.report().dead_letters)  # the reply
             assert node_of(two).peers.known("elsewhere", 1) is None
 
     simulate(scenario, 1)
@@ -464,7 +464,7 @@ def test_client_that_stops_reading_is_disconnected() -> None:
                     break
             assert closed
             nursery.cancel_scope.cancel()
-        assert node.statistics().dead_letters > 100
+        assert node.report().dead_letters > 100
         await stream.aclose()
         await trio.sleep(3)
 

@@ -70,7 +70,7 @@ def test_stored_state_of_peers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
             one.spawn(sink(ref_messages), "sink")
             for uid in range(1, 6):
                 other.resolve(ActorAddress(NAME, "/sink", "node-1", PORT, uid, 1)).tell(Note(uid))
-            await until(lambda: other.statistics().dead_letters == 5)
+            await until(lambda: other.report().dead_letters == 5)
             peer = peer_of(other, 1)
             assert all(peer.why_gone(uid) for uid in range(1, 6))
 

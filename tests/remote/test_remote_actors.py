@@ -65,7 +65,7 @@ def test_remote_messages_arrive_once_and_in_order() -> None:
             assert (counts.node_id, counts.connected, counts.dials, counts.held) == ("node-1", True, 1, 0)
             assert one.peer_statistics()[0].node_id == "node-2"
             for node in (one, other):
-                assert_no_message_lost(node.statistics())
+                assert_no_message_lost(node)
                 assert len(node_of(node).connections) == 1
 
     simulate(scenario, 1)
@@ -215,7 +215,7 @@ def test_another_actor_can_reply_to_an_ask() -> None:
             assert await one.ask(local, request(PassOn, helper)) == (runtime_of(three).uid % 100,)
             await trio.sleep(1)
             for node in (one, two, three):
-                assert node.statistics().dead_letters == 0
+                assert node.report().dead_letters == 0
                 assert all(counts.asks == 0 for counts in node.peer_statistics())
                 assert all(not connection.incoming_asks for connection in node_of(node).connections)
 
@@ -401,6 +401,6 @@ def test_message_to_a_local_actor_that_has_ended_need_not_be_encodable(how: str)
             else:
                 with pytest.raises(UnknownActorError):
                     await one.ask(ref, lambda reply_to: object())
-            assert one.statistics().dead_letters == 1
+            assert one.report().dead_letters == 1
 
     simulate(scenario, 1)

@@ -37,7 +37,7 @@ ONE_WAY = 0.001
 def assert_no_open_asks(*nodes: ClusteredActorSystem) -> None:
     """No node has an open ask, or a message that waits for a connection."""
     for node in nodes:
-        assert node.statistics().asks == 0
+        assert node.report().open_asks == 0
         assert all((counts.asks, counts.held) == (0, 0) for counts in node.peer_statistics())
         assert all(not connection.incoming_asks for connection in node_of(node).connections)
 
@@ -165,10 +165,10 @@ def test_ended_ask_is_cancelled_on_the_other_node(way: str) -> None:
             assert await other.ask(ref, request(GetAll)) == ()
             with trio.move_on_after(1.0):
                 await other.ask(ref, request(Late, 1, 2.0), timeout=math.inf)
-            before = one.statistics().dead_letters
+            before = one.report().dead_letters
             await trio.sleep(3)
-            assert one.statistics().dead_letters == before + 1
-            assert other.statistics().dead_letters == 0
+            assert one.report().dead_letters == before + 1
+            assert other.report().dead_letters == 0
             assert_no_open_asks(one, other)
 
     simulate(scenario, 1)
@@ -355,11 +355,11 @@ def test_ask_fails_when_the_queue_to_the_node_is_full() -> None:
                 if connected:
                     await until(lambda: len(node_of(other).connections) == 1)
                     sim.network.set_conditions(Conditions(stalled=True), between=("node-1", "node-2"))
-                before = other.statistics().dead_letters
+                before = other.report().dead_letters
                 for _ in range(200):
                     ref.tell(Put(1))
                     ref.tell(Fail("x" * 1000))
-                assert other.statistics().dead_letters > before
+                assert other.report().dead_letters > before
                 with pytest.raises(MailboxFullError, match="cannot be asked now"):
                     await other.ask(ref, request(Fail, "x" * 1000))
                 assert peer_of(other, 1).asks == {}

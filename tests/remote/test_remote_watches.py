@@ -381,10 +381,10 @@ def test_watch_that_ended_without_a_connection_is_removed() -> None:
 
 async def check_ref_to_gone_process(node: ClusteredActorSystem, ref: ActorRef[Any]) -> None:
     """W8: messages to the ref are dead letters, and a watch ends with `NodeGoneError`."""
-    before = node.statistics().dead_letters
+    before = node.report().dead_letters
     ref.tell(Put(1))
     await ref.send(Put(1))
-    assert node.statistics().dead_letters == before + 2
+    assert node.report().dead_letters == before + 2
     received = list[Any]()
     node.spawn(watcher(received, ref))
     await until(lambda: received)
@@ -454,9 +454,9 @@ def test_unreachable_node_is_declared_gone_after_gone_after() -> None:
             assert gone_nodes[0].uid == runtime_of(one).uid
             assert isinstance(received[0].failure, NodeGoneError)
             sim.network.set_conditions(Conditions(), between=("node-1", "node-2"))
-            before = other.statistics().dead_letters
+            before = other.report().dead_letters
             ref.tell(Put(1))
-            assert other.statistics().dead_letters == before + 1
+            assert other.report().dead_letters == before + 1
             await one.stop(actor)
             await trio.sleep(100)
             assert len(received) == 1
@@ -487,7 +487,7 @@ def test_ref_to_an_unknown_process_of_a_node_is_gone() -> None:
             unknown.tell(Note(1))
             await trio.sleep(10)
             assert other.peer_statistics()[0].dials == dials
-            assert other.statistics().dead_letters == 3
+            assert other.report().dead_letters == 3
             other.resolve(uri(1, "/sink")).tell(Note(2))
             await until(lambda: notes)
             assert notes == [Note(2)]
@@ -516,7 +516,7 @@ def test_queued_messages_by_path_reach_the_restarted_node() -> None:
             async with create_node(sim, 1) as restarted:
                 restarted.spawn(cart("x"), "one")
                 assert await other.ask(by_path, request(GetAll), timeout=60) == (10, 11, 12)
-            assert other.statistics().dead_letters == 3
+            assert other.report().dead_letters == 3
 
     simulate(scenario, 1)
 
@@ -529,13 +529,13 @@ def test_repeated_watches_leave_room_for_the_held_messages() -> None:
             one.spawn(watcher([], *(one.resolve(uri(2, f"/{number:0100}")) for number in range(200))))
             for number in range(16):
                 ref.tell(Note(number, ballast=bytes(900)))
-            assert one.statistics().dead_letters == 0
+            assert one.report().dead_letters == 0
             async with create_node(sim, 2, link=link) as other:
                 other.spawn(sink(notes), "sink")
                 await until(lambda: peer_of(one, 2).connection)
                 await trio.sleep(5)
                 assert [note.number for note in notes] == list(range(16))
-                assert one.statistics().dead_letters == 0
+                assert one.report().dead_letters == 0
 
     simulate(scenario, 1)
 

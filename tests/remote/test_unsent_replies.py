@@ -245,7 +245,7 @@ def test_message_above_the_limit_of_a_client_is_a_dead_letter() -> None:
             await client_refs[0].send(bytes(2 * KB))
             with pytest.raises(RequestRefusedError, match="exceeds the limit of 1024 bytes"):
                 await node.ask(client_refs[0], lambda reply_to: bytes(2 * KB))
-            assert node.statistics().dead_letters == 3
+            assert node.report().dead_letters == 3
 
     simulate(run, 1)
 

@@ -27,7 +27,7 @@ def test_dead_addresses_keep_no_task_and_no_peer() -> None:
             await trio.sleep(LONG)
             assert node.peer_statistics() == ()
             assert running_tasks() == tasks
-            assert node.statistics().dead_letters == len(refs)
+            assert node.report().dead_letters == len(refs)
 
     simulate(scenario, 1)
 

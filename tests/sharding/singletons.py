@@ -32,7 +32,7 @@ async def formed(
         await trio.sleep(3)
         yield nodes, refs
         for system in nodes.systems.values():
-            assert_no_message_lost(system.statistics())
+            assert_no_message_lost(system)
     assert log.most <= 1
 
 

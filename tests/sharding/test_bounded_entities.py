@@ -32,6 +32,7 @@ from casty_trio.sharding import entity_mailbox, send_windows
 from casty_trio.sharding.send_windows import FIRST_CREDIT
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster
+from tests.internals import message_counts
 from tests.sim.shop import NAME, make_client, make_node
 
 ORIGINS = ["owner", "node", "client", "contact"]
@@ -109,7 +110,7 @@ async def open_sender(sim: Simulation, sink: Sink, origin: str) -> AsyncGenerato
 
 
 def dead_letters(nodes: Cluster) -> int:
-    return sum(system.statistics().dead_letters for system in nodes.systems.values())
+    return sum(system.report().dead_letters for system in nodes.systems.values())
 
 
 def on_one_node(body: Callable[[Simulation, ClusteredActorSystem, Sink, ActorRef[Item]], Any], **options: Any) -> None:
@@ -162,7 +163,7 @@ def test_many_senders_lose_nothing_and_all_get_their_turn() -> None:
             for number in range(1, 9):
                 nursery.start_soon(client_sends, number)
             await trio.sleep(5)
-            assert node.statistics().queued <= 5 + 8 * FIRST_CREDIT
+            assert message_counts(node).queued <= 5 + 8 * FIRST_CREDIT
             sink.opened.set()
         await trio.sleep(5)
         senders = [0, *range(3, 27)]
@@ -277,8 +278,8 @@ def test_sender_that_ignores_its_credit_meets_the_hard_limit(monkeypatch: pytest
         async with make_client(sim) as client:
             await Producer(client.entity_ref("sink", "hot"), range(50), text=bytes(100_000)).run()
             await trio.sleep(5)
-        assert node.statistics().queued <= 16
-        assert node.statistics().dead_letters == 49 - node.statistics().queued
+        assert message_counts(node).queued <= 16
+        assert node.report().dead_letters == 49 - message_counts(node).queued
 
     on_one_node(body, mailbox=Mailbox(max_bytes=500_000))
 
@@ -297,7 +298,7 @@ def test_overflow_rule_decides_about_the_tells_of_a_client(overflow: Overflow, c
         sink.opened.set()
         await trio.sleep(1)
         assert sink.handled == ([0, 7, 8, 9] if overflow == "drop_oldest" else [0, 1, 2, 3])
-        assert node.statistics().dead_letters == 6
+        assert node.report().dead_letters == 6
 
     on_one_node(body, mailbox=Mailbox(3, overflow))
     assert ["/sink/hot drops messages" in line for line in caplog.messages] == [True]
@@ -319,7 +320,7 @@ def test_oldest_messages_are_dropped_until_a_large_one_fits() -> None:
     async def body(sim: Simulation, node: ClusteredActorSystem, sink: Sink, hot: ActorRef[Item]) -> None:
         for number in range(200):
             hot.tell(Item(number, text=bytes(100_000 if number >= 150 else 0)))
-        assert node.statistics().queued <= 5
+        assert message_counts(node).queued <= 5
 
     on_one_node(body, mailbox=Mailbox(1_000, "drop_oldest", max_bytes=300_000))
 
@@ -344,7 +345,7 @@ def test_entity_that_is_being_passivated_has_the_same_bound(overflow: Overflow, 
         await hot.send(Item(10))
         assert trio.current_time() - began == pytest.approx(2, abs=0.1)
         await trio.sleep(1)
-        assert (sink.handled, node.statistics().dead_letters) == ([*kept, 10], 7)
+        assert (sink.handled, node.report().dead_letters) == ([*kept, 10], 7)
 
     on_one_node(body, mailbox=Mailbox(3, overflow))
 
@@ -424,7 +425,7 @@ def test_send_to_an_adapter_of_an_entity_waits_for_room() -> None:
         sink.actions["produce"] = produce
         hot.tell(Item(-1, "produce"))
         await trio.sleep(1)
-        assert node.statistics().queued == 2
+        assert message_counts(node).queued == 2
         sink.opened.set()
         await trio.sleep(1)
         assert sink.handled == list(range(10))
@@ -464,7 +465,7 @@ def test_mailbox_without_a_capacity_is_no_limit() -> None:
     async def body(sim: Simulation, node: ClusteredActorSystem, sink: Sink, hot: ActorRef[Item]) -> None:
         for number in range(15):
             hot.tell(Item(number, text=bytes(3_000_000)))
-        assert node.statistics().dead_letters == 0
+        assert node.report().dead_letters == 0
 
     on_one_node(body, mailbox=Mailbox(math.inf))
 
@@ -481,7 +482,7 @@ def test_daemons_take_a_mailbox_and_spawn_says_where_it_belongs() -> None:
             await trio.sleep(1)
             for number in range(5):
                 workers.worker(0).tell(Item(number))
-            assert node.statistics().dead_letters == 3
+            assert node.report().dead_letters == 3
 
     simulate(scenario, 1)
 
@@ -510,7 +511,7 @@ def test_default_mailbox_takes_a_burst_of_small_tells_up_to_its_limit(monkeypatc
         sink.opened.set()
         await trio.sleep(1)
         assert sink.handled == list(range(100))
-        assert node.statistics().dead_letters == 50
+        assert node.report().dead_letters == 50
 
     monkeypatch.setattr(entity_mailbox, "DEFAULT_CAPACITY", 10)
     monkeypatch.setattr(entity_mailbox, "DEFAULT_BURST", 100)

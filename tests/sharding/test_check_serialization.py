@@ -10,7 +10,7 @@ import pytest
 from casty_trio import ActorFailedError, ActorRef, Behavior, Behaviors, ClusteredActorSystem, MemoryStore, ShardEnvelope
 from casty_trio.errors import EncodeError, MessageTooLargeError, ReplyNotSentError, UnsupportedTypeError
 from casty_trio.testing import Simulation, simulate
-from tests.internals import node_of
+from tests.internals import message_counts, node_of
 from tests.sharding.nodes import Program
 from tests.sim.shop import Carts, Ctx, Fill, GetAll, entity_request, make_node, open_shop, small_link
 
@@ -77,8 +77,8 @@ def test_sending_an_unencodable_message_raises_at_the_sender(through: str) -> No
                 await ref.send(content)
             with pytest.raises(error):
                 await node.ask(ref, lambda reply_to, content=content: content)
-        assert node.statistics().sent == 0
-        assert node.statistics().asks == 0
+        assert message_counts(node).sent == 0
+        assert node.report().open_asks == 0
         assert await node.ask(carts, entity_request("a", GetAll)) == ()
 
     with_check(program)

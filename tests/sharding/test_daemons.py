@@ -145,7 +145,7 @@ async def daemon_cluster(
         await trio.sleep(8)
         yield nodes, refs
         for system in nodes.systems.values():
-            assert_no_message_lost(system.statistics())
+            assert_no_message_lost(system)
 
 
 async def assert_all_answer(nodes: Cluster, refs: Refs) -> None:

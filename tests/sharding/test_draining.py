@@ -36,7 +36,7 @@ def run(body: Body, **sharded: Any) -> None:
             actor: Any = region
             await body(system, region, actor.cell.children, diary)
             await trio.sleep(100)
-            assert_no_message_lost(system.statistics())
+            assert_no_message_lost(system)
         assert not diary.living
 
     simulate(scenario, 1)
@@ -171,7 +171,7 @@ def test_drain_returns_messages_of_an_entity_that_stops_itself() -> None:
         send(region, SHARD_0[0], 3)
         await wait_finished(drain)
         assert remaining_numbers(drain) == [(SHARD_0[0], 2), (SHARD_0[0], 3)]
-        assert system.statistics().dead_letters == 0
+        assert system.report().dead_letters == 0
 
     run(body)
 
@@ -206,7 +206,7 @@ def test_drain_finishes_when_the_type_stops() -> None:
         await system.stop(region)
         assert drain.finished
         assert diary.handled(SHARD_0[0]) == [1]
-        assert system.statistics().dead_letters == 1
+        assert system.report().dead_letters == 1
 
     run(body)
 
@@ -225,7 +225,7 @@ def test_drain_finishes_when_the_node_is_downed() -> None:
         services_of(system).sharding.node_downed()
         await wait_finished(drain)
         assert drain.remaining == []
-        assert system.statistics().dead_letters == 3
+        assert system.report().dead_letters == 3
 
     run(body)
 

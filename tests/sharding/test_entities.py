@@ -29,6 +29,7 @@ from casty_trio.errors import NameInUseError, SelfAskError
 from casty_trio.events import ActorFailed, Lagged
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import kept_cancellation
+from tests.internals import message_counts
 from tests.sharding.nodes import Runner
 from tests.sharding.several_nodes import collect_events
 from tests.sim.shop import (
@@ -64,9 +65,9 @@ def test_each_id_has_its_own_actor(on_node: Runner) -> None:
         for entity in range(30):
             assert await node.ask(carts, entity_request(f"{entity}", GetAll)) == tuple(range(entity, 300, 30))
             assert await node.ask(carts, entity_request(f"{entity}", Name)) == f"{entity}"
-        statistics = node.statistics()
-        assert (statistics.actors, statistics.handled, statistics.sent) == (31, 360, 360)
-        assert_no_message_lost(statistics)
+        counts = message_counts(node)
+        assert (node.report().actors, counts.handled, counts.sent) == (31, 360, 360)
+        assert_no_message_lost(node)
 
     on_node(program)
 
@@ -99,7 +100,7 @@ def test_any_text_is_a_valid_entity_id(on_node: Runner, entity_id: str) -> None:
         others = [entity_id + "x", quote(entity_id, safe="") + "y", "plain"]
         for each in (entity_id, *others):
             assert await node.ask(carts, entity_request(each, Name)) == each
-        assert node.statistics().actors == 5
+        assert node.report().actors == 5
         address = node.entity_ref("cart", entity_id).address
         assert address.name == entity_id
         assert node.lookup(address.path) is not None
@@ -134,8 +135,8 @@ def test_invalid_entity_id_raises_at_the_sender(on_node: Runner, entity_id: Any)
             node.entity_home("cart", entity_id)
         with pytest.raises(UsageError, match="ShardEnvelope"):
             carts.tell(Put(1))  # type: ignore[arg-type]
-        assert node.statistics().actors == 1
-        assert node.statistics().sent == 0
+        assert node.report().actors == 1
+        assert message_counts(node).sent == 0
 
     on_node(program)
 
@@ -195,7 +196,7 @@ def test_next_message_restarts_a_failed_entity(on_node: Runner) -> None:
             await node.ask(carts, entity_request("a", Fail, "kaputt"))
         assert await node.ask(carts, entity_request("a", GetAll)) == ()
         assert await node.ask(carts, entity_request("b", GetAll)) == (1,)
-        assert_no_message_lost(node.statistics())
+        assert_no_message_lost(node)
 
     on_node(program)
 
@@ -246,11 +247,11 @@ def test_next_message_restarts_a_stopped_entity(on_node: Runner) -> None:
         carts.tell(ShardEnvelope("a", Leave()))
         carts.tell(ShardEnvelope("a", Put(2)))
         await trio.sleep(1)
-        assert node.statistics().actors == 1
-        assert node.statistics().dead == 1
+        assert node.report().actors == 1
+        assert message_counts(node).dead == 1
         carts.tell(ShardEnvelope("a", Put(3)))
         assert await node.ask(carts, entity_request("a", GetAll)) == (3,)
-        assert_no_message_lost(node.statistics())
+        assert_no_message_lost(node)
 
     on_node(program)
 
@@ -285,7 +286,7 @@ def test_failing_factory_stops_only_its_entity() -> None:
                 assert trio.current_time() == before
             assert await node.ask(region, entity_request("good", GetAll)) == ()
             await trio.sleep(1)
-            assert_no_message_lost(node.statistics())
+            assert_no_message_lost(node)
             nursery.cancel_scope.cancel()
 
     simulate(scenario, 1)
@@ -344,17 +345,17 @@ def test_stopped_region_can_be_spawned_again(on_node: Runner) -> None:
         assert await node.ask(entity, request(GetAll)) == (1,)
         await node.stop(carts)
         assert node.lookup("/cart") is None
-        assert node.statistics().actors == 0
+        assert node.report().actors == 0
         entity.tell(Put(2))
         carts.tell(ShardEnvelope("a", Put(2)))
-        assert node.statistics().dead_letters == 2
+        assert node.report().dead_letters == 2
         again = node.spawn(Behaviors.sharded(cart, num_shards=20), "cart")
         again.tell(ShardEnvelope("a", Put(3)))
         assert await node.ask(again, entity_request("a", GetAll)) == (3,)
         assert await node.ask(entity, request(GetAll)) == (3,)
         carts.tell(ShardEnvelope("a", Put(4)))
         assert await node.ask(again, entity_request("a", GetAll)) == (3,)
-        assert_no_message_lost(node.statistics())
+        assert_no_message_lost(node)
 
     on_node(program)
 
@@ -499,7 +500,7 @@ def test_children_stop_with_their_entity(on_node: Runner) -> None:
             parents.tell(ShardEnvelope("a", Leave()))
             await trio.sleep(1)
             assert node.lookup("/parent/a") is None
-        assert node.statistics().actors == 2
+        assert node.report().actors == 2
 
     on_node(program)
 
@@ -535,7 +536,7 @@ def test_ask_of_an_entity_times_out(on_node: Runner) -> None:
             await node.ask(carts, entity_request("a", Fail, "handled"))
         await trio.sleep(5)
         assert await node.ask(carts, entity_request("a", Late, 5, 0.5)) == 5
-        assert node.statistics().dead_letters == 2
-        assert_no_message_lost(node.statistics())
+        assert node.report().dead_letters == 2
+        assert_no_message_lost(node)
 
     on_node(program)

@@ -370,7 +370,7 @@ def test_send_waits_for_a_full_connection_to_an_entity() -> None:
         await trio.sleep(3)
         assert [number for _, number in received[entity]] == list(range(400))
         assert {node for node, _ in received[entity]} == {"n1", "n2"}
-        assert system.statistics().dead_letters == 0
+        assert system.report().dead_letters == 0
 
     run_cluster(2, scenario)
 
@@ -402,7 +402,7 @@ def test_send_waits_for_a_full_buffer() -> None:
             cluster.start("n2", begin=opener(received, role="worker"), roles={"worker"})
         await trio.sleep(3)
         assert sorted(received["a"]) == [("n2", number) for number in range(20)]
-        assert system.statistics().dead_letters == 0
+        assert system.report().dead_letters == 0
 
     run_cluster(1, scenario)
 
@@ -424,7 +424,7 @@ def test_messages_for_a_lost_node_need_no_room_in_the_buffer() -> None:
             system.entity_ref("worker", entity).tell(Note(number))
         await trio.sleep(60)
         assert [number for _, number in received[entity]] == list(range(20))
-        assert system.statistics().dead_letters == 0
+        assert system.report().dead_letters == 0
 
     run_cluster(3, scenario)
 

@@ -12,6 +12,7 @@ import trio
 from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, EntityInfo, ShardEnvelope, UsageError
 from casty_trio.model.entity import shard_of
 from casty_trio.testing import Simulation, simulate
+from tests.internals import message_counts
 from tests.sharding.nodes import Runner
 from tests.sharding.recorded_entities import Ctx, Diary, GetInfo, Msg
 from tests.sim.shop import Carts, make_client, make_node
@@ -136,12 +137,13 @@ def test_failing_extract_function_raises_at_the_sender(on_node: Runner, function
 
     async def program(node: ClusteredActorSystem, _: Carts) -> None:
         accounts: ActorRef[Any] = node.spawn(Behaviors.sharded(account, **functions), "account")
-        before = node.statistics()
+        before = message_counts(node)
         with pytest.raises(UsageError, match=text):
             accounts.tell(Add("ann", 1))
         with pytest.raises(UsageError, match=text):
             await node.ask(accounts, lambda _: Add("ann", 1))
-        assert node.statistics() == before
+        assert message_counts(node) == before
+        assert (node.report().actors, node.report().open_asks, node.report().dead_letters) == (1, 0, 0)
 
     on_node(program)
 

@@ -203,7 +203,7 @@ def test_cancelled_work_is_logged_and_counted(way: Way, work: str, caplog: pytes
         chat(system, ids[0]).tell(Call(way, 1000.0))
         await trio.sleep(0.1)
         assert await leave(cluster) < 25
-        assert leaving.statistics().cancelled_work == 1
+        assert leaving.report().cancelled_work == 1
         [warning] = [record.getMessage() for record in caplog.records if "was cancelled (" in record.getMessage()]
         assert all(part in warning for part in (f"/chat/{ids[0]}", work, "leave_timeout"))
 

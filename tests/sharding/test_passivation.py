@@ -27,6 +27,7 @@ from casty_trio.errors import SelfAskError
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation, simulate
+from tests.internals import message_counts
 from tests.sharding.recorded_entities import Close, Ctx, Diary, GetActorNumber, Msg, Record
 from tests.sim.shop import SHARDS, assert_no_message_lost, make_node
 
@@ -43,7 +44,7 @@ def run(body: Body, seed: int = 1, node: dict[str, Any] | None = None, **sharded
             region = system.spawn(Behaviors.sharded(diary.behavior, num_shards=SHARDS, **sharded), "cart")
             await body(system, region, diary)
             await trio.sleep(100)
-            assert_no_message_lost(system.statistics())
+            assert_no_message_lost(system)
         assert not diary.living
 
     simulate(scenario, seed)
@@ -73,7 +74,7 @@ def test_entity_that_passivates_handles_its_mailbox_first() -> None:
         send(region, "a", 5, 6)
         await trio.sleep(2)
         assert diary.lines == [("a", 1, 1), ("a", 1, 2), ("a", 1, 3), ("a", 1, 4), ("a", 2, 5), ("a", 2, 6)]
-        assert system.statistics().actors == 2
+        assert system.report().actors == 2
 
     run(body)
 
@@ -84,7 +85,7 @@ def test_passivated_entity_restarts_only_for_a_message() -> None:
     async def body(system: ClusteredActorSystem, region: Region, diary: Diary) -> None:
         send(region, "a", 1, passivate=True)
         await trio.sleep(1)
-        assert system.statistics().actors == 1
+        assert system.report().actors == 1
         assert system.lookup("/cart/a") is None
         assert await system.ask(region, actor_number("a")) == 2
 
@@ -103,7 +104,7 @@ def test_entity_that_stops_at_once_leaves_its_messages_to_the_next_actor() -> No
         await trio.sleep(2)
         # the second actor stashes message 1 again
         assert diary.lines == [("a", 1, 2), ("a", 2, 3), ("a", 2, 4), ("a", 2, 5)]
-        assert system.statistics().dead == 0
+        assert message_counts(system).dead == 0
         system.entity_ref("cart", "a").tell(Record(6, passivate=True, stop=True))
         await trio.sleep(1)
 
@@ -201,7 +202,7 @@ def test_adapter_messages_during_passivation_are_not_lost() -> None:
         async with make_node(sim) as node:
             node.spawn(Behaviors.sharded(behavior), "cart").tell(ShardEnvelope("a", "go"))
             await trio.sleep(1)
-            assert_no_message_lost(node.statistics())
+            assert_no_message_lost(node)
 
     simulate(scenario, 1)
     assert received == [4]
@@ -803,7 +804,7 @@ def test_each_message_is_handled_once_in_order(
             expected = [number for number, step in enumerate(steps) if step[0] == entity_id]
             assert diary.handled(entity_id) == expected
         is_cancelled = stop_message == Close(100.0)  # its handler takes too long, so the stop message is a dead letter
-        assert is_cancelled or system.statistics().dead_letters == 0
+        assert is_cancelled or system.report().dead_letters == 0
 
     run(body, passivation=passivation, stop_message=stop_message, node={"check_serialization": checked})
 
@@ -831,7 +832,7 @@ def test_entity_that_fails_at_its_start_is_not_restarted_for_the_same_messages(*
             with pytest.raises(AskError):
                 await system.ask(region, actor_number("a"))
             assert len(started) == 21
-            assert system.statistics().dead == 41
-            assert_no_message_lost(system.statistics())
+            assert message_counts(system).dead == 41
+            assert_no_message_lost(system)
 
     simulate(scenario, 1)

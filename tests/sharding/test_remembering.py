@@ -49,7 +49,7 @@ def run_node(body: Body, store: FaultyStore, entities: EntitySettings | None = N
             behavior = Behaviors.sharded(diary.behavior, num_shards=num_shards, remember_entities=True)
             region = system.spawn(behavior, "cart")
             await body(system, region, diary)
-            assert_no_message_lost(system.statistics())
+            assert_no_message_lost(system)
 
     simulate(scenario, 1)
     return diary
@@ -384,13 +384,13 @@ def test_messages_that_wait_for_the_store_are_limited() -> None:
                 region.tell(ShardEnvelope("a", Record(9)))
                 statistics = system.report().type("cart")
                 assert (statistics.held, statistics.dropped) == (3, 4)
-                assert system.statistics().dead_letters >= 1
+                assert system.report().dead_letters >= 1
                 store.failing = 0
             assert diary.handled("a") == [0, 1]
             assert diary.actors("c") == 0
             await ask(system, region, "c", 1.0)
             assert system.report().type("cart").held == 0
-        assert_no_message_lost(system.statistics())
+        assert_no_message_lost(system)
 
     simulate(scenario, 1)
 

@@ -387,7 +387,7 @@ def test_another_node_runs_a_singleton_after_its_stop() -> None:
             refs["n1"].tell(Note("n1", 1))
             await trio.sleep(1)
             assert log.of("n1") == []
-            assert nodes.systems["n1"].statistics().dead_letters == 1
+            assert nodes.systems["n1"].report().dead_letters == 1
 
     run(scenario)
 
@@ -468,14 +468,14 @@ def test_messages_without_room_in_the_buffer_are_refused() -> None:
             boss = node.spawn(Behaviors.singleton(log.behavior("n1")), "boss")
             for number in range(4):
                 boss.tell(Note("n1", number))
-            assert node.statistics().dead_letters == 1
+            assert node.report().dead_letters == 1
             with pytest.raises(MailboxFullError, match="3 messages wait"):
                 await node.ask(boss, where, timeout=1000.0)
             with trio.move_on_after(100.0) as scope:
                 await boss.send(Note("n1", 4))
             assert scope.cancelled_caught
-            assert node.statistics().dead_letters == 2
-            assert_no_message_lost(node.statistics())
+            assert node.report().dead_letters == 2
+            assert_no_message_lost(node)
 
     run(scenario)
 
@@ -491,7 +491,7 @@ def test_instance_that_stops_itself_is_not_restarted() -> None:
             refs["n1"].tell(Note("n1", 1))
             await trio.sleep(1)
             assert log.lines == []
-            assert nodes.systems["n1"].statistics().dead_letters == 1
+            assert nodes.systems["n1"].report().dead_letters == 1
             await leave(nodes, "n1")
             assert await nodes.systems["n2"].ask(refs["n2"], where, timeout=20.0) == "n2"
 

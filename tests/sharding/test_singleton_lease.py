@@ -418,8 +418,8 @@ def test_stopped_singleton_does_not_request_its_lease() -> None:
             await trio.sleep(5)
             assert len(lease.calls) == calls
             assert log.homes == []
-            assert node.statistics().dead_letters == 1
-            assert_no_message_lost(node.statistics())
+            assert node.report().dead_letters == 1
+            assert_no_message_lost(node)
 
     run(scenario)
 

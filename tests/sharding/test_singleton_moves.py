@@ -160,7 +160,7 @@ def test_messages_of_waiting_senders_move_with_the_singleton() -> None:
             await trio.sleep(15)
             assert sorted(log.of("n2")) == [*range(10)]
             assert log.homes == ["n2", "n3"]
-            assert_no_message_lost(nodes.systems["n3"].statistics())
+            assert_no_message_lost(nodes.systems["n3"])
 
     run(scenario)
 
@@ -320,7 +320,7 @@ def test_singleton_can_be_spawned_again_where_it_does_not_run() -> None:
             await old_ref.send(Note("n2", 2))
             await trio.sleep(1)
             assert log.of("n2") == []
-            assert node.statistics().dead_letters == 2
+            assert node.report().dead_letters == 2
 
     run(scenario)
 

@@ -18,6 +18,7 @@ from casty_trio.errors import (
 )
 from casty_trio.events import ActorStarted, DeadLetter, Event
 from casty_trio.testing import Simulation, simulate
+from tests.internals import message_counts
 from tests.sim.shop import (
     SHARDS,
     Carts,
@@ -51,7 +52,7 @@ def test_sharded_type_needs_a_name_and_no_mailbox() -> None:
                     node.spawn(Behaviors.sharded(cart), name)
             with pytest.raises(NameInUseError):
                 node.spawn(Behaviors.sharded(cart), "$1")
-            assert node.statistics().actors == 0
+            assert node.report().actors == 0
             refused = list[str]()
 
             def begin(ctx: Ctx) -> Behavior[int]:
@@ -84,7 +85,7 @@ def test_factory_without_a_message_type_is_refused() -> None:
                 node.spawn(Behaviors.sharded(unannotated, num_shards=SHARDS), "cart")
             with pytest.raises(UnsupportedTypeError):
                 node.spawn(Behaviors.sharded(unencodable), "events")
-            assert node.statistics().actors == 0
+            assert node.report().actors == 0
         async with make_node(sim, messages=[Msg]) as node:
             node.spawn(Behaviors.sharded(unannotated, num_shards=SHARDS), "cart")
             async with make_client(sim) as client:
@@ -183,9 +184,9 @@ def test_system_can_stop_thousands_of_entities() -> None:
                 if number % 10 == 0:
                     carts.tell(ShardEnvelope(f"{number}", Leave()))
             await trio.sleep(1)
-            assert node.statistics().actors == 2_701
-        assert_no_message_lost(node.statistics())
-        assert node.statistics().handled == 3_300
+            assert node.report().actors == 2_701
+        assert_no_message_lost(node)
+        assert message_counts(node).handled == 3_300
         assert running_tasks() == before
 
     simulate(scenario, 1)

@@ -48,7 +48,7 @@ def test_watched_ask_ends_with_the_entity(target: str, on_node: Runner) -> None:
             "ref": lambda: node.ask(entity, request(Ignore), timeout=math.inf, watch=True),
         }
         await check_ask_ends_with_actor(asks[target], lambda: entity.tell(Leave()))
-        assert node.statistics().asks == 0
+        assert node.report().open_asks == 0
 
     on_node(program)
 

@@ -14,6 +14,7 @@ import trio
 from casty_trio import CastyError, ClusterClient, ShardEnvelope
 from casty_trio.events import Event, Lagged
 from casty_trio.testing import Conditions, Simulation, simulate
+from tests.internals import message_counts
 from tests.sim.shop import (
     Carts,
     Fail,
@@ -54,7 +55,7 @@ async def scenario(sim: Simulation) -> None:
             await host.stop()
             await trio.sleep(1)
             await host.start()
-        sim.record("node", repr(host.node.statistics()))
+        sim.record("node", repr(message_counts(host.node)))
         nursery.cancel_scope.cancel()
 
 

@@ -16,7 +16,7 @@ import trio
 from casty_trio.model.events import DeadLetter, Event, LinkLost, NodeGone
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.testing.observer import Change, Invariant, Life
-from tests.internals import node_of
+from tests.internals import message_counts, node_of, runtime_of
 
 __all__ = [
     "AsksEnd",
@@ -325,7 +325,7 @@ class MessageCounts(Invariant):
 
     def poll(self) -> None:
         for life in self.observer.living():
-            counts = life.system.statistics()
+            counts = message_counts(life.system)
             if counts.sent != counts.handled + counts.dead + counts.queued:
                 self.fail(f"the counts do not add up: {counts}", life.node)
 
@@ -365,9 +365,9 @@ class QueueLimits(Invariant):
 
     def poll(self) -> None:
         for life in self.observer.living():
-            counts = life.system.statistics()
+            counts = message_counts(life.system)
             self._check(life, "mailboxes", counts.queued, self._mailboxes)
-            self.peaks["asks"] = max(self.peaks["asks"], counts.asks)
+            self.peaks["asks"] = max(self.peaks["asks"], len(runtime_of(life.system).asks))
             if isinstance(life.system, ClusteredActorSystem):
                 settings = node_of(life.system).link_settings
                 for peer in life.system.peer_statistics():

@@ -9,10 +9,19 @@ from typing import Any, TypeVar
 import trio
 from trio.lowlevel import Task, current_root_task
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
+from casty_trio import (
+    ActorContext,
+    ActorRef,
+    ActorSystem,
+    Behavior,
+    Behaviors,
+    ClusterClient,
+    ClusteredActorSystem,
+    ShardEnvelope,
+)
 from casty_trio.settings import LinkSettings
-from casty_trio.statistics import SystemStatistics
 from casty_trio.testing import Simulation, simulate
+from tests.internals import message_counts
 
 T = TypeVar("T")
 Ctx = ActorContext[Any]
@@ -189,9 +198,10 @@ def running_tasks() -> set[Task]:
     return found
 
 
-def assert_no_message_lost(statistics: SystemStatistics) -> None:
+def assert_no_message_lost(system: ActorSystem) -> None:
     """L4: every sent message is handled, a dead letter, or queued."""
-    assert statistics.sent == statistics.handled + statistics.dead + statistics.queued, statistics
+    counts = message_counts(system)
+    assert counts.sent == counts.handled + counts.dead + counts.queued, counts
 
 
 class Host:

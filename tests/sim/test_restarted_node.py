@@ -78,10 +78,10 @@ class Workload:
                 async with ClusteredActorSystem(NAME, "node-1", PORT, "node-1", **settings) as system:
                     system.spawn(Behaviors.sharded(self.entity, num_shards=7), "witness")
                     await trio.sleep(rng.uniform(0.5, 5) if run < 5 else 60)
-                    assert_no_message_lost(system.statistics())
+                    assert_no_message_lost(system)
                     if rng.random() < 0.5:
                         scope.cancel()
-                assert_no_message_lost(system.statistics())
+                assert_no_message_lost(system)
             await trio.sleep(rng.choice((0, rng.uniform(0, 3))))
 
     async def client(self, sender: int) -> None:

@@ -4,7 +4,6 @@ from typing import assert_type
 
 from casty_trio import ActorRef, ActorSystem
 from casty_trio.events import ActorFailed, DeadLetter, Event, Lagged
-from casty_trio.statistics import SystemStatistics
 from tests.typing.messages import Message
 
 
@@ -35,5 +34,4 @@ def subscribed(system: ActorSystem, log: ActorRef[Event], failures: ActorRef[Act
 
 
 def counted(system: ActorSystem) -> None:
-    assert_type(system.statistics(), SystemStatistics)
-    assert_type(system.statistics().dead_letters, int)
+    assert_type(system.report().dead_letters, int)

@@ -27,6 +27,7 @@ from tests.bench.programs.measuring import (
     run,
     timed,
 )
+from tests.internals import message_counts
 
 Counter = Callable[[], Behavior[Message]]
 
@@ -113,7 +114,7 @@ async def actors(system: ActorSystem, counter: Counter, result: Result) -> None:
         for ref in refs[-CALLERS:]:
             check(await total_of(system, ref), 1)
     result["kib_per_actor"] = (resident_kib() - before) / MANY_ACTORS
-    check(system.statistics().queued, 0)
+    check(message_counts(system).queued, 0)
 
 
 RUNS = {"messages": messages, "callers": callers, "actors": actors}

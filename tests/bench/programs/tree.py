@@ -53,11 +53,11 @@ async def main() -> None:
             root = system.spawn(tree.node(BRANCHES, LEAVES), "root")
             await tree.complete.wait()
         result["tree_kib_per_actor"] = (resident_kib() - before) / ACTORS
-        check(system.statistics().actors, ACTORS)
+        check(system.report().actors, ACTORS)
         with measure_seconds(result, "tree_stop_s"):
             await system.stop(root)
         check(tree.ended, ACTORS)
-        check(system.statistics().actors, 0)
+        check(system.report().actors, 0)
         await wait_all_tasks_blocked()
         check(trio.lowlevel.current_statistics().tasks_living, tasks)
     print_result(result)
