@@ -15,7 +15,10 @@ from typing import TYPE_CHECKING, Any, final
 from casty_trio.actors.mailbox import MessagesWaiting
 
 if TYPE_CHECKING:
-    from casty_trio.actors.cell import ActorCell
+    from collections.abc import Callable
+
+    from casty_trio.actors.current_behavior import CurrentBehavior
+    from casty_trio.actors.mailbox_channel import MailboxChannel
     from casty_trio.actors.meters import MethodMeter, TypeMeter
 
 
@@ -24,7 +27,6 @@ class ActorMeter:
     """Adds the calls of one actor to the meter of its type.
 
     Attributes:
-        cell: the actor.
         type: the meter of its type.
         method: the meter for the present call; None if no call is timed now.
         outcome: the outcome of the present call, unless it fails.
@@ -34,37 +36,42 @@ class ActorMeter:
     __slots__ = (
         "_arrived",
         "_began",
+        "_behavior",
         "_clock",
         "_first_stamp",
         "_later_stamps",
         "_mailbox",
-        "cell",
         "failures",
         "method",
         "outcome",
         "type",
     )
 
-    def __init__(self, cell: ActorCell[Any], type_meter: TypeMeter) -> None:
-        self.cell: ActorCell[Any] = cell
+    def __init__(
+        self, type_meter: TypeMeter, clock: Callable[[], float], mailbox: MailboxChannel[Any], behavior: CurrentBehavior
+    ) -> None:
         self.type: TypeMeter = type_meter
         self.method: MethodMeter | None = None
         self.outcome: str = "ok"
         self.failures: int = 0
-        self._clock = cell.runtime.clock
-        self._mailbox = cell.mailbox
+        self._clock = clock
+        self._mailbox = mailbox
+        self._behavior = behavior
         self._first_stamp = self._arrived = self._began = 0.0
         self._later_stamps: deque[tuple[int, float]] | None = None
 
-    def count_running(self, change: int) -> None:
+    def count_running(self, change: int, *, is_hosted: bool) -> None:
         """The actor is added to the tree (1), or removed from it (-1)."""
-        self.cell.runtime.meters.actors += change
-        if self.cell.policy.is_hosted or self.type.kind == "actor":
-            self.type.running += change
+        self.type.count_running(change, is_hosted=is_hosted)
         if change < 0:
             self.type.backlog.pop(self, None)
 
     # --- The mailbox --------------------------------------------------------------------------------------------------
+
+    @property
+    def queued(self) -> int:
+        """The number of items in the mailbox."""
+        return len(self._mailbox.items)
 
     def stamp(self) -> None:
         """Record that the next items of the mailbox arrive now."""
@@ -87,7 +94,7 @@ class ActorMeter:
 
     def backdate(self, count: int) -> None:
         """The first items of the mailbox come from the store. They are as old as the request to read them, or older."""
-        if count and self._mailbox.meter is not None and self.cell.behavior.handler is not None:  # a start has no request
+        if count and self._mailbox.meter is not None and self._behavior.handler is not None:  # a start has no request
             stamps = self._later_stamps = self._later_stamps or deque()
             stamps.appendleft((self._mailbox.appended - len(self._mailbox.items) + count, self._first_stamp))
             self._first_stamp = self._arrived

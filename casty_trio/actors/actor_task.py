@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import Context, ContextVar
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Protocol, TypeVar, cast
 
-from casty_trio.event_loop import NativeTask
+from casty_trio.event_loop import EventLoop, NativeTask
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.actors.refs import ReplySlot
 
 R = TypeVar("R")
 M = TypeVar("M")
@@ -27,8 +27,8 @@ _owner: ContextVar[tuple[ActorTask, int] | None] = ContextVar("casty_trio.actor_
 class TaskOwner(Protocol):
     """The members of an `ActorCell` that its tasks use."""
 
-    runtime: RuntimeView
-
+    @property
+    def loop(self) -> EventLoop: ...
     @property
     def path(self) -> str: ...
 
@@ -45,14 +45,15 @@ class ActorTask:
         is_in_call: whether a function of `call` runs now.
     """
 
-    __slots__ = ("_label", "_step", "asks", "cell", "context", "group", "is_in_call", "native")
+    __slots__ = ("_label", "_step", "asks", "cell", "context", "group", "is_in_call", "loop", "native")
 
-    def __init__(self, cell: TaskOwner, group: Any, label: str = "") -> None:
+    def __init__(self, cell: TaskOwner, group: object, label: str = "") -> None:
         self.cell: TaskOwner = cell
-        self.group: Any = group
-        self.native: NativeTask = cell.runtime.loop.current_task()
-        self.context: Context = cast("Context", cell.runtime.loop.context_of(self.native))
-        self.asks: dict[int, Any] = {}
+        self.group: object = group
+        self.loop: EventLoop = cell.loop
+        self.native: NativeTask = self.loop.current_task()
+        self.context: Context = cast("Context", self.loop.context_of(self.native))
+        self.asks: dict[int, ReplySlot] = {}
         self._label = label
         self.is_in_call: bool = False
         self._step = 1
@@ -87,16 +88,23 @@ class ActorTask:
 
     def includes_caller(self, step: int) -> bool:
         """Whether the calling code, which has inherited the variable in a step of this task, is a part of it."""
-        loop = self.cell.runtime.loop
-        if self.is_in_call or loop.current_task() is self.native:
+        if self.is_in_call or self.loop.current_task() is self.native:
             return True
-        return step == self._step and loop.may_run_within(self.native)
+        return step == self._step and self.loop.may_run_within(self.native)
 
 
 def running_task() -> ActorTask | None:
     """The task of an actor for which the caller works; None if it works for no actor."""
     owner = _owner.get()
     return owner[0] if owner is not None and owner[0].includes_caller(owner[1]) else None
+
+
+def late_reply_reason(slot: ReplySlot) -> str:
+    """The reason in the dead letter of a late reply. If the ask was answered, it names the actor that replies again."""
+    task = running_task()
+    actor = slot.asked or ("" if task is None else task.name)
+    ask = f"the ask of {actor}" if actor.startswith("/") else "the ask"
+    return f"{ask} is over: a late or second reply"
 
 
 def task_in(context: Context) -> ActorTask | None:

@@ -12,34 +12,30 @@ Only asks that go to durable entities are retried, which means sent again after 
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterator
-from contextvars import Context
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
-import anyio
 from anyio.lowlevel import checkpoint
 
-from casty_trio.actors.actor_task import ActorTask, running_task
+from casty_trio.actors.actor_task import ActorTask, late_reply_reason, running_task
 from casty_trio.actors.meters import outcome_of
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk
 from casty_trio.env import running_thread
 from casty_trio.errors import AskError, ReplyNotSentError
-from casty_trio.event_loop import EventLoop, Parking, current_time, delay_ctrl_c
+from casty_trio.event_loop import EventLoop, Parking, delay_ctrl_c
 from casty_trio.held_calls import (
     HeldCall,
 )
 from casty_trio.model.address import ActorAddress
-from casty_trio.model.deadlines import DeadlineHeap, Expiring, ScheduledCall
+from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.delay import timeout_error
 from casty_trio.model.failures import after_repetition
 from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import describe_recipient
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import RuntimeView
-
-X = TypeVar("X", bound=Expiring)
+    from casty_trio.actors.base_runtime import BaseRuntime
 
 
 TURN: Final = 0.001
@@ -55,7 +51,7 @@ def budget_of(slot: ReplySlot, now: float) -> float | None:
     return None if left == math.inf else left if left > 0 else 0.0
 
 
-def fail_unsent(runtime: RuntimeView, fail: Callable[[AskError], None], error: Exception) -> None:
+def fail_unsent(runtime: BaseRuntime, fail: Callable[[AskError], None], error: Exception) -> None:
     """See `ReplySlot.fail_unsent`; ``fail`` ends the ask."""
     failed = ReplyNotSentError(f"the reply was not sent: {error}")
     failed.__cause__ = error
@@ -90,7 +86,7 @@ class AskSlot(ReplySlot):
     """The message while the caller waits; else None, or unset."""
     held_by: object
 
-    def __init__(self, runtime: RuntimeView, target: object, timeout: float, now: float, watched: bool = False) -> None:
+    def __init__(self, runtime: BaseRuntime, target: object, timeout: float, now: float, watched: bool = False) -> None:
         self.carrier: Carrier | None = None
         self.closed: bool = False
         self.deadline: float = now + timeout
@@ -130,7 +126,7 @@ class AskSlot(ReplySlot):
         if running_thread() != self._runtime.thread:
             self._runtime.check_thread()
         if self.closed:
-            self._runtime.dead_letter(message, self, self.late, late=True)
+            self._runtime.dead_letter(message, self, late_reply_reason(self), late=True)
             return
         if self.copy_reply is not None:
             try:
@@ -161,7 +157,7 @@ class AskSlot(ReplySlot):
     def expire(self) -> None:
         if not self.closed:
             text = f"no reply from {describe_recipient(self.target, self.message)} within {self._timeout:g} s"
-            self.fail(timeout_error(text, self._runtime.delays.explain(self)))
+            self.fail(timeout_error(text, self._runtime.explain_delay(self)))
 
     @property
     def asked(self) -> str:
@@ -275,36 +271,3 @@ class AskTurn:
         if not self.asks_left and ends == self.ends:  # no other asker has begun the next turn
             self.ends = self._loop.clock() + TURN
             self.asks_left = ASKS_PER_TURN
-
-
-class Deadlines(Generic[X]):
-    """Calls `Expiring.expire` when the deadline of an entry has passed. One task serves all entries."""
-
-    def __init__(self) -> None:
-        self._heap: DeadlineHeap[X] = DeadlineHeap()
-        self._scope: anyio.CancelScope | None = None
-
-    def __len__(self) -> int:
-        return self._heap.open
-
-    def __iter__(self) -> Iterator[X]:
-        return iter(self._heap)
-
-    def add(self, entry: X, early: float = 0.0) -> None:
-        """Watch an entry's deadline. It expires ``early`` seconds before that."""
-        deadline = entry.deadline - early
-        if self._heap.add(deadline, entry) and self._scope is not None:
-            # A timer of asyncio keeps the context in which it is set, and so it would keep the calling actor alive.
-            Context().run(setattr, self._scope, "deadline", deadline)
-
-    async def run(self) -> None:
-        """Wait for deadlines until cancelled."""
-        while True:
-            with anyio.CancelScope(deadline=self._heap.earliest) as self._scope:
-                await anyio.sleep_forever()
-            for entry in self._heap.due(current_time()):
-                entry.expire()
-
-    def close(self) -> list[X]:
-        """Remove and return the entries that are still open, because the system ends."""
-        return self._heap.due(math.inf)

@@ -20,7 +20,8 @@ handlers needs no coroutine per message and no cancel scope, and an asker can ru
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+import math
+from collections.abc import Awaitable, Callable, Coroutine
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, final
 
@@ -37,15 +38,16 @@ from casty_trio.actors.optional_parts import OptionalParts
 from casty_trio.actors.refs import AskedMessage, MailboxRef, ReplySlot
 from casty_trio.actors.supervision import Supervision
 from casty_trio.actors.tracing_switch import leave_trace
+from casty_trio.actors.watchdog import waiting_place
 from casty_trio.env import real_time
-from casty_trio.errors import ActorFailedError, SystemClosedError
-from casty_trio.event_loop import allow_ctrl_c, current_time, delay_ctrl_c
+from casty_trio.errors import ActorFailedError, HandlerTimeoutError, SystemClosedError
+from casty_trio.event_loop import EventLoop, allow_ctrl_c, current_time, delay_ctrl_c
 from casty_trio.failure_guards import as_failure, split_failure
 from casty_trio.model import events
 from casty_trio.model.behavior import NO_WRAPPERS, SAME, STOPPED, UNHANDLED, Blueprint, Instruction, Receive, TaskBehavior
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.actors.base_runtime import BaseRuntime
     from casty_trio.actors.mailbox_channel import MailboxChannel
     from casty_trio.actors.policy import ActorPolicy
     from casty_trio.actors.signals import RestartOrder, Signal
@@ -99,6 +101,7 @@ class ActorCell(Generic[R]):
         policy: the rules for this kind of actor.
         new_ref: creates the ref.
         new_context: creates the ``ctx`` of the handlers and hooks.
+        run_task: runs the function of ``Behaviors.task``.
         known: the wrappers that the actor inherits from its parent.
 
     Attributes:
@@ -113,6 +116,7 @@ class ActorCell(Generic[R]):
     __slots__ = (
         "_batch",
         "_handed",
+        "_run_task",
         "behavior",
         "busy_since",
         "children",
@@ -135,7 +139,7 @@ class ActorCell(Generic[R]):
 
     def __init__(
         self,
-        runtime: RuntimeView,
+        runtime: BaseRuntime,
         parent: Children[ActorCell[Any]],
         name: str,
         behavior: Behavior[Any],
@@ -143,21 +147,23 @@ class ActorCell(Generic[R]):
         policy: ActorPolicy,
         new_ref: Callable[[ActorCell[Any]], R],
         new_context: Callable[[ActorCell[Any]], ActorContext[Any]],
+        run_task: Callable[[ActorCell[Any], TaskBehavior[Any]], Awaitable[Instruction | None]],
         known: Blueprint = NO_WRAPPERS,
     ) -> None:
-        self.runtime: RuntimeView = runtime
+        self.runtime: BaseRuntime = runtime
         self.parent: Children[ActorCell[Any]] = parent
         self.name: str = name
         self.mailbox: MailboxChannel[Any] = mailbox
         self.policy: ActorPolicy = policy
-        self.meter: ActorMeter = ActorMeter(self, parent.meter or runtime.meters.type_for(name, policy.type_kind))
-        mailbox.meter = self.meter if runtime.meters.is_on else None
         self.ref: R = new_ref(self)
         self.context: ActorContext[Any] = new_context(self)
         self.life: LifeCycle = LifeCycle()
         self.present: PresentMessage = PresentMessage(self.ref)
         self.extras: OptionalParts = OptionalParts(self)
         self.behavior: CurrentBehavior = CurrentBehavior(runtime, self.ref, policy, self.context, behavior, known)
+        type_meter = parent.meter or runtime.meters.type_for(name, policy.type_kind)
+        self.meter: ActorMeter = ActorMeter(type_meter, runtime.clock, mailbox, self.behavior)
+        mailbox.meter = self.meter if runtime.meters.is_on else None
         self.dispatcher: Dispatcher = Dispatcher(runtime, self.ref, policy, mailbox, self.present, self.extras, self.meter)
         self.supervision: Supervision = Supervision(
             runtime, self.ref, parent, self.life, self.behavior, self.present, self.meter, policy.stops_escalation
@@ -166,6 +172,7 @@ class ActorCell(Generic[R]):
         self.task: ActorTask | None = None
         self.busy_since: float | None = None
         self.last_failure: Exception | None = None
+        self._run_task = run_task
         self._batch = Batch(runtime.settings.batch)
         self._handed: Pending | BaseException = None
 
@@ -173,6 +180,10 @@ class ActorCell(Generic[R]):
     def path(self) -> str:
         """The path in the tree of actors, such as ``/team/worker-0``."""
         return f"{self.parent.path}/{self.name}"
+
+    @property
+    def loop(self) -> EventLoop:
+        return self.runtime.loop
 
     @property
     def ended(self) -> bool:
@@ -184,6 +195,36 @@ class ActorCell(Generic[R]):
         return self.life.is_stopping or (self.children is not None and self.children.closing)
 
     @property
+    def has_to_stop(self) -> bool:
+        """See `LifeCycle.has_to_stop`."""
+        return self.life.has_to_stop
+
+    @property
+    def has_handler(self) -> bool:
+        """Whether the last start or restart has produced a handler."""
+        return self.behavior.handler is not None
+
+    @property
+    def is_durable(self) -> bool:
+        return self.extras.durable is not None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the actor waits for nothing but its next message, and has none in its mailbox."""
+        return self.busy_since is None and not self.mailbox.items
+
+    @property
+    def handled(self) -> int:
+        """The number of messages that the actor has passed to a handler."""
+        return self.dispatcher.handled
+
+    @property
+    def busy_for(self) -> float | None:
+        """The seconds for which the actor has awaited the current handler, or its start; None if it awaits neither."""
+        began = self.busy_since if self.life.state is STARTING else self.runtime.slow_actors.handler_began(self)
+        return None if began is None else self.runtime.clock() - began
+
+    @property
     def queued(self) -> int:
         """The number of waiting messages, stashed ones included."""
         return 0 if self.ended else self.mailbox.sent - self.dispatcher.handled
@@ -192,6 +233,21 @@ class ActorCell(Generic[R]):
     def handles_message(self) -> bool:
         """Whether a handler waits for something. A start, or the delay before a restart, does not count."""
         return self.busy_since is not None and self.behavior.handler is not None
+
+    @property
+    def expected_duration(self) -> float:
+        """The seconds that a handler may take without a warning: half the time limit of an entity's methods, else 0."""
+        runner = None if self.extras.durable is None else self.extras.durable.runner
+        return 0.0 if runner is None or runner.time_limit == math.inf else runner.time_limit / 2
+
+    def waiting_place(self) -> str:
+        """The lines at which the actor waits; empty if it waits only for its next message, or for its turn."""
+        return "" if self.task is None or self.busy_since is None else waiting_place(self.task)
+
+    def describe_wait(self) -> str:
+        """`waiting_place`, after the name of the current method if the actor is an entity."""
+        place, message = self.waiting_place(), self.present.message
+        return f"{self.ref.method_of(message)} {place}".lstrip() if place and message is not None else place
 
     # --- The loop -----------------------------------------------------------------------------------------------------
 
@@ -363,11 +419,11 @@ class ActorCell(Generic[R]):
             return None
         if type(pending) is TaskBehavior:
             self.mailbox.stamps_each = True
-            return await self.runtime.run_task_behavior(self, pending)
+            return await self._run_task(self, pending)
         is_starting = self.behavior.handler is None
         if not is_starting:
             self.mailbox.stamps_each = True
-            slow_actors.begin_handler(self, self.policy.handler_timeout)
+            slow_actors.begin_handler(self, self.runtime.clock(), self.policy.handler_timeout)
         task.begin_step()
         try:
             result = await pending
@@ -566,6 +622,12 @@ class ActorCell(Generic[R]):
         self.supervision.limit_stop(stop_at)
         self.signal(STOPPED)
         return self.children if is_sooner and self.children is not None and self.children.closing else None
+
+    def time_out(self, timeout: float) -> None:
+        """Cancel the handler, because it has run for ``timeout`` seconds. The actor then fails."""
+        if self.task is not None and not self.is_durable:  # a durable actor waits only for its store
+            text = f"the handler of {self.path} took more than handler_timeout={timeout:g} s ({waiting_place(self.task)})"
+            self.supervision.time_out(HandlerTimeoutError(text))
 
     def signal(self, signal: Signal) -> None:
         """Deliver a signal before the next message."""

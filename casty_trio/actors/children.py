@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, MutableMap
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 import anyio
@@ -22,7 +22,7 @@ from casty_trio.actors.actor_task import ActorTask
 from casty_trio.actors.life_cycle import ENDED
 from casty_trio.actors.signals import Signal, UndecidedFailure
 from casty_trio.errors import NameInUseError, SystemClosedError
-from casty_trio.event_loop import Nursery, StopScope, current_time, delay_ctrl_c, open_nursery
+from casty_trio.event_loop import EventLoop, Nursery, StopScope, current_time, delay_ctrl_c, open_nursery
 from casty_trio.failure_guards import catch_task_failures
 from casty_trio.model.address import check_name
 from casty_trio.model.failures import flatten
@@ -31,18 +31,19 @@ from casty_trio.validation import check_awaitable
 
 if TYPE_CHECKING:
     from casty_trio.actors.actor_meter import ActorMeter
+    from casty_trio.actors.base_runtime import BaseRuntime
     from casty_trio.actors.current_behavior import CurrentBehavior
-    from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.actors.life_cycle import LifeCycle
     from casty_trio.actors.meters import TypeMeter
     from casty_trio.actors.policy import ActorPolicy
+    from casty_trio.model.ref import ActorRef
 
 
 class Child(Protocol):
     """An `ActorCell` as a node in the tree of actors."""
 
     name: str
-    runtime: RuntimeView
+    runtime: BaseRuntime
     life: LifeCycle
     behavior: CurrentBehavior
     policy: ActorPolicy
@@ -53,7 +54,9 @@ class Child(Protocol):
     @property
     def path(self) -> str: ...
     @property
-    def ref(self) -> Any: ...
+    def loop(self) -> EventLoop: ...
+    @property
+    def ref(self) -> ActorRef[Any]: ...
     async def run(self) -> None: ...
     def signal(self, signal: Signal) -> None: ...
     def stop(self, grace: float) -> None: ...
@@ -158,17 +161,17 @@ class Children(Generic[C]):
         """Start the task of a new child, and register its services."""
         services = cell.behavior.blueprint.services
         if services:
-            cell.runtime.services.remote.check(cell.ref, cell.behavior.initial, services)
+            cell.runtime.check_services(cell.ref, cell.behavior.initial, services)
         self._start(_guarded(cell, cell.run), name=cell.path)
         self.cells[cell.name] = cell
-        cell.meter.count_running(1)
+        cell.meter.count_running(1, is_hosted=cell.policy.is_hosted)
         if services:
-            cell.runtime.services.offer(cell.ref, services)
+            cell.runtime.offer_services(cell.ref, services)
 
     def forget(self, cell: C) -> None:
         """Remove a child that has ended; its name is free again."""
         if self.cells.pop(cell.name, None) is not None:
-            cell.meter.count_running(-1)
+            cell.meter.count_running(-1, is_hosted=cell.policy.is_hosted)
 
     def open_work(self, waited: float = 0.0) -> list[BackgroundTask]:
         """The background tasks for which a planned stop still waits after ``waited`` seconds."""
@@ -176,7 +179,7 @@ class Children(Generic[C]):
 
     def contain(self, task: ActorTask | None) -> bool:
         """Whether a task is a background task of the parent, or belongs to an actor below the parent."""
-        group: Children[C] | None = None if task is None else task.group
+        group: Children[C] | None = None if task is None else cast("Children[C]", task.group)
         while group is not None and group is not self:
             group = None if group._owner is None else group._owner.parent
         return group is self

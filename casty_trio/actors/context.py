@@ -19,6 +19,7 @@ from casty_trio.actors.mailbox import PipedResult
 from casty_trio.actors.mailbox_channel import mailbox_for
 from casty_trio.actors.policy import ORDINARY, ActorPolicy
 from casty_trio.actors.refs import AskableRef, LastingRef, WatchableRef, format_ask_id, instance_of
+from casty_trio.actors.task_behavior import run_task_behavior
 from casty_trio.errors import NotWatchableError, UsageError
 from casty_trio.failure_guards import as_failure
 from casty_trio.held_calls import (
@@ -31,8 +32,8 @@ from casty_trio.settings import ASK_TIMEOUT
 from casty_trio.validation import check_awaitable, check_callable, check_instance
 
 if TYPE_CHECKING:
+    from casty_trio.actors.base_runtime import BaseRuntime
     from casty_trio.actors.children import Children
-    from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.actors.stash import ActorStash
     from casty_trio.actors.timers import ActorTimers
     from casty_trio.model.context import Behavior
@@ -204,7 +205,7 @@ class Context(ActorContext[M]):
 
 
 def new_cell(
-    runtime: RuntimeView,
+    runtime: BaseRuntime,
     parent: Children[ActorCell[Any]],
     name: str,
     behavior: Behavior[Any],
@@ -217,4 +218,6 @@ def new_cell(
 ) -> ActorCell[Any]:
     """Create an actor, by default an ordinary one. `Children.add` starts it. For the parameters, see `ActorCell`."""
     check_instance("mailbox", mailbox, Mailbox)
-    return ActorCell(runtime, parent, name, behavior, mailbox_for(mailbox), policy, new_ref, new_context, known)
+    return ActorCell(
+        runtime, parent, name, behavior, mailbox_for(mailbox), policy, new_ref, new_context, run_task_behavior, known
+    )

@@ -46,12 +46,13 @@ Guard: TypeAlias = Callable[[], AbstractContextManager[object]]
 
 
 class BehaviorHost(Protocol):
-    """The members of `ActorRuntime` that a behaviour needs; see there."""
+    """The members of `BaseRuntime` that a behaviour needs; see there."""
 
-    @property
-    def clock(self) -> Callable[[], float]: ...
+    clock: Callable[[], float]
+
     def begin_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]: ...
-    def offer_services(self, ref: Any, behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None: ...
+    def check_services(self, ref: ActorRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None: ...
+    def offer_services(self, ref: ActorRef[Any], keys: Iterable[ServiceKey[Any]]) -> None: ...
 
 
 class CurrentBehavior:
@@ -159,7 +160,8 @@ class CurrentBehavior:
         behavior, self.blueprint = collect_later_wrappers(behavior, known, is_starting)
         services = self.blueprint.services
         if services and services != known.services:
-            self._runtime.offer_services(self._ref, behavior, services)
+            self._runtime.check_services(self._ref, behavior, services)
+            self._runtime.offer_services(self._ref, services)
         if is_starting and len(known.hooks) < len(self.blueprint.hooks):
             return self._after_new_hooks(behavior, len(known.hooks))
         self.hooks_started = max(self.hooks_started, len(self.blueprint.hooks))

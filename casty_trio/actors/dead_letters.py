@@ -23,7 +23,6 @@ from casty_trio.serialization.refs import EncodedMessage, decode_for_logs
 from casty_trio.transport.messages import RoomQuery, ShardQuery
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.actors.meters import Meters
 
 
@@ -81,17 +80,24 @@ class DeadLetterReporter:
 class DeadLetterRef(AskableRef[Any]):
     """A ref that turns every message into a `DeadLetter`; see `ActorSystem.dead_letters`."""
 
-    __slots__ = ("_runtime",)
+    __slots__ = ("_address_of", "_check_thread", "_report")
 
-    def __init__(self, runtime: RuntimeView) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        address_of: Callable[[str, int], ActorAddress],
+        check_thread: Callable[[], None],
+        report: Callable[[object, ActorRef[Any], str], None],
+    ) -> None:
+        self._address_of = address_of
+        self._check_thread = check_thread
+        self._report = report
 
     @property
     def address(self) -> ActorAddress:
-        return self._runtime.address_of("/$dead-letters", 0)
+        return self._address_of("/$dead-letters", 0)
 
     def deliver(self, message: Any, slot: ReplySlot | None) -> None:
-        self._runtime.check_thread()
+        self._check_thread()
         if slot is not None:
             slot.fail(UnknownActorError(f"{self.path} answers nothing: it only counts and publishes messages"))
-        self._runtime.dead_letter(message, self, "sent to the dead letters")
+        self._report(message, self, "sent to the dead letters")

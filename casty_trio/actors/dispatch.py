@@ -49,8 +49,8 @@ from casty_trio.serialization.refs import EncodedMessage
 if TYPE_CHECKING:
     from casty_trio.actors.actor_meter import ActorMeter
     from casty_trio.actors.actor_task import ActorTask
+    from casty_trio.actors.base_runtime import BaseRuntime
     from casty_trio.actors.current_message import PresentMessage
-    from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.actors.optional_parts import OptionalParts
     from casty_trio.actors.policy import ActorPolicy
 
@@ -109,7 +109,7 @@ class Dispatcher:
         own_messages: the number of messages in ``mailbox.sent`` that came from timers or from the store, not from a sender.
     """
 
-    _runtime: RuntimeView
+    _runtime: BaseRuntime
     _ref: MailboxRef[Any]
     _policy: ActorPolicy
     _mailbox: MailboxChannel[Any]
@@ -219,11 +219,7 @@ class Dispatcher:
         return WatchNotice(signal)
 
     def _read_stored_messages(self) -> NoMessage:
-        if self._runtime.persistence is None:
-            text = "a message waits for %s in the store of the cluster: this node needs it, too"
-            self._runtime.log.error(text, self._ref.path)
-            return SKIPPED
-        reading = self._runtime.persistence.take_messages(self._ref)
+        reading = self._runtime.read_stored_messages(self._ref)
         return SKIPPED if reading is None else NoMessage(DispatchPause(reading))
 
     def drop_requests(self) -> None:

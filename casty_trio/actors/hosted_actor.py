@@ -25,6 +25,8 @@ from casty_trio.event_loop import current_time
 from casty_trio.model.deadlines import ScheduledCall
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from casty_trio.actors.cell import ActorCell
 
 FIRST_LOOK: Final = 0.02
@@ -101,7 +103,7 @@ class HostedActor(ActorPolicy):
 
     def cancel_stop(self) -> bool:
         """Cancel a planned stop. Returns False if the actor has come to its stop message, or stops for another reason."""
-        if self.planned_stop is None or self.cell.life.has_to_stop:
+        if self.planned_stop is None or self.cell.has_to_stop:
             return False
         self.planned_stop = None
         return True
@@ -109,7 +111,7 @@ class HostedActor(ActorPolicy):
     def hurry_stop(self) -> None:
         """Let a planned stop begin after the current message: the actor leaves its queued messages and its open work."""
         request = self.planned_stop
-        if request is not None and not self.cell.life.has_to_stop:
+        if request is not None and not self.cell.has_to_stop:
             self.leave_queued_messages()
             request.forced = True
             self.review_stop()
@@ -122,11 +124,10 @@ class HostedActor(ActorPolicy):
             request.next_look = None
             self.cell.mailbox.put(request)
 
-    def stop_without_store(self) -> None:
-        """Stop at once: this node has lost the store. The next actor gets the messages of the unstored changes."""
+    def stop_without_store(self, abandon: Callable[[HostedActor], None]) -> None:
+        """Stop immediately: this node has lost the store. ``abandon`` returns the messages of the unstored changes."""
         self.cell.stop(0.0)
-        if self.cell.runtime.persistence is not None:
-            self.cell.runtime.persistence.abandon(self)
+        abandon(self)
 
     def leave_queued_messages(self) -> None:
         """Leave the queued messages unhandled, except internal items and messages that only this actor can handle."""

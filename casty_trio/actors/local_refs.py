@@ -149,7 +149,6 @@ class LocalRef(MailboxRef[M]):
         return None
 
     def put(self, item: object) -> None:
-        """Put an internal item, such as a timer, into the mailbox."""
         self._mailbox.put(item)
 
     def accept(self, item: Any) -> None:

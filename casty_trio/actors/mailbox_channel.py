@@ -23,7 +23,6 @@ from casty_trio.event_loop import Parking, current_time, delay_ctrl_c, postpone_
 from casty_trio.model.keyed_message import without_key
 
 if TYPE_CHECKING:
-    from casty_trio.actors.actor_meter import ActorMeter
     from casty_trio.model.context import Mailbox
     from casty_trio.settings import Overflow
 
@@ -33,6 +32,13 @@ CLEAN_INTERVAL: Final = 0.1
 """Seconds between two searches for asks that have ended, because a search looks at every message."""
 
 ENDED_ASK: Final = "nobody waits for its reply any more"
+
+
+class ArrivalMeter(Protocol):
+    """Records when the items of a mailbox arrive; implemented by `ActorMeter`."""
+
+    def stamp(self) -> None: ...
+    def arrival(self) -> float: ...
 
 
 class MailboxOwner(Protocol):
@@ -145,7 +151,7 @@ class MailboxChannel(Generic[M]):
         self.is_awaited: bool = False
         self.is_closed: bool = False
         self.appended: int = 0
-        self.meter: ActorMeter | None = None
+        self.meter: ArrivalMeter | None = None
         self.stamps_each: bool = False
         self._parking: Parking | None = None
         self._clean_at = -math.inf

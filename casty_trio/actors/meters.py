@@ -17,14 +17,13 @@ import re
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from casty_trio import errors
 from casty_trio.model.durations import BUCKETS
 from casty_trio.model.outcomes import ASK_OUTCOMES
 
 if TYPE_CHECKING:
-    from casty_trio.actors.actor_meter import ActorMeter
     from casty_trio.model.statistics import ActorKind
 
 OTHER: Final = "(other)"
@@ -144,6 +143,14 @@ class MethodsByClass(dict[type, MethodMeter]):
         return method
 
 
+class Backlog(Protocol):
+    """The waiting items of one actor; implemented by `ActorMeter`."""
+
+    @property
+    def queued(self) -> int: ...
+    def arrival(self) -> float: ...
+
+
 class TypeMeter:
     """The counters of one sharded type, singleton or family.
 
@@ -165,9 +172,15 @@ class TypeMeter:
         self.methods: dict[str, MethodMeter] = {}
         self.by_class: MethodsByClass = MethodsByClass(self._class_named)
         self.method_of: Callable[[Any], MethodMeter] | None = None
-        self.backlog: dict[ActorMeter, None] = {}
+        self.backlog: dict[Backlog, None] = {}
         self.workflows: WorkflowMeter | None = None
         self._meters = meters
+
+    def count_running(self, change: int, *, is_hosted: bool) -> None:
+        """An actor is added to the tree (1), or removed from it (-1). Regions and children of entities are no entities."""
+        self._meters.actors += change
+        if is_hosted or self.kind == "actor":
+            self.running += change
 
     def method(self, name: str) -> MethodMeter:
         """The meter with a name that the program has declared."""

@@ -9,20 +9,45 @@ from casty_trio.actors.timers import ActorTimers
 from casty_trio.actors.watches import Watches
 
 if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
+    from casty_trio.actors.base_runtime import BaseRuntime
     from casty_trio.actors.current_message import PresentMessage
-    from casty_trio.actors.interfaces import DurableActorView, RuntimeView
     from casty_trio.actors.mailbox_channel import MailboxChannel
+    from casty_trio.actors.refs import MailboxRef, ReplySlot
+
+
+class RunnerView(Protocol):
+    """The part of `Runner` that reports about an actor use."""
+
+    time_limit: float
+
+    def method_of(self, message: object) -> str: ...
+
+
+class DurableActorView(Protocol):
+    """The part of `DurableActor` that its cell uses."""
+
+    key: tuple[str, str]
+
+    @property
+    def runner(self) -> RunnerView: ...
+    @property
+    def is_storing(self) -> bool: ...
+    def holds_reply(self, slot: ReplySlot) -> bool: ...
+    def has_timer(self, name: str) -> bool: ...
+    def wait_stored(self) -> Coroutine[Any, Any, None]: ...
 
 
 class PartsOwner(Protocol):
     """The members of an `ActorCell` from which the optional parts are made."""
 
-    runtime: RuntimeView
+    runtime: BaseRuntime
     mailbox: MailboxChannel[Any]
     present: PresentMessage
 
     @property
-    def ref(self) -> Any: ...
+    def ref(self) -> MailboxRef[Any]: ...
     @property
     def ended(self) -> bool: ...
 

@@ -13,6 +13,9 @@ import msgspec
 from casty_trio.event_loop.interface import module_of
 from casty_trio.model.failures import describe_error, shortened
 
+LIBRARIES: Final = frozenset({"trio", "casty_trio", "anyio", "asyncio", "uvloop", "outcome", "contextlib"})
+"""The packages whose lines do not count as lines of the program."""
+
 MOST_FAILING: Final = 1_000
 """The number of actors whose failures are remembered."""
 
@@ -47,16 +50,14 @@ class RecentProblems:
 
     Parameters:
         wall_time: returns the seconds since 1970.
-        libraries: the packages whose lines do not count as the place of a failure.
 
     Attributes:
         letters: the dead letters, the oldest one first.
         method_of: returns the method that a message calls; empty for other messages. A node replaces it.
     """
 
-    def __init__(self, wall_time: Callable[[], float], libraries: frozenset[str]) -> None:
+    def __init__(self, wall_time: Callable[[], float]) -> None:
         self._wall_time = wall_time
-        self._libraries = libraries
         self._failures: OrderedDict[str, RecentFailure] = OrderedDict()
         self.letters: deque[RecentLetter] = deque(maxlen=MOST_LETTERS)
         self.method_of: Callable[[object], str] = lambda message: ""
@@ -72,7 +73,7 @@ class RecentProblems:
     def _place_of(self, failure: Exception) -> str:
         """The innermost line of the program in the traceback; empty if there is none."""
         for frame, line in reversed(list(walk_tb(failure.__traceback__))):
-            if module_of(frame).partition(".")[0] not in self._libraries:
+            if module_of(frame).partition(".")[0] not in LIBRARIES:
                 return shortened(f"{PurePath(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_qualname}")
         return ""
 

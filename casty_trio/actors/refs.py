@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias, TypeVar
 
 import msgspec
 from anyio.lowlevel import checkpoint
 
-from casty_trio.actors.actor_task import running_task
 from casty_trio.errors import ActorStoppedError, AskError
-from casty_trio.model.address import ActorAddress
 from casty_trio.model.ref import ActorRef
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.errors import WaitedFor
     from casty_trio.model.delay import Delay
     from casty_trio.model.keyed_message import AskKey
 
 M = TypeVar("M", contravariant=True)
 
-LATE_REPLY: Final = "the ask is over: a late or second reply"
 ADAPTER: Final = "/$adapter"
 """The last part of an adapter's path, after the path of its actor."""
 
@@ -122,13 +118,6 @@ class ReplySlot(ActorRef[Any]):
     def asked(self) -> str:
         """The path of the asked actor; empty if it is not known here."""
         return ""
-
-    @property
-    def late(self) -> str:
-        """The reason in the dead letter of a late reply. If the ask was answered, it names the actor that replies again."""
-        task = running_task()
-        actor = self.asked or ("" if task is None else task.name)
-        return f"the ask of {actor} is over: a late or second reply" if actor.startswith("/") else LATE_REPLY
 
     @abstractmethod
     def fail(self, error: AskError) -> None:
@@ -286,6 +275,10 @@ class MailboxRef(WatchableRef[M]):
         """
 
     @abstractmethod
+    def put(self, item: object) -> None:
+        """Put an internal item, such as a timer, into the mailbox."""
+
+    @abstractmethod
     def method_of(self, message: object) -> str:
         """The method that a message calls, such as ``Cart.add``; empty unless the actor is an entity with methods."""
 
@@ -320,74 +313,6 @@ class LastingRef(ActorRef[M]):
             UsageError: only the actor itself can do that.
         """
         return self.instance()
-
-
-class ExpectedInstance(WatchableRef[Any]):
-    """Represents the actors behind a ref if there are several of them, or if they are not known yet.
-
-    A watch waits until `found` is called, and is notified when the last of the actors has ended.
-
-    Parameters:
-        runtime: the runtime of the system.
-        path: the path of the actors.
-        instances: the running actors, if they are known already.
-    """
-
-    __slots__ = ("_address", "_running", "_runtime", "_watchers")
-
-    def __init__(self, runtime: RuntimeView, path: str, instances: Iterable[ActorRef[Any]] | None = None) -> None:
-        self._runtime = runtime
-        self._address = runtime.address_of(path, 0)
-        self._running: dict[ActorRef[Any], None] | None = None if instances is None else dict.fromkeys(instances)
-        self._watchers: dict[Watcher, None] = {}
-
-    @property
-    def address(self) -> ActorAddress:
-        return self._address
-
-    def found(self, instances: Iterable[ActorRef[Any]]) -> None:
-        """Set the running actors. If there are none, the watchers are notified at once."""
-        self._running = dict.fromkeys(instances)
-        if self._watchers:
-            self._watch()
-
-    def on_actor_ended(self, ref: ActorRef[Any], failure: Exception | None) -> None:
-        """Remove an actor that has ended. After the last one, notify the watchers."""
-        if self._running is not None:
-            self._running.pop(ref, None)
-        if not self._running:
-            watchers, self._watchers = self._watchers, {}
-            for watcher in watchers:
-                watcher.on_actor_ended(self, failure)
-
-    def _watch(self) -> None:
-        for instance in list(self._running or ()):
-            if isinstance(instance, WatchableRef):
-                instance.add_watcher(self)
-        if not self._running:
-            self.on_actor_ended(self, None)
-
-    def belongs_to(self, runtime: object) -> bool:
-        return self._runtime is runtime
-
-    def add_watcher(self, watcher: Watcher) -> None:
-        first = not self._watchers
-        self._watchers[watcher] = None
-        if first and self._running is not None:
-            self._watch()
-
-    def remove_watcher(self, watcher: Watcher) -> None:
-        self._watchers.pop(watcher, None)
-        if not self._watchers:
-            for instance in self._running or ():
-                if isinstance(instance, WatchableRef):
-                    instance.remove_watcher(self)
-
-    def deliver(self, message: Any, slot: ReplySlot | None) -> None:
-        for instance in self._running or ():
-            bound_to(instance).tell(message)
-        if not self._running:
-            self._runtime.dead_letter(message, self, "the actor has not started, or has ended")
 
 
 def instance_of(ref: ActorRef[Any]) -> ActorRef[Any]:

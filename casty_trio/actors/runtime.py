@@ -6,56 +6,48 @@ children before parents, then the services, and then the tasks that all of them 
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
-from weakref import WeakValueDictionary
+from typing import Any, NamedTuple
 
 from anyio.lowlevel import checkpoint
 
-from casty_trio.actors.ask import AskSlot, AskTurn, Deadlines
+from casty_trio.actors.ask import AskSlot, AskTurn
+from casty_trio.actors.base_runtime import BaseRuntime
+from casty_trio.actors.busy_actors import log_busy_actors
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.children import Children
 from casty_trio.actors.circular_asks import refuse_self_wait
 from casty_trio.actors.context import new_cell
-from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetterReporter
-from casty_trio.actors.gate import HandlerGate
+from casty_trio.actors.deadline_task import Deadlines
+from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.actors.interfaces import PersistenceView
 from casty_trio.actors.keyed_asks import with_key
 from casty_trio.actors.local_refs import LocalRef
-from casty_trio.actors.meters import Meters
 from casty_trio.actors.policy import ORDINARY, ActorPolicy
-from casty_trio.actors.recent_problems import RecentProblems
 from casty_trio.actors.refs import AskableRef, ReplySlot
 from casty_trio.actors.service_nursery import ServiceNursery
-from casty_trio.actors.slow_actors import SlowActors
 from casty_trio.actors.subscriptions import LocalReceptionist, SystemEventStream
 from casty_trio.actors.system_shutdown import Shutdown
-from casty_trio.actors.task_behavior import TaskRun
 from casty_trio.actors.timeout_reasons import Delays
 from casty_trio.actors.tracing_switch import open_tracer
 from casty_trio.actors.tree import draw
-from casty_trio.actors.watchdog import LIBRARIES, Watchdog, log_busy_actors
-from casty_trio.env import Env, default_env, entered, running_thread
+from casty_trio.actors.watchdog import Watchdog
+from casty_trio.env import Env, entered, running_thread
 from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
-from casty_trio.event_loop import EventLoop, current_time, open_nursery, running_loop
+from casty_trio.event_loop import current_time, open_nursery, running_loop
 from casty_trio.held_calls import leaving_methods_at_once, method_calls
-from casty_trio.logs import LossLog, PrefixedLog, RepeatLog, ThrottledLogger, enable_loggers, library_logger
-from casty_trio.model.address import ActorAddress, check_name
-from casty_trio.model.behavior import Durable, Instruction, TaskBehavior
-from casty_trio.model.context import Behavior, Mailbox, System
-from casty_trio.model.deadlines import Expiring, ScheduledCall
+from casty_trio.logs import enable_loggers
+from casty_trio.model.behavior import Durable
+from casty_trio.model.context import Behavior, Mailbox
+from casty_trio.model.delay import Delay
 from casty_trio.model.events import Event
 from casty_trio.model.ref import ActorRef, BroadcastRef
 from casty_trio.model.services import ServiceKey
-from casty_trio.settings import ASK_TIMEOUT, ActorSettings, Settings, SettingsSection, merge_settings
-from casty_trio.validation import check_instance, check_seconds, message_factory_error
-
-if TYPE_CHECKING:
-    from casty_trio.actors.spans import Tracer
+from casty_trio.settings import ASK_TIMEOUT, Settings, SettingsSection
+from casty_trio.validation import check_seconds, message_factory_error
 
 
 class MessageCounts(NamedTuple):
@@ -74,38 +66,14 @@ class MessageCounts(NamedTuple):
     queued: int
 
 
-class ActorRuntime:
-    """The actors of one system, and the parts that they share.
-
-    Parameters:
-        name: the system's name.
-        settings: all settings, or the settings of the actors only.
-        env: the clock, randomness and sockets.
-        node_id: the name of the node, if the system is a node of a cluster.
+class ActorRuntime(BaseRuntime):
+    """The actors of one system, its asks and its block. For the parameters, see `BaseRuntime`.
 
     Attributes:
-        system: the object that actors get as ``ctx.system``. The owner of the runtime sets it.
-        uid: the number of this start of the system. It changes when a node joins its cluster again as a new member.
-        clustered: whether the system is a node of a cluster.
-        node_id: the name of the node; without a cluster, the name of the system.
-        host: where other nodes reach this one; None without a cluster.
-        port: likewise.
         services: the actors of this system that offer services, and the subscriptions to them.
         asks: the open asks of this system.
-        deadlines: all other entries with a deadline, such as timers.
-        loop: the event loop; unset before the block is entered.
-        clock: returns the scheduler's time.
-        thread: the thread that has entered the block, and no other, may use the system; 0 before that.
-        gate: keeps busy actors from delaying heartbeats; None without a cluster, and in simulations.
         persistence: the durable actors; None without a store.
-        tracer: creates spans while the system runs; None if it makes no traces.
-        meters: the counters for the report.
-        started_at: the scheduler's time when the block was entered.
-        stopped_at: likewise, when it ended.
     """
-
-    loop: EventLoop
-    system: System
 
     def __init__(
         self,
@@ -114,63 +82,18 @@ class ActorRuntime:
         env: Env | None = None,
         node_id: str | None = None,
     ) -> None:
-        self.host: str | None = None
-        self.port: int | None = None
-        self.name: str = check_name(name, "system")
-        self.clustered: bool = node_id is not None
-        self.node_id: str = name if node_id is None else node_id
-        check_instance("env", env, Env)
-        self.all_settings: Settings = merge_settings(settings)
-        self.settings: ActorSettings = self.all_settings.actors
-        # A ref checks the length of its mailbox after messages whose number has none of these bits.
-        self.high_water_mask: int = min(1 << (self.settings.high_water.bit_length() - 1), 1024) - 1
-        self.env: Env = env if env is not None else default_env.get()()
-        self.uid: int = self.env.uid()
-        self.gate: HandlerGate | None = HandlerGate() if self.clustered and not self.env.has_virtual_time else None
+        super().__init__(name, settings, env, node_id)
         self._process = os.getpid()
-        self.log: PrefixedLog = PrefixedLog(library_logger("actors"), "node", self.node_id)
-        self.repeat_log: RepeatLog = RepeatLog(self.log, current_time, self.call_later)
-        self.slow_actors: SlowActors = SlowActors(self)
-        self.delays: Delays = Delays(self)
-        self.meters: Meters = Meters(is_on=self.settings.metrics)
-        self.recent_problems: RecentProblems = RecentProblems(self.env.wall_time, LIBRARIES)
-        self._dead_letters = DeadLetterReporter(
-            self.log,
-            LossLog(self.log, self.env.now, self.settings.logged_dead_letters),
-            self.publish,
-            self.meters,
-            self.recent_problems,
-        )
+        self._delays = Delays(self)
         self.event_stream: SystemEventStream = SystemEventStream(self)
         self._root: Children[ActorCell[Any]] = Children("")
         self.services: LocalReceptionist = LocalReceptionist(self)
         self.asks: Deadlines[AskSlot] = Deadlines()
-        self._numbered_asks: WeakValueDictionary[int, ReplySlot] = WeakValueDictionary()
-        self.deadlines: Deadlines[Expiring] = Deadlines()
         self.shutdown: Shutdown = Shutdown(self.name, self.all_settings.shutdown, self.log, self.publish)
         self.shutdown.add_step("actors", self._stop_actors)
-        self.clock: Callable[[], float] = current_time
         self._nursery = ServiceNursery(self.name)
-        self._was_entered = self._closed = False
-        self.thread: int = 0
         self.persistence: PersistenceView | None = None
-        self.tracer: Tracer | None = None
         self.takes_signals: bool = False
-        self._incarnation = self._retired_sent = self._retired_handled = 0
-        self.started_at: float = 0.0
-        self.stopped_at: float = 0.0
-        self._throttled_log = ThrottledLogger(self.log, self.env.now)
-        self.dead_letters: ActorRef[Any] = DeadLetterRef(self)
-
-    @property
-    def running(self) -> bool:
-        """Whether the system is inside its block."""
-        return self._was_entered and not self._closed
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether the block of the system has ended."""
-        return self._closed
 
     @property
     def loop_lateness(self) -> float:
@@ -178,18 +101,9 @@ class ActorRuntime:
         return self._watchdog.lateness if self.running else 0.0
 
     @property
-    def dead_letter_count(self) -> int:
-        return self._dead_letters.count
-
-    @property
     def top_level(self) -> Children[ActorCell[Any]]:
         """The actors at the top of the tree."""
         return self._root
-
-    def rename(self, node_id: str) -> None:
-        """Change the id of the node before its start. The default id contains the port, which may not be known earlier."""
-        self.node_id = node_id
-        self.log.set_prefix(node_id)
 
     def check_can_open(self) -> None:
         """Refuse a second block.
@@ -200,53 +114,11 @@ class ActorRuntime:
         if self._was_entered:
             raise SystemClosedError(f"{self.name} was entered before: make a new system for a new block")
 
-    def check_running(self) -> None:
-        """Refuse what only works inside the block.
-
-        Raises:
-            SystemClosedError: the system is not running.
-        """
-        if self._closed:
-            raise SystemClosedError(f"{self.name} is used outside its block, which has ended")
-        if not self.running:
-            kind = type(self.system).__name__
-            raise SystemClosedError(f"{self.name} is used outside its block: write 'async with {kind}(...)'")
-
     def require_persistence(self) -> PersistenceView:
         """Return `persistence`, or raise a `UsageError` if the system has no store."""
         if self.persistence is None:
             raise UsageError(f"{self.name} has no store: pass one, such as store=SqliteStore('state.db')")
         return self.persistence
-
-    def check_thread(self) -> None:
-        """Refuse a call from another thread. Each function that may wake a task calls this first.
-
-        If another thread wakes a task, the task may never run again.
-
-        Raises:
-            SystemClosedError: the system has not started.
-            UsageError: the caller is in another thread than the system, or in a forked process.
-        """
-        if running_thread() == self.thread:
-            return
-        if not self.thread:
-            self.check_running()
-        raise UsageError(
-            "a system or client and its refs belong to the thread in which the block runs: in a web app, "
-            "define the endpoint with async def, or use a SyncClient; in another thread, write "
-            "anyio.from_thread.run_sync(ref.tell, message), with token=anyio.lowlevel.current_token(), taken in the "
-            "block, if anyio did not start the thread; a forked process has only copies of them, which do nothing: "
-            "return the result to the parent process, and send the message there"
-        )
-
-    def check_loop(self) -> None:
-        """Refuse a wait in another thread, or in another event loop of this one: the actors do not run meanwhile."""
-        self.check_thread()
-        if not self.loop.is_running:
-            raise UsageError(
-                f"the block of {self.name} was entered in another event loop: enter a system or client in this one, or run "
-                "both in one loop (pytest-asyncio: the same loop_scope for the fixture and the tests)"
-            )
 
     def refuse_threads(self) -> None:
         """Let all later calls raise: this is a copy in a forked process."""
@@ -274,7 +146,7 @@ class ActorRuntime:
             self.start_service(self.deadlines.run, "timers")
             if self.gate is not None:
                 self.start_service(self.gate.run, "gate")
-            self._watchdog = Watchdog(self, is_node=self.clustered)
+            self._watchdog = Watchdog(self, None if self.persistence is None else self.persistence.attempts)
             try:
                 with open_tracer(self.all_settings.traces, self.env, lambda: self.node_id) as self.tracer:
                     yield
@@ -340,22 +212,29 @@ class ActorRuntime:
         return cell
 
     def begin_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]:
-        """Load the state of a durable actor. The result is the behaviour that handles its messages."""
         if self.persistence is None:
             raise UsageError(
                 f"{ref.path} is durable: give its system a store, such as store=SqliteStore('state.db'); the actors of a "
                 "client have none"
             )
-        return self.persistence.begin(ref, behavior)
+        return self.persistence.begin(_local(ref), behavior)
 
-    def run_task_behavior(self, cell: ActorCell[Any], behavior: TaskBehavior[Any]) -> Awaitable[Instruction | None]:
-        """Run the function of ``Behaviors.task`` in the task of its actor; see `TaskRun.run`."""
-        return TaskRun(cell, behavior).run()
+    def read_stored_messages(self, ref: ActorRef[Any]) -> Awaitable[None] | None:
+        if self.persistence is None:
+            self.log.error("a message waits for %s in the store of the cluster: this node needs it, too", ref.path)
+            return None
+        return self.persistence.take_messages(_local(ref))
 
-    def offer_services(self, ref: LocalRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None:
-        """Register the services of a behaviour that a setup or handler has returned."""
-        self.services.remote.check(ref, behavior, keys)
-        self.services.offer(ref, keys)
+    def abandon_changes(self, hosted: HostedActor) -> None:
+        """Give up the unstored changes of an actor that moves to a node that reaches the store."""
+        if self.persistence is not None:
+            self.persistence.abandon(hosted)
+
+    def check_services(self, ref: ActorRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None:
+        self.services.remote.check(_local(ref), behavior, keys)
+
+    def offer_services(self, ref: ActorRef[Any], keys: Iterable[ServiceKey[Any]]) -> None:
+        self.services.offer(_local(ref), keys)
 
     def lookup(self, path: str) -> ActorRef[Any] | None:
         """The living actor at a path such as ``/team/worker-0``."""
@@ -408,7 +287,6 @@ class ActorRuntime:
         watch: bool = False,
         idempotency_key: str | None = None,
     ) -> Any:
-        """Send a message with a reply ref, and wait for the reply; see `ActorSystem.ask`."""
         if idempotency_key is not None and callable(msg_factory):
             msg_factory = partial(with_key, msg_factory, idempotency_key)
         deliver = getattr(ref, "deliver", None)  # faster than `isinstance(ref, AskableRef)`
@@ -465,62 +343,13 @@ class ActorRuntime:
         if idempotency_key is not None:
             raise UsageError(f"{ref!r} is no durable actor, so it cannot remember an idempotency key")
 
-    def number_ask(self, slot: ReplySlot) -> int:
-        """Give an ask a number under which its reply ref is found while it waits.
+    def explain_delay(self, slot: ReplySlot) -> Delay | None:
+        return self._delays.explain(slot)
 
-        The number is random, so that no other program can guess it and reply instead of the asked actor.
-        """
-        number = int.from_bytes(self.env.token(8), "big") >> 1 | 1  # 63 bits, like an incarnation
-        self._numbered_asks[number] = slot
-        return number
-
-    def find_ask(self, number: int) -> ReplySlot | None:
-        """The open ask with this number."""
-        slot = self._numbered_asks.get(number)
-        return None if slot is None or slot.closed else slot
-
-    def watch_deadline(self, entry: Expiring) -> None:
-        """Call ``entry.expire`` when its deadline has come."""
-        if entry.deadline < math.inf:
-            self.deadlines.add(entry)
-
-    def call_later(self, delay: float, call: Callable[[], object]) -> ScheduledCall:
-        """Call a function after some seconds; never if that is infinity, or if the result is closed before."""
-        timer = ScheduledCall(self.clock() + delay, call)
-        self.watch_deadline(timer)
-        return timer
-
-    # --- Addresses, events and counts ---------------------------------------------------------------------------------
-
-    def address_of(self, path: str, incarnation: int) -> ActorAddress:
-        """The address of an actor, or of another recipient, in this system."""
-        return ActorAddress(self.name, path, self.host, self.port, self.uid, incarnation)
-
-    def next_incarnation(self) -> int:
-        """A new number, unique since the start of the system."""
-        self._incarnation += 1
-        return self._incarnation
+    # --- Events and counts --------------------------------------------------------------------------------------------
 
     def publish(self, event_type: Callable[..., Event], *fields: object) -> None:
-        """Publish an event; it is created only if it has subscribers."""
         self.event_stream.publish(event_type, *fields)
-
-    def retire(self, sent: int, handled: int) -> None:
-        """Keep the counts of an actor that ends, for `count_messages`."""
-        self._retired_sent += sent
-        self._retired_handled += handled
-
-    def dead_letter(
-        self, message: object, recipient: ActorRef[Any], reason: str, *, sent: bool = False, late: bool = False
-    ) -> None:
-        """Report a message that no actor will handle; see `DeadLetterReporter.add`."""
-        self._dead_letters.add(message, recipient, reason, sent=sent, late=late)
-
-    def report_cancelled_work(self, path: str, work: str, setting: str) -> None:
-        """Log and count that an entity or a singleton stops before its work has ended. ``setting`` is its time limit."""
-        self.meters.cancelled_work += 1
-        text = "%s had to stop, and its work was cancelled (%s); to give it more time in a planned stop, raise %s"
-        self._throttled_log.warning(path, text, path, work, setting)
 
     def count_messages(self) -> MessageCounts:
         """Count the messages to local actors. The call visits every running actor."""
@@ -536,3 +365,8 @@ class ActorRuntime:
         """The living actors as text; see `ActorSystem.tree`."""
         self.check_thread()
         return "\n".join([self.name, *draw(self._root)])
+
+
+def _local(ref: ActorRef[Any]) -> LocalRef[Any]:
+    assert isinstance(ref, LocalRef)  # the cell passes its own ref
+    return ref

@@ -22,7 +22,7 @@ import re
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from types import CoroutineType
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 from msgspec.structs import replace
 from opentelemetry import context as contexts, trace
@@ -30,6 +30,7 @@ from opentelemetry.context import Context
 from opentelemetry.trace import Link, NonRecordingSpan, Span, SpanContext, SpanKind, StatusCode, TraceFlags, TraceState
 
 from casty_trio.actors.baggage import MAX_ENTRIES, encode_baggage, with_baggage
+from casty_trio.actors.current_message import PresentMessage
 from casty_trio.actors.signals import UndecidedFailure
 from casty_trio.errors import ApplicationError
 from casty_trio.logs import Log, library_logger
@@ -79,6 +80,12 @@ def current_context(context: Context) -> Generator[None]:
         yield
     finally:
         contexts.detach(token)
+
+
+class TracedActor(Protocol):
+    """The member of an `ActorCell` that spans describe."""
+
+    present: PresentMessage
 
 
 class OpenSpan(NamedTuple):
@@ -265,14 +272,14 @@ class Tracer:
 
     # --- Receivers ----------------------------------------------------------------------------------------------------
 
-    def begin_handler(self, cell: Any, cause: TraceContext) -> OpenSpan:
+    def begin_handler(self, cell: TracedActor, cause: TraceContext) -> OpenSpan:
         """Begin the ``process`` span for the present message of an actor, and record for what the message has waited."""
         present, parent = cell.present, _span_of(cause)
         loaded, present.loaded = present.loaded, None
         may_link = present.slot is None  # the caller of an ask still waits, so its trace has not ended
         if not _is_traced(parent) or not (_is_sampled(parent) or (may_link and self._is_far(cause))):
             return self._opened(parent, _context_after(cause))
-        name, attributes = self._describe(cell.ref._destination, present.message)
+        name, attributes = self._describe(present.ref._destination, present.message)
         processing = _with_operation(attributes, "process")
         now = self._wall_time()
         opened = self._begin(f"process {name}", SpanKind.CONSUMER, parent, processing, cause, may_link=may_link)
@@ -290,12 +297,12 @@ class Tracer:
         if received is not None and received[0] is trace.get_current_span():
             contexts.attach(received[1])
 
-    def begin_commit(self, cell: Any) -> OpenSpan | None:
+    def begin_commit(self, cell: TracedActor) -> OpenSpan | None:
         """Begin the ``commit`` span for the change of the present handler; None unless the handler is sampled."""
         parent = trace.get_current_span()
         if not _is_sampled(parent):
             return None
-        name, attributes = self._describe(cell.ref._destination, cell.present.message)
+        name, attributes = self._describe(cell.present.ref._destination, cell.present.message)
         return OpenSpan(self._start(f"commit {name}", SpanKind.INTERNAL, parent, attributes), Context(), self._wall_time)
 
     # --- Spans --------------------------------------------------------------------------------------------------------

@@ -15,8 +15,8 @@ from casty_trio.model.keyed_message import KeyedMessage, without_key
 from casty_trio.serialization.size_estimate import estimate_size
 
 if TYPE_CHECKING:
+    from casty_trio.actors.base_runtime import BaseRuntime
     from casty_trio.actors.current_message import PresentMessage
-    from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.actors.mailbox import StoredItem
 
 M = TypeVar("M")
@@ -31,7 +31,7 @@ class ActorStash(context.Stash[M]):
         >>> ctx.stash.unstash_all()  # once it is ready
     """
 
-    _runtime: RuntimeView
+    _runtime: BaseRuntime
     _ref: MailboxRef[Any]
     _mailbox: MailboxChannel[Any]
     _present: PresentMessage

@@ -40,7 +40,7 @@ from casty_trio.model.services import (
 from casty_trio.validation import check_given
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.actors.base_runtime import BaseRuntime
 
 E = TypeVar("E", bound=Event)
 K = TypeVar("K")
@@ -59,7 +59,7 @@ class ActorEntries(Generic[K, T, V]):
         on_removed: called with the key and the entry after each removal.
     """
 
-    def __init__(self, runtime: RuntimeView, on_removed: Callable[[K, T], None]) -> None:
+    def __init__(self, runtime: BaseRuntime, on_removed: Callable[[K, T], None]) -> None:
         self._runtime = runtime
         self._on_removed = on_removed
         self._by_key: dict[K, dict[T, V]] = {}
@@ -131,7 +131,7 @@ class SystemEventStream(EventStream):
             state, for example the members of the cluster.
     """
 
-    def __init__(self, runtime: RuntimeView) -> None:
+    def __init__(self, runtime: BaseRuntime) -> None:
         self._runtime = runtime
         self._subscribers = ActorEntries[type[Event], ActorRef[Any], None](runtime, self._on_removed)
         self._listeners: dict[type[Event], dict[object, Listener]] = {}
@@ -295,7 +295,7 @@ class LocalReceptionist:
         changed_names: the services whose changes were not reported to subscribers yet.
     """
 
-    def __init__(self, runtime: RuntimeView) -> None:
+    def __init__(self, runtime: BaseRuntime) -> None:
         self._runtime = runtime
         self._iterators: dict[BufferedListings[Any], ServiceKey[Any]] = {}
         self._closed = False
@@ -456,7 +456,7 @@ class ReceptionistRef(AskableRef[Any]):
 
     __slots__ = ("_runtime", "_services")
 
-    def __init__(self, services: LocalReceptionist, runtime: RuntimeView) -> None:
+    def __init__(self, services: LocalReceptionist, runtime: BaseRuntime) -> None:
         self._services = services
         self._runtime = runtime
 

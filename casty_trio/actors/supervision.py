@@ -43,11 +43,11 @@ from casty_trio.model.restart_strategies import Directive, FailureDecision, Rest
 
 if TYPE_CHECKING:
     from casty_trio.actors.actor_meter import ActorMeter
+    from casty_trio.actors.base_runtime import BaseRuntime
     from casty_trio.actors.children import Child, Children
     from casty_trio.actors.current_behavior import CurrentBehavior
     from casty_trio.actors.current_message import PresentMessage
     from casty_trio.actors.dispatch import Dispatcher
-    from casty_trio.actors.interfaces import RuntimeView
     from casty_trio.model.ref import ActorRef
 
 
@@ -65,7 +65,7 @@ class Supervision:
         _restart_windows: the restart counters of strategies that count the restarts of each actor separately.
     """
 
-    _runtime: RuntimeView
+    _runtime: BaseRuntime
     _ref: ActorRef[Any]
     _parent: Children[Any]
     _life: LifeCycle

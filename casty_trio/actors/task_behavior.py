@@ -45,6 +45,11 @@ NOTHING: Final = object()
 """The result of `TaskRun._take` if there is no message now."""
 
 
+def run_task_behavior(cell: ActorCell[Any], behavior: TaskBehavior[Any]) -> Awaitable[Instruction | None]:
+    """Run the function of ``Behaviors.task`` in the task of its actor; see `TaskRun.run`."""
+    return TaskRun(cell, behavior).run()
+
+
 class TaskRun:
     """One call of the function of a task behaviour. Implements `ChannelSource` for its channel.
 
@@ -193,7 +198,7 @@ class TaskRun:
             if not self._receiving and not self._has_returned:
                 cell.busy_since = cell.runtime.clock()
                 if not self._has_ended:  # from then on, only the grace period applies
-                    cell.runtime.slow_actors.begin_handler(cell, cell.policy.handler_timeout)
+                    cell.runtime.slow_actors.begin_handler(cell, cell.busy_since, cell.policy.handler_timeout)
 
     async def _wait(self) -> None:
         if self._is_mailbox_awaited or self._pause is not None:

@@ -20,13 +20,13 @@ import msgspec
 
 from casty_trio.actors.current_message import PresentMessage
 from casty_trio.actors.refs import AskedMessage, ReplySlot
-from casty_trio.actors.watchdog import WAITS_FOR_STORE, waiting_place
+from casty_trio.actors.watchdog import WAITS_FOR_STORE
 from casty_trio.errors import WaitedFor
 from casty_trio.model.delay import MOST_CHARACTERS, Delay
 
 if TYPE_CHECKING:
+    from casty_trio.actors.base_runtime import BaseRuntime
     from casty_trio.actors.cell import ActorCell
-    from casty_trio.actors.interfaces import RuntimeView
 
 LONG_MAILBOX: Final = 32
 """The number of messages from which one search of a mailbox serves many asks."""
@@ -56,7 +56,7 @@ class MailboxSearch(msgspec.Struct):
 class Delays:
     """Explains the open asks of one system."""
 
-    def __init__(self, runtime: RuntimeView) -> None:
+    def __init__(self, runtime: BaseRuntime) -> None:
         self._runtime = runtime
         self._searches: dict[int, MailboxSearch] = {}  # by the incarnation of the actor
 
@@ -82,7 +82,7 @@ class Delays:
             return self._here("store", "the message was handled, and its reply waited for the store")
         if cell.present.slot is not slot:
             return self._here("reply", "the message was handled without a reply")
-        seconds, place = self._duration(cell), _place_of(cell)
+        seconds, place = self._duration(cell), cell.waiting_place()
         if place == WAITS_FOR_STORE:
             return self._here("store", f"the message waited for the store{seconds}")
         return self._here("handler", f"its handler has been running{seconds}", _details(cell, place))
@@ -112,7 +112,7 @@ class Delays:
 
     def _activity(self, cell: ActorCell[Any]) -> tuple[WaitedFor, str, str]:
         """The reason why an actor does not take its next message; see `MailboxSearch`."""
-        place, has_message = _place_of(cell), cell.present.message is not None
+        place, has_message = cell.waiting_place(), cell.present.message is not None
         if cell.policy.is_suspended() and not has_message:
             return "host", ", until the node is sure that it may run the actor", ""
         if place == WAITS_FOR_STORE:  # a flooded entity also does that most of the time, but it has a message then
@@ -132,11 +132,6 @@ class Delays:
     def _here(self, waited_for: WaitedFor, text: str, details: str = "") -> Delay:
         runtime = self._runtime
         return Delay(runtime.node_id if runtime.clustered else None, waited_for, text, details[:MOST_CHARACTERS])
-
-
-def _place_of(cell: ActorCell[Any]) -> str:
-    """See `waiting_place`; empty if the actor waits only for its next message, or for its turn."""
-    return "" if cell.task is None or cell.busy_since is None else waiting_place(cell.task)
 
 
 def _details(cell: ActorCell[Any], place: str) -> str:

@@ -7,14 +7,29 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
 
 from casty_trio.held_calls import HeldTimer, held_calls, held_timer, hold
 from casty_trio.model.context import Timers
 
+if TYPE_CHECKING:
+    from casty_trio.actors.refs import MailboxRef
+    from casty_trio.actors.spans import Tracer
+    from casty_trio.model.deadlines import Expiring
+
 M = TypeVar("M")
+
+
+class Scheduler(Protocol):
+    """The members of `BaseRuntime` that timers use."""
+
+    clock: Callable[[], float]
+    tracer: Tracer | None
+
+    def check_thread(self) -> None: ...
+    def watch_deadline(self, entry: Expiring) -> None: ...
 
 
 class TimedActor(Protocol):
@@ -23,12 +38,9 @@ class TimedActor(Protocol):
     @property
     def ended(self) -> bool: ...
     @property
-    def ref(self) -> Any:
-        """Has a method ``put``, which adds an item to the mailbox."""
-
+    def ref(self) -> MailboxRef[Any]: ...
     @property
-    def runtime(self) -> Any:
-        """The runtime of the system. Timers use its ``check_thread``, ``clock``, ``tracer`` and ``watch_deadline``."""
+    def runtime(self) -> Scheduler: ...
 
 
 class Timer(msgspec.Struct, eq=False):

@@ -1,4 +1,4 @@
-"""Detects handlers that block the event loop, and actors that keep a system from stopping.
+"""Detects handlers that block the event loop, and finds the line at which a task waits.
 
 `Watchdog` is a thread that expects a regular answer from the loop. It schedules a callback in the loop a few times per
 second. If the callback does not run in time, a handler is blocking the loop. Then the thread reads the stack of the loop's
@@ -13,25 +13,21 @@ See `durable.poison_messages`.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextvars import Context
 from os.path import basename
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final
-
-import anyio
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from casty_trio.actors.actor_task import ActorTask, borrowed_context, task_in
 from casty_trio.actors.loop_lateness import LoopLateness
-from casty_trio.event_loop import EventLoop, current_time
+from casty_trio.actors.recent_problems import LIBRARIES
+from casty_trio.event_loop import EventLoop
 from casty_trio.event_loop.interface import module_of
 from casty_trio.model.events import LoopBlocked
 
 if TYPE_CHECKING:
-    from casty_trio.actors.cell import ActorCell
-    from casty_trio.actors.children import Children
-    from casty_trio.actors.interfaces import RuntimeView
-    from casty_trio.logs import Log
+    from casty_trio.actors.base_runtime import BaseRuntime
 
 CHECKS_PER_LIMIT = 4
 """The number of checks within the limit. So a block is detected at most a quarter of the limit too late."""
@@ -40,14 +36,25 @@ CLUSTERED_LIMIT = 0.5
 """The default of ``ActorSettings.blocked_after`` in a cluster, in seconds. Without one, there is no watchdog by default."""
 
 
+A = TypeVar("A")
+
+
+class BlockingRecorder(Protocol[A]):
+    """Records the attempts of durable actors that block the loop; implemented by `Attempts`. ``A`` is one attempt."""
+
+    def attempt_of(self, context: Context) -> A | None: ...
+    def record_blocking(self, attempt: A) -> None: ...
+
+
 class Watchdog:
     """Watches the event loop in which it is created, unless the settings of the system disable it."""
 
-    def __init__(self, runtime: RuntimeView, *, is_node: bool) -> None:
+    def __init__(self, runtime: BaseRuntime, recorder: BlockingRecorder[Any] | None) -> None:
         limit = runtime.settings.blocked_after
         if limit is None:
-            limit = CLUSTERED_LIMIT if is_node else math.inf
+            limit = CLUSTERED_LIMIT if runtime.clustered else math.inf
         self._runtime = runtime
+        self._recorder = recorder
         self._limit = limit
         self._answered = True
         self._asked_at = 0.0
@@ -101,15 +108,14 @@ class Watchdog:
 
     def _find_message(self, frame: FrameType | None) -> None:
         """Record the message of a blocking durable handler. Checks count, not seconds, because of pauses of the process."""
-        persistence = self._runtime.persistence
-        if persistence is None:
+        if self._recorder is None:
             return
         context = find_running_context(self._runtime.loop, frame)
-        attempt = None if context is None else persistence.attempts.attempt_of(context)
+        attempt = None if context is None else self._recorder.attempt_of(context)
         self._attempt_checks = self._attempt_checks + 1 if attempt is self._attempt else 1
         self._attempt = attempt
         if attempt is not None and self._attempt_checks == CHECKS_PER_LIMIT:
-            persistence.attempts.record_blocking(attempt)
+            self._recorder.record_blocking(attempt)
 
     def _log(self, seconds: float, where: str) -> None:
         # If the checks found several actors, each one took a part of the time, and the warning names none of them.
@@ -165,40 +171,14 @@ def find_program_line(frame: FrameType) -> FrameType:
     return frame if found is None or module_of(found).partition(".")[0] in LIBRARIES else found
 
 
-MOST_NAMED: Final = 10
 WAITS_FOR_STORE: Final = "waits for its store"
-LIBRARIES: Final = frozenset({"trio", "casty_trio", "anyio", "asyncio", "uvloop", "outcome", "contextlib"})
-
-
-async def log_busy_actors(log: Log, top_level: Children[ActorCell[Any]]) -> None:
-    """Log which actors are still busy 1, 2, 4, ... seconds after all actors of a system have begun to stop."""
-    began, next_log = current_time(), 1.0
-    while True:
-        await anyio.sleep_until(began + next_log)
-        passed = current_time() - began  # more than planned if a handler has blocked the loop
-        busy = list(busy_tasks(top_level))
-        if busy:
-            named = ", ".join(f"{task.name} {waiting_place(task)}" for task in busy[:MOST_NAMED])
-            more = f" and {len(busy) - MOST_NAMED} more" if len(busy) > MOST_NAMED else ""
-            log.warning("still busy %.0f s after the actors began to stop: %s%s", passed, named, more)
-        next_log = 2 * passed
-
-
-def busy_tasks(top_level: Children[ActorCell[Any]]) -> Iterator[ActorTask]:
-    """The tasks of stopping actors that do not end: those of handlers and hooks, and background tasks."""
-    for cell in top_level.descendants():
-        below = cell.children
-        if below is not None and below.closing and (below.cells or below.background_tasks()):
-            yield from below.background_tasks()
-        elif cell.task is not None and cell.stopping:
-            yield cell.task
 
 
 def waiting_place(task: ActorTask) -> str:
     """The outermost and the innermost line of the program in which a task waits, or that it waits for its store."""
     lines: list[str] = []
     otherwise = "at a line of casty_trio"
-    for frame, line in task.cell.runtime.loop.waiting_frames(task.native):
+    for frame, line in task.loop.waiting_frames(task.native):
         module = module_of(frame)
         if module == "casty_trio.durable.store_calls" and not lines:  # the next frames belong to the database driver
             return WAITS_FOR_STORE

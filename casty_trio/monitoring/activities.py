@@ -21,14 +21,14 @@ from msgspec.structs import replace
 
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.children import Children
-from casty_trio.actors.life_cycle import RESTARTING, STARTING
+from casty_trio.actors.life_cycle import RESTARTING
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.mailbox import PipedResult, StoredItem
-from casty_trio.actors.recent_problems import LONGEST_PATH, RecentFailure
+from casty_trio.actors.recent_problems import LIBRARIES, LONGEST_PATH, RecentFailure
 from casty_trio.actors.refs import AdaptedMessage, AskedMessage
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.timers import Timer
-from casty_trio.actors.watchdog import LIBRARIES, WAITS_FOR_STORE, waiting_place
+from casty_trio.actors.watchdog import WAITS_FOR_STORE
 from casty_trio.entities.messages import Call
 from casty_trio.event_loop.interface import module_of
 from casty_trio.failure_guards import catch_failures
@@ -106,7 +106,7 @@ class Activities:
     async def _take_marks(self) -> None:
         now, counts = self._runtime.clock(), dict[int, int]()
         async for cells in self._walk():
-            counts |= {cell.ref.incarnation: cell.dispatcher.handled for cell in cells}
+            counts |= {cell.ref.incarnation: cell.handled for cell in cells}
         self._marks.append((now, counts))
 
     async def _walk(self, top_level: str | None = None) -> AsyncIterator[list[Cell]]:
@@ -123,7 +123,7 @@ class Activities:
         if not self._marks:
             return 0.0
         since, counts = self._marks[0]
-        handled = cell.dispatcher.handled - counts.get(cell.ref.incarnation, 0)
+        handled = cell.handled - counts.get(cell.ref.incarnation, 0)
         return handled / max(self._runtime.clock() - since, SHORTEST_WINDOW)
 
     # --- Many actors --------------------------------------------------------------------------------------------------
@@ -138,14 +138,14 @@ class Activities:
         failures = self._runtime.recent_problems.failures()
         found: tuple[list[Cell], ...] = [], [], []
         measures: tuple[Callable[[Cell], float], ...] = (
-            lambda cell: cell.dispatcher.handled - counts.get(cell.ref.incarnation, 0),
+            lambda cell: cell.handled - counts.get(cell.ref.incarnation, 0),
             _queued,
             self._stuck_for,
         )
         async for cells in self._walk(shard_type):
-            busy = [cell for cell in cells if cell.dispatcher.handled != counts.get(cell.ref.incarnation, 0)]
+            busy = [cell for cell in cells if cell.handled != counts.get(cell.ref.incarnation, 0)]
             busy = [cell for cell in busy if cell.meter.type.workflows is None]  # most of their messages are internal
-            waiting = [cell for cell in cells if cell.busy_since is not None or cell.mailbox.sent > cell.dispatcher.handled]
+            waiting = [cell for cell in cells if cell.busy_since is not None or cell.queued > 0]
             for worst, measure, candidates in zip(found, measures, (busy, waiting, waiting), strict=True):
                 worst[:] = filter(measure, heapq.nlargest(limit, [*worst, *candidates], key=measure))
         busiest, queued, stuck = (tuple(self.of(cell, failures) for cell in worst) for worst in found)
@@ -192,8 +192,8 @@ class Activities:
 
     def of(self, cell: Cell, failures: dict[str, RecentFailure]) -> Activity:
         """The work of an actor."""
-        busy_for = self._busy_for(cell)
-        place = "" if busy_for is None or cell.task is None else waiting_place(cell.task)
+        busy_for = cell.busy_for
+        place = "" if busy_for is None else cell.waiting_place()
         return replace(
             self._stopped(cell.path, failures),
             status=_status(cell, place),
@@ -213,19 +213,14 @@ class Activities:
             return activity
         return replace(activity, failures=failure.count, last_failure=Failure(failure.at, failure.error, failure.place))
 
-    def _busy_for(self, cell: Cell) -> float | None:
-        """The age of the running handler, or of a start that waits."""
-        began = cell.busy_since if cell.life.state is STARTING else self._runtime.slow_actors.handler_began(cell)
-        return None if began is None else self._runtime.clock() - began
-
     def _stuck_for(self, cell: Cell) -> float:
-        busy_for = self._busy_for(cell) or 0.0
+        busy_for = cell.busy_for or 0.0
         return busy_for if busy_for >= STUCK_AFTER else 0.0
 
 
 def stack_of(cell: Cell) -> tuple[str, ...]:
     """The lines of the program at which the task of an actor waits, the innermost one last."""
-    frames = () if cell.task is None else cell.runtime.loop.waiting_frames(cell.task.native)
+    frames = () if cell.task is None else cell.loop.waiting_frames(cell.task.native)
     lines = [
         shortened(f"{frame.f_code.co_filename}:{line} in {frame.f_code.co_qualname}")
         for frame, line in frames
@@ -277,4 +272,4 @@ def _status(cell: Cell, place: str) -> str:
         return "waiting to restart"
     if place == WAITS_FOR_STORE or (not place and cell.extras.is_storing):
         return "waiting for the store"
-    return "idle" if cell.busy_since is None and not cell.mailbox.items else "busy"
+    return "idle" if cell.is_idle else "busy"

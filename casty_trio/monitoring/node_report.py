@@ -90,14 +90,14 @@ def _report_members(state: ClusterState) -> tuple[MemberReport, ...]:
 
 
 def _report_type(meter: TypeMeter, now: float, handler_began: float, *, has_calls: bool) -> TypeReport:
-    backlog = [actor for actor in meter.backlog if actor.cell.mailbox.items]
+    backlog = [actor for actor in meter.backlog if actor.queued]
     methods = tuple(_report_method(*each) for each in sorted(meter.methods.items())) if has_calls else ()
     return TypeReport(
         name=meter.name,
         kind=meter.kind,
         running=meter.running,
         handled=sum(sum(method.calls.values()) for method in methods),
-        queued=sum(len(actor.cell.mailbox.items) for actor in backlog),
+        queued=sum(actor.queued for actor in backlog),
         oldest_queued=now - min((actor.arrival() for actor in backlog), default=now),
         oldest_handler=now - handler_began,
         failures=meter.failures,

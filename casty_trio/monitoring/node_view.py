@@ -134,7 +134,7 @@ class NodeView:
         if entity is None:
             return msgspec.structs.replace(part, activity=activity if activity.failures else None)
         cell, durable = entity.cell, entity.cell.extras.durable
-        state = durable.state.encoded() if isinstance(durable, DurableActor) and cell.behavior.handler is not None else None
+        state = durable.state.encoded() if isinstance(durable, DurableActor) and cell.has_handler else None
         return msgspec.structs.replace(
             part,
             node=self._runtime.node_id,

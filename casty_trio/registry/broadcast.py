@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 import anyio
 from anyio.lowlevel import checkpoint
 
+from casty_trio.actors.expected_instance import ExpectedInstance
 from casty_trio.actors.policy import ActorPolicy
-from casty_trio.actors.refs import AskableRef, ExpectedInstance, LastingRef, WatchableRef
+from casty_trio.actors.refs import AskableRef, LastingRef, WatchableRef
 from casty_trio.errors import (
     AskError,
     AskTimeoutError,

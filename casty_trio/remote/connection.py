@@ -21,6 +21,7 @@ import anyio
 from anyio.lowlevel import checkpoint
 from msgspec.structs import replace
 
+from casty_trio.actors.actor_task import late_reply_reason
 from casty_trio.actors.ask import budget_of, fail_unsent
 from casty_trio.actors.meters import outcome_of
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk, WatchableRef, Watcher
@@ -136,7 +137,7 @@ class RemoteReplyRef(ReplySlot):
     def _tell_now(self, message: Any) -> None:
         connection = self.connection
         if self.closed:
-            connection.runtime.dead_letter(message, self, self.late, late=True)
+            connection.runtime.dead_letter(message, self, late_reply_reason(self), late=True)
             return
         connection.runtime.check_thread()
         try:
@@ -154,14 +155,14 @@ class RemoteReplyRef(ReplySlot):
         connection.runtime.check_thread()
         if self.closed:
             await checkpoint()
-            connection.runtime.dead_letter(message, self, self.late, late=True)
+            connection.runtime.dead_letter(message, self, late_reply_reason(self), late=True)
             return
         try:
             body = self._encode(message)
             with anyio.CancelScope(deadline=self.deadline) as scope:
                 await connection.link.send(FrameKind.REPLY, body)
             if scope.cancelled_caught:
-                connection.runtime.dead_letter(message, self, self.late, late=True)
+                connection.runtime.dead_letter(message, self, late_reply_reason(self), late=True)
         except (LinkClosedError, LinkFullError, PeerLimitError) as error:
             self._refuse(message, error)
         except Exception as error:  # too large, or not encodable
@@ -191,7 +192,7 @@ class RemoteReplyRef(ReplySlot):
             self.end()
             return
         runtime.watch_deadline(self)
-        delay = runtime.delays.explain(self)
+        delay = runtime.explain_delay(self)
         if delay is not None:
             self.connection.report_delay(self.number, delay)
 

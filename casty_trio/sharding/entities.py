@@ -35,10 +35,12 @@ from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.children import Children
 from casty_trio.actors.context import Context
 from casty_trio.actors.deferred_messages import Mode
+from casty_trio.actors.expected_instance import ExpectedInstance
 from casty_trio.actors.hosted_actor import DOWNED_GRACE, HostedActor
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, PipedResult, StopAfterQueue
-from casty_trio.actors.refs import ADAPTER, AdaptedMessage, ExpectedInstance, ReplySlot, WatchableRef, bound_to
+from casty_trio.actors.refs import ADAPTER, AdaptedMessage, ReplySlot, WatchableRef, bound_to
+from casty_trio.actors.task_behavior import run_task_behavior
 from casty_trio.errors import (
     ActorStoppedError,
     AskError,
@@ -163,7 +165,15 @@ class HostedEntity(HostedActor):
         )
         behavior = Behaviors.setup(lambda _: sharded.factory(entity_id))  # in its own task, so a failure concerns it alone
         cell = ActorCell(
-            cluster.runtime, entities, name, behavior, self.mailbox, self, EntityActorRef, partial(HostedEntityContext, self)
+            cluster.runtime,
+            entities,
+            name,
+            behavior,
+            self.mailbox,
+            self,
+            EntityActorRef,
+            partial(HostedEntityContext, self),
+            run_task_behavior,
         )
         self.ref: EntityActorRef = cell.ref
         super().__init__(cell, cluster)
@@ -226,10 +236,10 @@ class HostedEntity(HostedActor):
         self.entities.node.throttled_log.warning(("deaf", name), text, name)
         super().on_ignored_stop()
 
-    def stop_without_store(self) -> None:
+    def stop_without_store(self, abandon: Callable[[HostedActor], None]) -> None:
         assert self.paused is not None  # its shard is draining
         later, self.paused.unhandled = self.paused.unhandled, []
-        super().stop_without_store()
+        super().stop_without_store(abandon)
         self.paused.unhandled += later
 
     # --- The policy ---------------------------------------------------------------------------------------------------
@@ -247,13 +257,13 @@ class HostedEntity(HostedActor):
 
         self.entities.has_durable = True
         self.entities.node.add_durable_type(self.entities.router.shard_type)
-        if self.cell.extras.durable is not None:  # a restart claims nothing
+        if self.cell.is_durable:  # a restart claims nothing
             return await load_state()
         return await self.entities.router.claim(self.shard, self.fencing_token, attempt)
 
     def check_start(self) -> Awaitable[None] | None:
         """Fail if the entity has a stored state: its type is durable in the version of other nodes, and not in this one."""
-        persistence = self.cell.runtime.persistence
+        persistence = self.entities.node.runtime.persistence
         if persistence is None or not self.entities.only_others_are_durable:
             return None
         return persistence.check_not_stored(self.cell)
@@ -276,7 +286,7 @@ class HostedEntity(HostedActor):
 
     def on_erased(self) -> None:
         """Passivate the entity without its stop message, whose handler could store a state again."""
-        if self.paused is None and not (self.cell.life.has_to_stop or isinstance(self.entities.behavior, Daemons)):
+        if self.paused is None and not (self.cell.has_to_stop or isinstance(self.entities.behavior, Daemons)):
             self.entities.pause(self).requested = True
             self.stop_after_queue(None, self.cell.runtime.all_settings.entities.stop_timeout)
             self.leave_queued_messages()
@@ -286,15 +296,13 @@ class HostedEntity(HostedActor):
         has_timed_out = isinstance(failure, HandlerTimeoutError) and self.has_unfinished_messages()
         if self.paused is None and (has_timed_out or (self.deferred and not self.told_to_stop)):
             self.entities.pause(self)  # the next actor gets the messages that wait behind a slow one, or for a move
-        if isinstance(failure, StaleOwnerError) and self.cell.extras.durable is None:  # the program has a store of its own
+        if isinstance(failure, StaleOwnerError) and not self.cell.is_durable:  # the program has a store of its own
             self.entities.router.request_higher_token(self.shard, self.fencing_token)
 
     def takes_over(self, item: object, failure: Exception | None) -> bool:
         """Keep a message for the next actor, unless this one ends by itself without handling any: the next would, too."""
         message, slot = content_of(item)
-        if not (
-            self.cell.dispatcher.handled or self.told_to_stop or self.cancelled or self.entities.is_draining(self.shard)
-        ):
+        if not (self.cell.handled or self.told_to_stop or self.cancelled or self.entities.is_draining(self.shard)):
             if failure is not None or not self.cell.life.is_stopping:
                 return False
             self.ref.discard(item, "its factory has stopped it at once", UnknownActorError)
@@ -596,7 +604,7 @@ class EntityChildren(Children[ActorCell[Any]]):
 
         If the actor is stopping already, it only checks again whether it still has to wait.
         """
-        if entity.paused is not None or entity.cell.life.has_to_stop:
+        if entity.paused is not None or entity.cell.has_to_stop:
             entity.review_stop()  # there may be another reason now, which does not wait for stashed messages
             return
         self.pause(entity)
@@ -865,7 +873,7 @@ class EntityChildren(Children[ActorCell[Any]]):
     def stop_without_store(self, shard: int) -> None:
         """Stop the entities of a draining shard without waiting for their commits."""
         for entity in list(self._shards.get(shard, {}).values()):
-            entity.stop_without_store()
+            entity.stop_without_store(self.node.runtime.abandon_changes)
 
     def abort_shard(self, shard: int) -> None:
         """Stop the entities of a shard that another node has."""

@@ -119,7 +119,7 @@ class ShardPreparation:
 
     def _works(self, entity: HostedActor) -> bool:
         deferred = self._entities.get(entity)
-        if deferred is None or entity.cell.behavior.handler is None:
+        if deferred is None or not entity.cell.has_handler:
             return False
         deferred.observe(_handler_began(entity))
         return entity.cell.handles_message or entity.work.exists() or deferred.has_admitted

@@ -28,10 +28,11 @@ from anyio.lowlevel import checkpoint
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.context import Context, new_cell
+from casty_trio.actors.expected_instance import ExpectedInstance
 from casty_trio.actors.hosted_actor import DOWNED_GRACE, HostedActor
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.policy import ActorPolicy
-from casty_trio.actors.refs import AdaptedMessage, ExpectedInstance, LastingRef, ReplySlot, WatchableRef, bound_to
+from casty_trio.actors.refs import AdaptedMessage, LastingRef, ReplySlot, WatchableRef, bound_to
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.actors.signals import RestartOrder
 from casty_trio.cluster.downing import removal_margin
@@ -250,7 +251,7 @@ async def stop_in_steps(instance: SingletonInstance, patience: float) -> None:
     instance.hurry_stop()
     with anyio.move_on_after(instance.cell.runtime.settings.grace):
         await instance.ref.wait_stopped()
-    if not instance.cell.life.has_to_stop:
+    if not instance.cell.has_to_stop:
         instance.cell.stop(0.0)  # the current message has had the grace period already
 
 
@@ -767,7 +768,7 @@ class SingletonManager:
             if not instance.cell.stopping:
                 self._node.cluster_log.warning("the singleton %r moves to a node that reaches the store", self.name)
             instance.keeps_messages = True
-            instance.stop_without_store()
+            instance.stop_without_store(self._runtime.abandon_changes)
         elif not instance.keeps_messages:
             instance.keeps_messages = True
             timeout = self._runtime.all_settings.singletons.stop_timeout
@@ -846,7 +847,7 @@ class SingletonManager:
     def _stop_without_lease(self) -> None:
         """Stop the actor at once. The singleton moves, to this node again if there is no other."""
         assert self._instance is not None  # the lease was lost while it ran
-        if not self._instance.cell.life.has_to_stop:  # else it ends by itself, or the singleton moves already
+        if not self._instance.cell.has_to_stop:  # else it ends by itself, or the singleton moves already
             self._instance.keeps_messages = True
             self._perform(self._state.give_up(current_time()))
         self._instance.cell.stop(min(DOWNED_GRACE, self._runtime.settings.grace))

@@ -93,7 +93,7 @@ def discoverable(narrow: Behavior[Add], wide: ServiceKey[Add | Get]) -> None:
 
 
 def count_actors(system: System) -> int:
-    return system.report().actors + len(system.tree().splitlines())
+    return len(system.tree().splitlines())
 
 
 def count_everywhere(system: ActorSystem, ctx: ActorContext[Message]) -> int:
