@@ -71,6 +71,7 @@ __all__ = [
     "WorkflowEndedError",
     "WorkflowInboxFullError",
     "WorkflowPausedError",
+    "WrongStoreError",
 ]
 
 

@@ -464,6 +464,7 @@ def test_client_does_not_repeat_an_ask_whose_answer_may_be_deleted(monkeypatch: 
                     return await client.ask(accounts, lambda r: ShardEnvelope("ann", deposit(amount)(r)), timeout=3600)
 
                 assert await ask(1) == 1
+                await anyio.sleep(1)  # until the client knows that the type is durable
                 store.after_commit = partial(nursery.start_soon, disconnect)
                 with pytest.raises(OutcomeUnknownError, match="too old"):
                     await ask(5)
