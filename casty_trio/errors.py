@@ -40,6 +40,7 @@ __all__ = [
     "NodeGoneError",
     "NotConnectedError",
     "NotEnoughNodesError",
+    "NotJoinedError",
     "NotSupportedOnClientError",
     "NotWatchableError",
     "OutcomeUnknownError",
@@ -245,6 +246,13 @@ class MailboxFullError(AskError):
 
 class OverloadedError(AskError):
     """The client has too many open asks at this node, so this one was not handled. Wait for replies before you ask again."""
+
+
+class NotJoinedError(AskError):
+    """This node cannot join its cluster, so the message was not sent. The error says why. It is safe to ask again.
+
+    A node with a store holds asks for 15 seconds while it joins. After that, they fail immediately until it has joined.
+    """
 
 
 class ReplyDecodeError(AskError):

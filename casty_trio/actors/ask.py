@@ -14,13 +14,13 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import ActorTask, late_reply_reason, running_task
 from casty_trio.actors.meters import outcome_of
-from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk
+from casty_trio.actors.refs import AskableRef, AskId, Callee, Carrier, ReplySlot, SentAsk
 from casty_trio.env import running_thread
 from casty_trio.errors import AskError, ReplyNotSentError
 from casty_trio.event_loop import EventLoop, Parking, delay_ctrl_c
@@ -70,6 +70,7 @@ class AskSlot(ReplySlot):
     __slots__ = (
         "__weakref__",
         "_caller_deadline",
+        "_local_id",
         "_number",
         "_parking",
         "_runtime",
@@ -85,6 +86,7 @@ class AskSlot(ReplySlot):
     message: object
     """The message while the caller waits; else None, or unset."""
     held_by: object
+    _local_id: AskId
 
     def __init__(self, runtime: BaseRuntime, target: object, timeout: float, now: float, watched: bool = False) -> None:
         self.carrier: Carrier | None = None
@@ -117,6 +119,19 @@ class AskSlot(ReplySlot):
     @property
     def address(self) -> ActorAddress:
         return self._runtime.address_of(f"/$asks/{self.number}", self.number)
+
+    @property
+    def lasting_id(self) -> AskId:
+        if not hasattr(self, "_local_id"):  # it is kept, because the node may join again with another uid
+            self._local_id = super().lasting_id
+        return self.given_id or self._local_id
+
+    def allow_repetition(self) -> None:
+        target: Any = self.target
+        if self._parking is not None and getattr(self, "sent", None) is None and isinstance(target, AskableRef):
+            self.sent = cast("AskableRef[Any]", target).as_sent_ask(self.message, self)
+            if self.sent is not None:
+                self.given_id = self.lasting_id
 
     def _tell_later(self, message: Any) -> HeldCall:
         self._runtime.check_thread()

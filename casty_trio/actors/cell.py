@@ -158,7 +158,7 @@ class ActorCell(Generic[R]):
         self.ref: R = new_ref(self)
         self.context: ActorContext[Any] = new_context(self)
         self.life: LifeCycle = LifeCycle()
-        self.present: PresentMessage = PresentMessage(self.ref)
+        self.present: PresentMessage = PresentMessage(self.ref, policy)
         self.extras: OptionalParts = OptionalParts(self)
         self.behavior: CurrentBehavior = CurrentBehavior(runtime, self.ref, policy, self.context, behavior, known)
         type_meter = parent.meter or runtime.meters.type_for(name, policy.type_kind)

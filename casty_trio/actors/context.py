@@ -129,10 +129,7 @@ class Context(ActorContext[M]):
         if slot is None:
             return ""
         durable = self._cell.extras.durable
-        ask_id = slot.ask_id if slot.key is None or durable is None else keyed_ask_id(durable.key, slot.key)
-        if ask_id is None:  # the ask has not left this node
-            ask_id = slot.address.uid, slot.address.uid, slot.address.incarnation
-        return format_ask_id(ask_id)
+        return format_ask_id(slot.lasting_id if slot.key is None or durable is None else keyed_ask_id(durable.key, slot.key))
 
     def adapter(self, adapt: Callable[[N], M]) -> ActorRef[N]:
         check_callable("the function of an adapter", adapt)

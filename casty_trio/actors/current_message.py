@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from casty_trio.errors import ActorFailedError
+from casty_trio.actors.refs import repeat_or_fail
+from casty_trio.errors import ActorFailedError, OutcomeUnknownError
 from casty_trio.model.failures import describe_error
 
 if TYPE_CHECKING:
+    from casty_trio.actors.policy import ActorPolicy
     from casty_trio.actors.refs import MailboxRef, ReplySlot
     from casty_trio.model.traced_message import TraceContext
 
@@ -24,9 +26,10 @@ class PresentMessage:
         loaded: when the actor began and ended to load its state, in seconds since 1970, until a trace shows that.
     """
 
-    __slots__ = ("cause", "has_earlier", "loaded", "message", "ref", "slot")
+    __slots__ = ("_policy", "cause", "has_earlier", "loaded", "message", "ref", "slot")
 
-    def __init__(self, ref: MailboxRef[Any]) -> None:
+    def __init__(self, ref: MailboxRef[Any], policy: ActorPolicy) -> None:
+        self._policy = policy
         self.ref: MailboxRef[Any] = ref
         self.message: object = None
         self.slot: ReplySlot | None = None
@@ -45,8 +48,15 @@ class PresentMessage:
 
     def fail_ask(self, error: Exception, what: str) -> None:
         """Fail the ask, if there is one. ``what`` says what has happened to the actor."""
-        if self.slot is not None:
-            failed = ActorFailedError(f"{self.ref.path} {what}: {describe_error(error)}")
-            failed.__cause__ = error
+        if self.slot is None:
+            return
+        is_bug = not self._policy.blames_owner_change(error)
+        failed = (ActorFailedError if is_bug else OutcomeUnknownError)(f"{self.ref.path} {what}: {describe_error(error)}")
+        failed.__cause__ = error
+        if is_bug:
             self.slot.fail(failed)
-            self.slot = None
+        else:
+            if self.slot.key is not None:  # without a key or an id, the next attempt would not know of this one (E2)
+                self.slot.allow_repetition()
+            repeat_or_fail(self.slot, failed)
+        self.slot = None

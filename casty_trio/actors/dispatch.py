@@ -36,9 +36,16 @@ from casty_trio.actors.mailbox import (
     WatchedActorEnded,
 )
 from casty_trio.actors.mailbox_channel import ENDED_ASK, MailboxChannel
-from casty_trio.actors.refs import AdaptedMessage, AskedMessage, MailboxRef, ReplySlot
+from casty_trio.actors.refs import AdaptedMessage, AskedMessage, MailboxRef, ReplySlot, repeat_or_fail
 from casty_trio.actors.timers import Timer
-from casty_trio.errors import ActorFailedError, ActorStoppedError, AskError, OutcomeUnknownError, RequestRefusedError
+from casty_trio.errors import (
+    ActorFailedError,
+    ActorStoppedError,
+    AskError,
+    OutcomeUnknownError,
+    RequestRefusedError,
+    StaleOwnerError,
+)
 from casty_trio.model import events
 from casty_trio.model.behavior import STOPPED, Instruction, TaskBehavior
 from casty_trio.model.failures import describe_error, unhandled_error
@@ -284,7 +291,7 @@ class Dispatcher:
         """
         self.report_cancelled("the actor had to stop")
         if self._present.slot is not None:
-            self._present.slot.fail(ActorStoppedError(f"{self._ref.path} stopped while it handled the message"))
+            repeat_or_fail(self._present.slot, ActorStoppedError(f"{self._ref.path} stopped while it handled the message"))
             self._present.slot = None
         for item in self.take_all():
             if type(item) is PipedResult:
@@ -306,7 +313,7 @@ class Dispatcher:
         self._mailbox.release(item)
         error: type[AskError] = ActorStoppedError
         reason = LEFT if failure is None else f"{LEFT} by {describe_error(failure)}"
-        if failure is not None and not has_started:
+        if failure is not None and not has_started and not isinstance(failure, StaleOwnerError):  # that is no bug
             reason, error = f"failed before it could handle anything: {describe_error(failure)}", ActorFailedError
             if type(item) is AskedMessage and item.slot.repeated:
                 error = OutcomeUnknownError  # a former instance may have handled it, so the next one is asked again

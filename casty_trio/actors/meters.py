@@ -48,6 +48,7 @@ ERROR_OUTCOMES: Final[dict[type, str]] = {
     errors.UnknownActorError: "refused",
     errors.RequestRefusedError: "refused",
     errors.KeyReusedError: "refused",
+    errors.NotJoinedError: "refused",
     errors.MailboxFullError: "overloaded",
     errors.OverloadedError: "overloaded",
     errors.StoreUnavailableError: "store_unavailable",

@@ -12,6 +12,7 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from casty_trio.actors.actor_task import ActorTask, running_task
+from casty_trio.actors.refs import repeat_or_fail
 from casty_trio.actors.watches import Watches
 from casty_trio.errors import ActorStoppedError
 from casty_trio.model.deadlines import DeadlineHeap
@@ -90,7 +91,7 @@ class OpenWork:
     def end(self, *, fail_asks: bool) -> None:
         """The actor has ended. Without ``fail_asks``, its asks stay open: another actor may have their reply refs."""
         for slot in self._asks.due(math.inf) if fail_asks and self._asks is not None else ():
-            slot.fail(ActorStoppedError(f"{self._cell.path} had to stop before it replied"))
+            repeat_or_fail(slot, ActorStoppedError(f"{self._cell.path} had to stop before it replied"))
         self._asks = None
 
     # --- Children and background tasks --------------------------------------------------------------------------------

@@ -102,6 +102,10 @@ class ActorPolicy:
     def before_children_stop(self, failure: Exception | None) -> None:
         """The changes of a durable actor are stored, and the children and background tasks stop next."""
 
+    def blames_owner_change(self, failure: Exception) -> bool:
+        """Whether a handler has failed because entities change their owner, and not because of a bug."""
+        return False
+
     def takes_over(self, item: object, failure: Exception | None) -> bool:
         """Offer a message that the actor leaves unhandled. It becomes a dead letter if this returns False."""
         return False

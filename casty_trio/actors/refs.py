@@ -110,6 +110,18 @@ class ReplySlot(ActorRef[Any]):
         return self.given_id
 
     @property
+    def lasting_id(self) -> AskId:
+        """Like `ask_id`. For an ask that has not left its node, it is the id that `allow_repetition` would give it."""
+        return self.ask_id or (self.address.uid, self.address.uid, self.address.incarnation)
+
+    def allow_repetition(self) -> None:
+        """Let `repeat_or_fail` repeat an ask of a durable entity although it has not left its node.
+
+        Such an ask has no id, which saves a row in each commit. So an entity would not recognize it, and the caller has to
+        be sure that the message has had no effect. Afterwards the ask has an id.
+        """
+
+    @property
     def waits_until(self) -> float:
         """When the caller stops waiting: at the deadline, or earlier where its own cancel scopes are known here."""
         return self.deadline
@@ -140,7 +152,7 @@ class ReplySlot(ActorRef[Any]):
 
 
 class SentAsk(Protocol):
-    """An ask that was sent to an entity on another node; implemented by `SentEntityAsk` in `sharding/routing.py`."""
+    """An ask of an entity that can be sent again; implemented by `SentEntityAsk` in `sharding/routing.py`."""
 
     def repeat(self, error: AskError) -> bool:
         """Send the ask again soon, or fail it if no time is left. Returns False if the caller has to fail it."""
@@ -148,7 +160,10 @@ class SentAsk(Protocol):
 
 
 def repeat_or_fail(slot: ReplySlot, error: AskError) -> None:
-    """Fail an ask with an error. But if it was sent to a durable entity on another node before, repeat it if possible."""
+    """Fail an ask with an error, or repeat it if it was sent to a durable entity on another node.
+
+    See `ReplySlot.allow_repetition` for entities on the node of the asker.
+    """
     sent: SentAsk | None = getattr(slot, "sent", None)
     if sent is None or not sent.repeat(error):
         slot.fail(error)
@@ -210,6 +225,10 @@ class AskableRef(ActorRef[M]):
 
         See also `ReplySlot.may_call`.
         """
+
+    def as_sent_ask(self, message: M, slot: ReplySlot) -> SentAsk | None:
+        """The means to repeat an ask that was given to `deliver`; None unless the ref leads to a durable entity."""
+        return None
 
     def _tell_now(self, message: M) -> None:
         self.deliver(message, None)

@@ -84,6 +84,10 @@ SHORT_PAUSE: Final = 2.0
 SHORT_CHECK: Final = 1.0
 """Shorter checks of the membership, in seconds, are not logged."""
 
+JOIN_TIMEOUT: Final = 15.0
+"""Seconds after which a node with a store reports that it cannot join; it keeps trying. A start after a crash of all members
+takes 9 seconds."""
+
 Effect: TypeAlias = GossipEffect | failure_detector.DetectorEffect
 
 
@@ -115,7 +119,8 @@ class ClusterService:
         by_uid: its members.
         changed: set and replaced at each change, and when a check of the membership ends.
         on_seeds_needed: called when the seeds should be looked up soon.
-        on_changed: functions that are called when `state` or `StoreContact.has_lost_store` has changed.
+        join_problem: the error message for asks if this node cannot join a cluster; empty at other times.
+        on_changed: functions that are called when `state`, `join_problem` or `StoreContact.has_lost_store` has changed.
         on_merged: functions that are called when nodes outside this cluster may have changed the store: a node has joined
             whose last cluster has yielded, or the row of a member has outlasted its membership.
         on_ended: functions that are called when this node is no longer a member.
@@ -149,6 +154,8 @@ class ClusterService:
         self.by_uid: dict[int, Member] = {}
         self.changed: anyio.Event = anyio.Event()
         self.on_seeds_needed: Callable[[], None] = lambda: None
+        self.join_problem: str = ""
+        self._join_by = math.inf  # when `join_problem` is set; infinity after that, and for a member
         self.on_changed: list[Callable[[], None]] = []
         self.on_merged: list[Callable[[], None]] = []
         self.on_ended: list[Callable[[MembershipEnded], None]] = []
@@ -187,6 +194,7 @@ class ClusterService:
         rng, settings, has_store = runtime.env.rng, self._settings, self.store.has_store
         former = [member.address for member in self._former_members]
         self.store.begin()
+        self._join_by = now + JOIN_TIMEOUT if has_store else math.inf
         self.gossip = Gossip(
             self.self_node, self._seeds, former, settings, rng, now, self._required, moves=moves, has_store=has_store
         )
@@ -334,7 +342,7 @@ class ClusterService:
     def _next_wakeup(self) -> float:
         if self.gossip.ended:
             return math.inf
-        due = min(self.gossip.next_wakeup, self._detector.next_wakeup, self._downing.next_wakeup)
+        due = min(self.gossip.next_wakeup, self._detector.next_wakeup, self._downing.next_wakeup, self._join_by)
         if self.gossip.reaches_store:
             due = min(due, self.store.recent_until)
         return due if self._check is None else min(due, self._check.until)
@@ -351,10 +359,20 @@ class ClusterService:
         self._perform_all(self.gossip.tick(now))
         if self.gossip.view is None and not self.gossip.ended and not self.store.has_store:
             self.log.waiting(now, self.gossip.survey_progress(now))
+        if now >= self._join_by:
+            self._report_join_problem()
         if self._check is not None:
             self._log_pause(now, self._check)
             if now >= self._check.until:
                 self._finish_check(self._check, math.inf)
+
+    def _report_join_problem(self) -> None:
+        self._join_by, reason = math.inf, self.store.explain_wait()
+        self.join_problem = f"{self.runtime.node_id} cannot join its cluster, and keeps trying: {reason}"
+        self.node.cluster_log.error("this node cannot join its cluster, so its calls fail until it has joined: %s", reason)
+        self._notify()
+        for callback in self.on_changed:
+            callback()
 
     # --- Membership check ---------------------------------------------------------------------------------------------
 
@@ -681,6 +699,8 @@ class ClusterService:
         old, self.state = self.state, state
         self.by_uid = {member.uid: member for member in state.members}
         self._detector.refusing &= self.by_uid.keys()
+        if state.members:
+            self.join_problem, self._join_by = "", math.inf
         self._notify()
         if state == old:
             return

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from casty_trio.cluster.membership_view import MAX_MEMBERS
@@ -42,6 +42,7 @@ class StoreContact:
     Attributes:
         has_store: as above.
         request_table: called when the table should be read soon. `StoreMembership` sets it.
+        explain_wait: returns why this node has not joined a cluster. `StoreMembership` sets it.
         read_at: when the last read began that has found the row of this node.
         pending: the last decision against unreachable members, while it is valid.
         downed: the members that were declared down, until their rows are deleted.
@@ -51,6 +52,7 @@ class StoreContact:
     def __init__(self, node: Node, send: Callable[[Address, int, object], None], *, has_store: bool) -> None:
         self.has_store: bool = has_store
         self.request_table: Callable[[], None] = lambda: None
+        self.explain_wait: Callable[[], str] = str
         self.read_at: float = -math.inf
         self.pending: PendingDecision | None = None
         self.downed: set[int] = set()
@@ -59,6 +61,7 @@ class StoreContact:
         self._send = send
         self._now = node.runtime.env.now
         self._members: dict[int, Member] = {}
+        self._still_counters: frozenset[int] = frozenset()  # of other members, in the last table
         self._members_with_store: set[int] = set()  # they have reported that they reach it, while this node does not
 
     def begin(self) -> None:
@@ -94,8 +97,13 @@ class StoreContact:
         others = (self._members[uid] for uid in self._members_with_store if uid in self._members)
         return any(member.status == MemberStatus.UP and role in ("", *member.roles) for member in others)
 
-    def report_still_counters(self, uids: Iterable[int]) -> None:
+    def is_reached_by(self, uid: int) -> bool:
+        """Whether a member seems to reach the store. The loss of the store is noticed after about 7 seconds."""
+        return uid in self._members_with_store if self.has_lost_store("") else uid not in self._still_counters
+
+    def report_still_counters(self, uids: Sequence[int]) -> None:
         """Tell members that their counters stand still."""
+        self._still_counters = frozenset(uids)
         for uid in uids:
             self._send(self._members[uid].address, uid, CounterStandsStill())
 

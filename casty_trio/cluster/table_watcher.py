@@ -9,6 +9,7 @@ No lease expires, and no clocks are compared.
 | in no cluster | add its row; found a cluster if the counters of all members stand still. Founding deletes all other rows |
 | a member | record that it has joined; mark nodes outside its view whose counters stand still; mark members that are down |
 | a member that decides | mark unreachable members whose counters stand still; with a majority, all unreachable members |
+| a member that has waited | mark all unreachable members, because no majority has done so; see `TableWatcher._patience` |
 
 A majority is more than half of the rows of members, or the half with the oldest row. A counter *stands still* if it was the
 same during `STILL_AFTER` increments of this node in a row. So an outage of the store, or a pause of this node, does not
@@ -33,6 +34,15 @@ INTERVAL: Final = 1.0
 
 STILL_AFTER: Final = 6
 """Increments of this node after which an unchanged counter of another node stands still."""
+
+MAJORITY_WAIT: Final = 8
+"""Increments for which a side without a majority waits at least. A majority may notice a partition 6 seconds later."""
+
+SIZE_WAIT: Final = 8
+"""Further increments for the smallest side. The number falls with the size of a side, to 0 for half of the members."""
+
+AGE_WAIT: Final = 2
+"""Further increments for a side without the oldest member."""
 
 LATE_AFTER: Final = 2.5
 """Seconds after an increment after which the next one is late, and after a read after which its table confirms nothing. It
@@ -70,6 +80,8 @@ class TableWatcher:
         self._secret = secret
         self._unchanged: dict[int, int] = {}  # for each row, the increments of this node since its counter has moved
         self._increased_at = -math.inf
+        self._split: tuple[frozenset[int], list[int]] | None = None  # the suspects, and all members
+        self._waited = 0  # the increments of this node since `_split` has changed
 
     @property
     def own_row(self) -> MemberRow | None:
@@ -104,12 +116,14 @@ class TableWatcher:
             row.uid: self._unchanged.get(row.uid, -increased) + increased if row.counter == before.get(row.uid) else 0
             for row in table.rows
         }
+        self._waited += increased
         if own is not None and (increased or own.uid not in before):
             self._increased_at = now
 
     def restart_counts(self) -> None:
         """A call of the store has failed or was late. Other nodes may have had the same problem."""
         self._unchanged.clear()
+        self._split = None
 
     def why_down(self, view: MembershipView) -> str:
         """The reason why this member is down by the table; empty if it is not."""
@@ -143,15 +157,28 @@ class TableWatcher:
         if self._row.uid not in {row.uid for row in self.members}:
             return self._change(self._joined_row())
         others = [row.uid for row in self.table.rows if row.uid != self._row.uid]
-        if not suspects.uids.isdisjoint(others) and self._is_majority({self._row.uid, *suspects.side}):
+        split = suspects.uids, [row.uid for row in self.members]
+        if split != self._split:  # if members join or are marked, another side may be about to decide
+            self._split, self._waited = split, 0
+        if not suspects.uids.isdisjoint(others) and self._waited >= self._patience(suspects):
             return self.removal(suspects.uids - {self._row.uid})
         still = [uid for uid in others if self.stands_still(uid) and (uid in suspects.uids or view.member(uid) is None)]
         return self._change(removed=still, still=still) if still else None
 
-    def _is_majority(self, side: Collection[int]) -> bool:
-        members = self.members
-        oldest = min(members, key=lambda row: row.joined)
-        return 2 * sum(row.uid in side for row in members) + (oldest.uid in side) > len(members)
+    def is_majority(self, suspects: Suspects) -> bool:
+        """Whether the side of this node is a majority of the members."""
+        return self._patience(suspects) == 0
+
+    def _patience(self, suspects: Suspects) -> int:
+        """The increments for which the side of this node waits before it marks members whose counters move.
+
+        The sides cannot communicate, and the first mark wins. So the side that should win waits least.
+        """
+        members, side = self.members, {self._row.uid, *suspects.side}
+        size, has_oldest = sum(row.uid in side for row in members), min(members, key=lambda row: row.joined).uid in side
+        if 2 * size + has_oldest > len(members):
+            return 0
+        return MAJORITY_WAIT + round(SIZE_WAIT * (1 - 2 * size / len(members))) + (0 if has_oldest else AGE_WAIT)
 
     def _joined_row(self) -> MemberRow:
         return replace(self._row, joined=self.table.version + 1)

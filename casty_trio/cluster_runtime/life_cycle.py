@@ -43,9 +43,6 @@ Health: TypeAlias = Literal["joining", "ready", "leaving", "left", "ended"]
 REJOIN_TIMEOUT: Final = 5.0
 """Seconds that a node which joins again waits for its former shards and singletons to stop."""
 
-JOIN_TIMEOUT: Final = 15.0
-"""Seconds for which the start of a node with a store and without seeds waits until the node is a member."""
-
 RELAY_TIMEOUT: Final = 5.0
 """Seconds that a leaving node waits for messages and replies that pass through it to others; and again for the parties of
 barriers that it has released."""
@@ -115,9 +112,8 @@ class MemberLifeCycle:
         if required_quorum:
             await self.wait_for(required_quorum)
         elif not self._cluster.has_seeds:
-            with anyio.move_on_after(JOIN_TIMEOUT):
-                while self._cluster.looks_for_cluster:
-                    await self._cluster.changed.wait()
+            while self._cluster.looks_for_cluster and not self._cluster.join_problem:
+                await self._cluster.changed.wait()
 
     async def wait_for(self, n: int, *, timeout: float = 60.0) -> None:
         """Wait until ``n`` members are up and their shards stay; see `ClusteredActorSystem.wait_for`."""

@@ -124,13 +124,20 @@ class ReadRequest(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class ReadAnswer(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Answers a `ReadRequest` with the same number."""
+    """The reply to a `ReadRequest` or a `StoreRequest` with the same number."""
 
     number: int
     versions: VersionMap
 
 
-Message: TypeAlias = Edits | Versions | Missing | StatePart | ReadRequest | ReadAnswer
+class StoreRequest(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """Requests a commit with the edits up to ``versions``. The reply follows it, with the versions in the store."""
+
+    number: int
+    versions: VersionMap
+
+
+Message: TypeAlias = Edits | Versions | Missing | StatePart | ReadRequest | ReadAnswer | StoreRequest
 
 pack: Final = encode_message
 unpack: Final[StrictDecoder[Message]] = strict_decoder(Message, "a message about shared values")

@@ -3,13 +3,17 @@
 `DataService` sends the changes of its node, compares its copy with other nodes, and waits for their confirmations if a
 program wants that. `Replica` is the copy in memory, and `DataStorage` writes it to the store of the system. `KindChecker`
 refuses changes of the wrong kind, and `ClientRequests` answers the requests of clients.
+
+With a store, a majority of the members is not enough for V3. The store may let a minority remove the others, or a new node
+replace all members, while they still run. Then two majorities have no common node. So the levels "majority" and "all"
+also wait for a commit of the storing node: the store is the one copy that all sides have in common.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Callable, Generator
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -25,7 +29,7 @@ from casty_trio.cluster.state_machines import WakeupTimer
 from casty_trio.data import replica as protocol
 from casty_trio.data.kinds import KindChecker
 from casty_trio.data.replica import Edit, Message, Place, Replica, VersionMap, Versions
-from casty_trio.data.storage import DataStorage
+from casty_trio.data.storage import DataStorage, Request
 from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.env import running_thread
 from casty_trio.errors import (
@@ -67,6 +71,10 @@ COMPARE_INTERVAL: Final = 2.0
 CONFIRM_INTERVAL: Final = 0.5
 """Seconds after which a change is sent again to nodes that have not confirmed it."""
 
+STORING_TIMEOUT: Final = 0.9
+"""Seconds without a message of the storing node after which a node makes the commits for its own calls. That is slower,
+because each of the two nodes has to read all rows again after a commit of the other one."""
+
 ROOM_INTERVAL: Final = 0.01
 """Seconds between two checks whether a connection has room for the next part of what another node lacks."""
 
@@ -106,9 +114,11 @@ class DataService(DataAccess):
         reader = partial(ItemReader, decode=codec.decode, warn=cluster.node.throttled_log.warning)
         self._views = _Views(self._replica, reader)
         self._storage = (
-            DataStorage(calls, self._replica, cluster.runtime.log, self._on_loaded) if calls is not None else None
+            DataStorage(calls, self._replica, cluster.runtime.log, self._on_loaded, self._on_stored) if calls else None
         )
         self._has_stored_values = False  # whether this node has the values that were in the store when the cluster began
+        self._storing_node = 0  # its uid; 0 if there is none
+        self._unanswered_since = math.inf  # the time of the first request to that node since its last message
         self._unsent: list[Edit] = []
         self._others: tuple[int, ...] = ()  # the other members, sorted
         self._down: set[int] = set()  # those of them that are down
@@ -296,6 +306,7 @@ class DataService(DataAccess):
         try:
             deadline = self._now() + timeout
             await self._wait_for(write, deadline, "have the change", lambda: self._count_with(versions), ask)
+            await self._wait_stored(write, deadline, versions)
         finally:
             self.send_soon()  # nothing was sent if no other node is needed, or if the caller was cancelled
 
@@ -342,8 +353,6 @@ class DataService(DataAccess):
 
     async def _read_versions(self, level: Level, deadline: float) -> dict[int, VersionMap]:
         """The present versions of enough nodes, by node."""
-        self._last_read = number = self._last_read + 1
-        answers = self._reads[number] = dict[int, VersionMap]()
 
         def ask() -> None:
             self._send(protocol.ReadRequest(number), *(uid for uid in self._others if uid not in answers))
@@ -351,11 +360,47 @@ class DataService(DataAccess):
         def count() -> int:
             return sum(uid in self._others for uid in answers) + self._may_answer
 
-        try:
+        with self._collect_replies() as (number, answers):
             await self._wait_for(level, deadline, "have answered", count, ask)
+        stored = await self._wait_stored(level, deadline, {})
+        return {**answers, **stored, self._runtime.uid: self._replica.versions}
+
+    async def _wait_stored(self, level: Level, deadline: float, versions: VersionMap) -> dict[int, VersionMap]:
+        """Wait for a new commit that contains some edits, if there is a store and the level needs it.
+
+        Returns:
+            The versions in the store, by the node that has written them.
+        """
+        storage = self._storage
+        if storage is None or level not in ("majority", "all"):
+            return {}
+
+        def ask() -> None:
+            now, uid = self._now(), self._storing_node
+            if uid in self._others:
+                self._send_edits(confirm=False)  # they have to arrive before the request
+                self._send(protocol.StoreRequest(number, versions), uid)
+                self._compare(uid)  # it replies to this also while the store is slow
+                self._unanswered_since = min(self._unanswered_since, now)
+            if uid not in self._others or now >= self._unanswered_since + STORING_TIMEOUT:
+                storage.request_commit((self._runtime.uid, number))
+
+        with self._collect_replies() as (number, replies):
+            try:
+                await self._wait_for(1, deadline, "", lambda: len(replies), ask)
+            except NotEnoughNodesError:
+                raise NotEnoughNodesError(f"the store is needed for {level!r}, and no node has reached it in time") from None
+        return replies
+
+    @contextmanager
+    def _collect_replies(self) -> Generator[tuple[int, dict[int, VersionMap]]]:
+        """Yield the number for a new request, and a dict that gets the versions in its replies, by node."""
+        self._last_read = number = self._last_read + 1
+        self._reads[number] = {}
+        try:
+            yield number, self._reads[number]
         finally:
             del self._reads[number]
-        return {self._runtime.uid: self._replica.versions, **answers}
 
     async def hand_over(self, timeout: float) -> None:
         """Wait until a member that stays has the present values, because this node leaves.
@@ -476,18 +521,34 @@ class DataService(DataAccess):
     # --- The store ----------------------------------------------------------------------------------------------------
 
     def _choose_storing_node(self) -> None:
-        """The oldest member that can be reached writes the values to the store."""
+        """The oldest member that can be reached, and has not lost the store, writes the values to the store."""
         state, uid = self._cluster.state, self._runtime.uid
         if self._storage is not None and state.members:  # the last member still writes after it has left
             candidates = [member for member in state.members if member not in state.unreachable and member.status in STORING]
-            oldest = min(candidates, key=lambda member: member.age, default=None)
-            self._storage.set_storing(self._is_used and oldest is not None and oldest.uid == uid)
+            with_store = [member for member in candidates if self._cluster.store.is_reached_by(member.uid)]
+            oldest = min(with_store, key=lambda member: member.age, default=None)
+            self._storing_node = 0 if oldest is None else oldest.uid
+            self._storage.set_storing(self._is_used and self._storing_node == uid)
 
     def _on_loaded(self) -> None:
         """This node has merged the values of the store."""
         self._has_stored_values = True
         self._compare_all()
         self._check_complete()
+
+    def _on_store_request(self, uid: int, message: protocol.StoreRequest) -> None:
+        if self._replica.lacks(message.versions):
+            self._request_missing(uid)  # the sender repeats its request
+        elif self._storage is not None:
+            self._storage.request_commit((uid, message.number))
+
+    def _on_stored(self, request: Request, versions: VersionMap) -> None:
+        uid, number = request
+        if uid != self._runtime.uid:
+            self._send(protocol.ReadAnswer(number, versions), uid)
+        elif number in self._reads:
+            self._reads[number][uid] = versions
+            self._answered.unpark_all()
 
     # --- Messages -----------------------------------------------------------------------------------------------------
 
@@ -550,6 +611,13 @@ class DataService(DataAccess):
             return
         self.start_sharing()
         self._last_met = self._now()
+        if uid == self._storing_node:
+            self._unanswered_since = math.inf
+        self._on_message(connection, uid, message)
+        self._check_complete()
+        self._answered.unpark_all()
+
+    def _on_message(self, connection: PeerConnection, uid: int, message: Message) -> None:
         match message:
             case protocol.Edits():
                 self._on_edits(uid, message)
@@ -563,12 +631,12 @@ class DataService(DataAccess):
                 self._on_state_part(uid, message)
             case protocol.ReadRequest(number) if self._may_answer:
                 self._send(protocol.ReadAnswer(number, self._replica.versions), uid)
+            case protocol.StoreRequest():
+                self._on_store_request(uid, message)
             case protocol.ReadAnswer(number) if number in self._reads:
                 self._reads[number][uid] = message.versions
             case _:
                 pass  # a read that this node may not answer yet, or that is over
-        self._check_complete()
-        self._answered.unpark_all()
 
     async def _send_missing(self, connection: PeerConnection, versions: VersionMap) -> None:
         """Send another node what it lacks, as fast as it reads, and leave room for the messages of actors."""

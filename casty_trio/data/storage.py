@@ -4,6 +4,9 @@ The oldest member with a store, the *storing node*, writes them. It claims the r
 with its own, as if another node had sent them, and writes all later changes. So the first node of a new cluster gets the
 values of the former cluster. It does no harm if two nodes write for a while, because merging loses nothing.
 
+Reads and writes of a majority *request* a commit. The store accepts it only if no other node has claimed the rows since this
+one has merged them. So after the commit, the store and this node have the same values, also if the network is split.
+
 The values are in `ROWS` rows. The hash of a value's name determines its row. One more row contains the versions to
 which all rows belong.
 """
@@ -12,14 +15,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from typing import Final, TypeAlias
 from zlib import crc32
 
 import anyio
 import msgspec
 from anyio.lowlevel import checkpoint
 
-from casty_trio.data.replica import Replica, StatePart, pack, unpack
+from casty_trio.data.replica import Replica, StatePart, VersionMap, pack, unpack
 from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.errors import CastyError, ProtocolError, StoreUnavailableError, SystemClosedError
 from casty_trio.logs import PrefixedLog
@@ -35,8 +38,17 @@ ROWS: Final = 512
 INTERVAL: Final = 1.0
 """Seconds between two writes."""
 
+CONFLICT_PAUSE: Final = 0.5
+"""Seconds after a failed write. Another node that has claimed the rows needs time for its own write."""
+
 RETRY: Final = 10.0
 """Seconds after which this node reads all rows again if one was unreadable. An operator may need hours to repair it."""
+
+MAX_REQUESTS: Final = 10_000
+"""The number of requests that may wait for a commit. Further ones are dropped, and their senders repeat them."""
+
+Request: TypeAlias = tuple[int, int]
+"""The uid of a node that waits for a commit, and the number of its request."""
 
 
 class StoredRows:
@@ -82,13 +94,24 @@ class DataStorage:
         replica: the values of this node.
         log: log of the system.
         on_loaded: called when the stored values have been merged with those of this node.
+        on_stored: called for each request after its commit, with the versions in the store.
     """
 
-    def __init__(self, calls: StoreCalls, replica: Replica, log: PrefixedLog, on_loaded: Callable[[], object]) -> None:
+    def __init__(
+        self,
+        calls: StoreCalls,
+        replica: Replica,
+        log: PrefixedLog,
+        on_loaded: Callable[[], object],
+        on_stored: Callable[[Request, VersionMap], object],
+    ) -> None:
         self._rows = StoredRows(calls)
         self._replica = replica
         self._log = log
         self._on_loaded = on_loaded
+        self._on_stored = on_stored
+        self._requests: dict[Request, None] = {}
+        self._pause = anyio.CancelScope()  # between two writes
         self._keys: defaultdict[int, set[str]] = defaultdict(set)  # the names of the values in each row
         self._changed: set[int] = set()  # rows
         self._is_storing = self._has_claims = self._is_unreadable = False
@@ -110,14 +133,26 @@ class DataStorage:
         self._is_storing = is_storing
         self._wakeup.set()
 
+    def request_commit(self, request: Request) -> None:
+        """Write immediately, even if nothing has changed or this is not the storing node."""
+        if not self._is_unreadable and len(self._requests) < MAX_REQUESTS:
+            self._requests[request] = None
+            self._wakeup.set()
+            self._pause.cancel()
+
     async def run(self) -> None:
-        """Write changes while this is the storing node."""
+        """Write changes while this is the storing node, and on request."""
         while True:
             await self._wakeup.wait()
             self._wakeup = anyio.Event()
-            if self._is_storing:
-                await self._write()
-                await anyio.sleep(RETRY if self._is_unreadable else INTERVAL)
+            if not (self._is_storing or self._requests):
+                continue
+            await self._write()
+            if not self._has_claims:
+                await anyio.sleep(RETRY if self._is_unreadable else CONFLICT_PAUSE)
+            elif not self._requests:
+                with anyio.CancelScope() as self._pause:
+                    await anyio.sleep(INTERVAL)
 
     async def close(self) -> None:
         """Write the last changes."""
@@ -135,10 +170,11 @@ class DataStorage:
         async with self._writing:
             if not self._has_claims:
                 await self._load()
-            if not (self._has_claims and self._changed):
+            if not (self._has_claims and (self._changed or self._requests)):
                 return
             changed, self._changed = sorted(self._changed), set()
-            last = StatePart(0, ROWS, (), dict(self._replica.versions), self._replica.removed)
+            requests, versions = list(self._requests), dict(self._replica.versions)  # later requests need a later commit
+            last = StatePart(0, ROWS, (), versions, self._replica.removed)
             entries = {row: self._entries(row) for row in changed}  # all at the same time, and encoded little by little
             contents: dict[int, bytes | None] = {ROWS: _encode(last)}
             for row in changed:
@@ -147,6 +183,10 @@ class DataStorage:
             self._has_claims = await self._rows.write(contents)
             if not self._has_claims:
                 self._wakeup.set()
+                return
+            for request in requests:
+                del self._requests[request]
+                self._on_stored(request, versions)
 
     async def _load(self) -> None:
         """Claim the rows, and merge the stored values with those of this node."""

@@ -148,7 +148,7 @@ class DurableActor:
         await self.wait_stored()
         if self._loss is not None:
             if self._actor.current_ask is not None:
-                self._actor.current_ask.fail(self._loss)
+                repeat_or_fail(self._actor.current_ask, self._loss)
             return None
         claim, stored = replace(self.changes.claim, number=self._calls.new_number(), former=0), None
         with suppress(StaleOwnerError):
@@ -181,7 +181,7 @@ class DurableActor:
         if slot.closed:  # the asker has given up, or repeats the message once more
             return None
         if self._loss is not None:
-            slot.fail(self._loss)
+            repeat_or_fail(slot, self._loss)
             return None
         if stored is not None and repeat_reply(self._actor.path, slot, stored, self._codec):
             return None

@@ -637,7 +637,7 @@ class PersistenceService:
             if is_accepted:
                 self._after_commit(actor, actor.changes.accepted())
             else:
-                self._lose(actor)
+                self._lose(actor, is_in_doubt=False)
 
     async def _renew_claims(self, actors: list[DurableActor]) -> None:
         """Find out whether a failed commit has taken effect, by renewing the claims of its actors."""
@@ -649,7 +649,7 @@ class PersistenceService:
             if changes:
                 self._after_commit(actor, changes)
             elif actor.changes.is_lost:
-                self._lose(actor)
+                self._lose(actor, is_in_doubt=True)
 
     def check_claims(self) -> None:
         """Stop all actors whose states another owner has loaded. Without this, they notice it only at their next change."""
@@ -669,7 +669,7 @@ class PersistenceService:
             return
         for actor, stored in zip(actors, rows, strict=True):
             if stored is None and self._is_idle(actor):
-                self._lose(actor)
+                self._lose(actor, is_in_doubt=False)
 
     def _is_idle(self, actor: DurableActor) -> bool:
         return self._actors.get(actor.key) is actor and actor not in self._changed and not actor.has_expired_claim
@@ -697,7 +697,9 @@ class PersistenceService:
             self._histories.wake(actor.key)
         self._update_actor(actor)
 
-    def _lose(self, actor: DurableActor) -> None:
+    def _lose(self, actor: DurableActor, *, is_in_doubt: bool) -> None:
+        """Stop an actor that has another owner. ``is_in_doubt`` is whether its last commit may have taken effect."""
+        _allow_repetitions(actor, is_in_doubt=is_in_doubt)
         path = actor.cell.path
         reason = (
             "another owner has loaded its state or answered an ask, this node is down, or the database has lost a change"
@@ -709,10 +711,11 @@ class PersistenceService:
     def abandon(self, hosted: HostedActor) -> None:
         """Give up the unstored changes of an actor that has to stop, because it moves to a node that reaches the store.
 
-        Its told messages go back to its mailbox, and move with it. Its asks fail, so that other nodes repeat them.
+        Its told messages go back to its mailbox, and move with it. Its asks are repeated.
         """
         cell, actor = hosted.cell, hosted.cell.extras.durable
         if isinstance(actor, DurableActor) and actor.changes:
+            _allow_repetitions(actor, is_in_doubt=True)
             cell.ref.put_next(actor.told_messages())
             hosted.leave_queued_messages()
             self._drop(actor, OutcomeUnknownError(f"{cell.path}: {UNCLEAR}"))
@@ -758,3 +761,16 @@ class PersistenceService:
             if self._changed:
                 text = "%d unconfirmed changes of durable actors may be lost: %s"
                 self._runtime.log.error(text, self.unstored, self.calls.problem or "there was no more time")
+
+
+def _allow_repetitions(actor: DurableActor, *, is_in_doubt: bool) -> None:
+    """Let the asks of this node be repeated at the next owner of an actor; see `ReplySlot.allow_repetition`.
+
+    If the commit of an ask is in doubt, the next owner recognizes the ask only by an idempotency key. Nested calls have one.
+    """
+    cell, changed = actor.cell, [slot for change in actor.changes for slot in change.asks]
+    in_doubt = {id(slot) for slot in changed if is_in_doubt and slot.key is None}
+    queued = [item.slot for item in cell.mailbox.items if type(item) is AskedMessage]
+    for slot in (*changed, cell.present.slot, *queued):
+        if slot is not None and id(slot) not in in_doubt:
+            slot.allow_repetition()

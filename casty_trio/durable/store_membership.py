@@ -80,6 +80,7 @@ class StoreMembership:
         self._bad_rounds = 0  # failed or slow ones in a row
         self._problem_reported_at = -math.inf
         cluster.store.request_table = lambda: self._is_due.set()
+        cluster.store.explain_wait = self._explain_wait
         cluster.runtime.shutdown.add_step("connections", self._remove_own_rows)
 
     @property
@@ -182,12 +183,19 @@ class StoreMembership:
             await anyio.sleep(self._runtime.env.rng.uniform(0, SHORTEST_PAUSE * len(self.table.rows)))  # nodes take turns
         elif is_member:
             members = [m for m in cluster.members if m.uid in change.removed and m.status < MemberStatus.EXITING]
-            why = "their counters stand still" if change.counters else "a majority cannot reach them"
-            cluster.log.downing(self._uid, members, f"the store decides: {why}")
+            cluster.log.downing(self._uid, members, f"the store decides: {self._why_marked(change)}")
         elif change.counters:
             text = "the members in the store have crashed or lost the store, so this node replaces them: %s"
             cluster.node.cluster_log.warning(text, ", ".join(map(str, marked)))
             cluster.store.report_replaced(marked)
+
+    def _why_marked(self, change: MemberChange) -> str:
+        if change.counters:
+            return "their counters stand still"
+        suspects = self._cluster.suspects()
+        if suspects.uids and not self._watcher.is_majority(suspects):
+            return "this side cannot reach them, and no majority has decided"
+        return "a majority cannot reach them"
 
     async def _call(self, call: Callable[[], Awaitable[T]]) -> T:
         return await self._calls.attempt("members", call)
@@ -272,12 +280,28 @@ class StoreMembership:
             )
             log.error(text, *strangers[0], self._calls.store)
         else:
-            problems = ", ".join(f"{row} ({self._contact_with(row)})" for row in members[:5])
             text = "waiting until a member in the store admits this node, or until all of them have stopped: %s"
-            may_be_remote = not isinstance(self._calls.store, SqliteStore)
-            has_loopback = any(is_loopback(row.host) for row in self.table.rows)
-            needs_hint = may_be_remote and has_loopback and not any(map(self._is_connected, members))
-            log.warning(text, problems + (LOOPBACK_HINT if needs_hint else ""))
+            log.warning(text, self._describe_members())
+
+    def _explain_wait(self) -> str:
+        """The reason why this node has not joined a cluster."""
+        if problem := self._calls.problem:
+            return problem
+        if strangers := self._strangers():
+            return "the seed {}:{} runs with another store or secret".format(*strangers[0])
+        if not self._watcher.members:
+            return f"the table of members in {self._calls.store!r} does not work"
+        advice = "nodes must reach each other at their host and port, and not only the store"
+        return f"no member has admitted it ({advice}): {self._describe_members()}"
+
+    def _describe_members(self) -> str:
+        """Some members in the table, each with the state of the connection to it."""
+        members = self._watcher.members
+        problems = ", ".join(f"{row} ({self._contact_with(row)})" for row in members[:5])
+        may_be_remote = not isinstance(self._calls.store, SqliteStore)
+        has_loopback = any(is_loopback(row.host) for row in self.table.rows)
+        needs_hint = may_be_remote and has_loopback and not any(map(self._is_connected, members))
+        return problems + (LOOPBACK_HINT if needs_hint else "")
 
     def _is_connected(self, row: MemberRow) -> bool:
         return self._cluster.node.peers.connection_to(row.address, row.uid) is not None

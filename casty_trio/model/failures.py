@@ -21,6 +21,7 @@ from casty_trio.errors import (
     CircularAskError,
     MailboxFullError,
     NotConnectedError,
+    NotJoinedError,
     OutcomeUnknownError,
     OverloadedError,
     RequestRefusedError,
@@ -110,7 +111,8 @@ def may_be_repeated(error: Exception, repeated: int, *, watched: bool) -> bool:
 
 def was_not_handled(error: Exception) -> bool:
     """Whether the error of an ask proves that no handler has seen its message."""
-    unhandled = MailboxFullError | NotConnectedError | OverloadedError | RequestRefusedError | UnknownActorError
+    unsent = NotConnectedError | NotJoinedError
+    unhandled = unsent | MailboxFullError | OverloadedError | RequestRefusedError | UnknownActorError
     is_closed = isinstance(error, SystemClosedError) and not isinstance(error, ClosedDuringAskError)
     return type(error) is AskError or isinstance(error, unhandled) or is_closed
 

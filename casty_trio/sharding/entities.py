@@ -44,9 +44,12 @@ from casty_trio.actors.task_behavior import run_task_behavior
 from casty_trio.errors import (
     ActorStoppedError,
     AskError,
+    AskTimeoutError,
     DecodeError,
     HandlerTimeoutError,
+    OutcomeUnknownError,
     StaleOwnerError,
+    StoreUnavailableError,
     SystemClosedError,
     UnknownActorError,
 )
@@ -58,6 +61,7 @@ from casty_trio.model.address import quote_name
 from casty_trio.model.behavior import STOPPED, Behaviors, Daemons, Sharded
 from casty_trio.model.context import Behavior, Mailbox
 from casty_trio.model.entity import EntityInfo, EntityStore, Passivation, daemon_id
+from casty_trio.model.member import MemberStatus
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.memory_limit import MemoryLimit
 from casty_trio.serialization.refs import EncodedMessage
@@ -86,6 +90,9 @@ CHECKED_TOGETHER: Final = 200
 """Number of entities that are checked in one turn of the event loop, because all of them may have to stop."""
 
 MOVED: Final = "its shard has moved to another node"
+
+NO_REPLY: Final = (ActorStoppedError, AskTimeoutError, HandlerTimeoutError, OutcomeUnknownError, StoreUnavailableError)
+"""The failures of a method whose nested call gets no reply."""
 
 
 # --- Actors, and their replacement while they stop --------------------------------------------------------------------
@@ -298,10 +305,26 @@ class HostedEntity(HostedActor):
             self.entities.pause(self)  # the next actor gets the messages that wait behind a slow one, or for a move
         if isinstance(failure, StaleOwnerError) and not self.cell.is_durable:  # the program has a store of its own
             self.entities.router.request_higher_token(self.shard, self.fencing_token)
+        if not self.cell.extras.is_storing:  # so the message of a cancelled handler has had no effect
+            self._leave_to_next_owner(self.cell.present.slot, failure)
+
+    def blames_owner_change(self, failure: Exception) -> bool:
+        """While a member is lost, a method may wait in vain for the entities that it calls."""
+        if not isinstance(failure, NO_REPLY) or not self.cell.is_durable:
+            return isinstance(failure, StaleOwnerError)
+        cluster = self.entities.node.cluster
+        has_down = any(member.status == MemberStatus.DOWN for member in cluster.members)
+        return has_down or bool(cluster.state.unreachable) or not cluster.members or cluster.is_unconfirmed()
+
+    def _leave_to_next_owner(self, slot: ReplySlot | None, failure: Exception | None) -> None:
+        """Let an unhandled ask of this node be repeated, unless the actor ends by itself."""
+        if slot is not None and (self.told_to_stop or isinstance(failure, StaleOwnerError)):
+            slot.allow_repetition()
 
     def takes_over(self, item: object, failure: Exception | None) -> bool:
         """Keep a message for the next actor, unless this one ends by itself without handling any: the next would, too."""
         message, slot = content_of(item)
+        self._leave_to_next_owner(slot, failure)
         if not (self.cell.handled or self.told_to_stop or self.cancelled or self.entities.is_draining(self.shard)):
             if failure is not None or not self.cell.life.is_stopping:
                 return False
@@ -523,7 +546,10 @@ class EntityChildren(Children[ActorCell[Any]]):
         self.node.runtime.dead_letter(unwrapped(message), self.entity_ref(entity_id), str(error))
 
     def _refuse(self, entity_id: str, message: Any, slot: ReplySlot | None, reason: str | None = None) -> None:
-        self.lose(entity_id, message, slot, ActorStoppedError(reason or self._why_stopping))
+        """Give up a message that no actor has handled."""
+        if slot is not None:
+            slot.allow_repetition()
+        self.router.repeat_or_lose((entity_id, message, slot), ActorStoppedError(reason or self._why_stopping))
 
     @property
     def _why_stopping(self) -> str:

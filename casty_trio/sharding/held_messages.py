@@ -25,12 +25,12 @@ from casty_trio.actors.message_size import MessageLoad
 from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.actors.timeout_reasons import MOVE
 from casty_trio.cluster.service import ClusterService
-from casty_trio.errors import AskError, EncodeError, LinkClosedError, LinkFullError, WaitedFor
+from casty_trio.errors import AskError, EncodeError, LinkClosedError, LinkFullError, NotJoinedError, WaitedFor
 from casty_trio.model.failures import ShardMovedError
 from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.sharding.messages import Epoch, ForwardedMessage, HandOffComplete
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.messages import pack
+from casty_trio.transport.messages import RoomQuery, pack
 
 if TYPE_CHECKING:
     from casty_trio.remote.connection import PeerConnection
@@ -77,6 +77,18 @@ def keep_for(message: EntityMessage | None, reason: Reason | None) -> None:
     """Note why the message of an ask waits in a buffer, for the error of its timeout. None means that it has left."""
     if message is not None and message[2] is not None:
         message[2].kept_for = reason
+
+
+def fail_if_not_joined(cluster: ClusterService, message: EntityMessage) -> bool:
+    """Fail an ask if this node cannot join a cluster, so that the caller can turn to another node. Returns whether it did.
+
+    Other messages keep waiting: tells and `send` have no caller who could, and a repeated ask may have taken effect (D6).
+    """
+    _, content, slot = message
+    if cluster.join_problem and slot is not None and slot.ask_id is None and type(content) is not RoomQuery:
+        slot.fail(NotJoinedError(cluster.join_problem))
+        return True
+    return False
 
 
 # --- New messages -----------------------------------------------------------------------------------------------------
@@ -179,6 +191,10 @@ class ShardMessageBuffer:
         """Make room for other messages."""
         self.take_all(until=-math.inf)
 
+    def messages(self) -> list[EntityMessage]:
+        """The messages of all shards. They stay here."""
+        return [message for messages in self._messages.values() for _, message in messages]
+
     def reply_slots(self, shard: int) -> list[ReplySlot]:
         """The reply slots of the asks for a shard."""
         return [slot for _, (_, _, slot) in self._messages.get(shard, ()) if slot is not None]
@@ -272,9 +288,11 @@ class OutgoingHandOff:
         slot = message[2]
         if slot is not None and not slot.closed and getattr(slot, "returnable", False):
             slot.fail(ShardMovedError("its shard moves to another node"))
-        else:
-            self.messages.setdefault(shard, []).append(message)
-            keep_for(message, lambda: MOVE)
+            return
+        if slot is not None:
+            slot.allow_repetition()  # the move may fail
+        self.messages.setdefault(shard, []).append(message)
+        keep_for(message, lambda: MOVE)
 
     def take_back(self, shard: int) -> list[EntityMessage]:
         """Remove and return the messages of a shard: its hand-off is complete or cancelled."""

@@ -25,6 +25,7 @@ from casty_trio.errors import (
     AskTimeoutError,
     CastyError,
     EncodeError,
+    NotJoinedError,
     ReplyDecodeError,
     ReplyNotSentError,
     RequestRefusedError,
@@ -60,6 +61,7 @@ async def ask_query(ask: Callable[[float], Awaitable[Any]], rng: Random, *, is_k
     Raises:
         RequestRefusedError: the type has no handler for this query, or the handler has refused it.
         UnknownActorError: no node hosts the type.
+        NotJoinedError: this node cannot join its cluster.
         AskError: the handler has failed, or its reply cannot be sent or decoded.
     """
     failures = doubts = 0
@@ -73,7 +75,7 @@ async def ask_query(ask: Callable[[float], Awaitable[Any]], rng: Random, *, is_k
         except AskError as error:
             failures += 1
             doubts += isinstance(error, ReplyNotSentError) or (isinstance(error, UnknownActorError) and not is_known)
-            if doubts >= MOST_DOUBTS:
+            if doubts >= MOST_DOUBTS or (isinstance(error, NotJoinedError) and not is_known):
                 raise
             await anyio.sleep(RETRY.delay(failures, rng))
 

@@ -34,7 +34,7 @@ from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.deferred_messages import Mode
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.policy import ActorPolicy
-from casty_trio.actors.refs import AskableRef, LastingRef, ReplySlot, WatchableRef
+from casty_trio.actors.refs import AskableRef, LastingRef, ReplySlot, SentAsk, WatchableRef
 from casty_trio.cluster.state_machines import EffectQueue
 from casty_trio.errors import ActorStoppedError, AskError, CircularAskError, OutcomeUnknownError, ShardCountError, UsageError
 from casty_trio.event_loop import current_time
@@ -141,6 +141,9 @@ class EntityRef(AskableRef[M], LastingRef[M]):
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
         self._current_region().deliver(self.entity_id, message, slot)
 
+    def as_sent_ask(self, message: M, slot: ReplySlot) -> SentAsk | None:
+        return self._current_region().router.as_sent_ask((self.entity_id, message, slot))
+
     def instance(self) -> WatchableRef[Any]:
         return self._current_region().entities.instance_of(self.entity_id)
 
@@ -177,6 +180,9 @@ class RegionRef(LocalRef[ShardEnvelope[M]]):
 
     def deliver(self, message: ShardEnvelope[M], slot: ReplySlot | None) -> None:
         self.region.deliver(*self.region.open_envelope(message), slot)
+
+    def as_sent_ask(self, message: ShardEnvelope[M], slot: ReplySlot) -> SentAsk | None:
+        return self.region.router.as_sent_ask((*self.region.open_envelope(message), slot))
 
 
 class DaemonRef(RegionRef[M], DaemonsRef[M]):
@@ -540,7 +546,7 @@ class Region:
                 entities.abort_shard(shard)
                 for left in entities.outgoing.take_back(shard):
                     if not is_handed_off:
-                        entities.lose(*left, OutcomeUnknownError(MAY_HAVE_RUN))
+                        self.router.repeat_or_lose(left, OutcomeUnknownError(MAY_HAVE_RUN))
             case RegionRejected(reason):
                 self._reject(reason)
 
@@ -572,7 +578,7 @@ class Region:
             if source == MessageSource.KEPT_HERE:
                 self.entities.deliver_accepted(*message)
             else:
-                self.entities.lose(*message, OutcomeUnknownError(MAY_HAVE_RUN))
+                self.router.repeat_or_lose(message, OutcomeUnknownError(MAY_HAVE_RUN))
 
     def _on_shard_stopped(self, shard: int) -> None:
         """The last entity of a shard has stopped."""
@@ -714,7 +720,7 @@ class Region:
     def _lose_remaining(self, error: Exception) -> None:
         """Messages that were to move with a shard are lost. Those that were sent may be handled by the new owner."""
         for message, was_sent in self.entities.outgoing.take_all():
-            self.entities.lose(*message, OutcomeUnknownError(FORWARDED) if was_sent else error)
+            self.router.repeat_or_lose(message, OutcomeUnknownError(FORWARDED) if was_sent else error)
 
     def node_left(self, reason: str) -> None:
         """This node has left the cluster for good."""

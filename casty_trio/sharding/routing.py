@@ -54,7 +54,13 @@ from casty_trio.remote.node import Node
 from casty_trio.serialization.refs import EncodedMessage
 from casty_trio.settings import ShardingSettings
 from casty_trio.sharding.coordinator import can_host
-from casty_trio.sharding.held_messages import AcceptedMessage, EntityMessage, ShardMessageBuffer, unwrapped
+from casty_trio.sharding.held_messages import (
+    AcceptedMessage,
+    EntityMessage,
+    ShardMessageBuffer,
+    fail_if_not_joined,
+    unwrapped,
+)
 from casty_trio.sharding.messages import AssignmentsAck, RegionMessage, RegionReport, ShardTypeMessage
 from casty_trio.sharding.queries import ShardQueries
 from casty_trio.sharding.region_assignments import RegionAssignments
@@ -265,6 +271,7 @@ class SentEntityAsk(msgspec.Struct):
         uid: the uid of the owner.
         number: the number of the ask on the connection.
         since: when the ask was sent for the first time. This time also counts while the machine is suspended.
+        is_waiting: whether the next attempt is scheduled. An actor that stops may report the end of one attempt twice.
     """
 
     router: ShardRouter
@@ -272,6 +279,7 @@ class SentEntityAsk(msgspec.Struct):
     uid: int
     number: int
     since: float
+    is_waiting: bool = False
 
     @property
     def time_left(self) -> float:
@@ -287,6 +295,8 @@ class SentEntityAsk(msgspec.Struct):
         itself: see `ClientAsks.repeat`.
         """
         router, slot = self.router, self.message[2]
+        if self.is_waiting:
+            return True
         if isinstance(error, ShardMovedError) and slot is not None:
             slot.carrier = None
             router.route_returned(self.message)
@@ -311,9 +321,13 @@ class SentEntityAsk(msgspec.Struct):
         slot.given_id = slot.ask_id or (runtime.uid, self.uid, self.number)
         slot.repeated += 1
         slot.carrier = None
-        again = partial(router.route_again, self.message)
-        runtime.watch_deadline(ScheduledCall(runtime.clock() + delay, again))
+        self.is_waiting = True
+        runtime.watch_deadline(ScheduledCall(runtime.clock() + delay, self._send_again))
         return True
+
+    def _send_again(self) -> None:
+        self.is_waiting = False
+        self.router.route_again(self.message)
 
 
 class ShardRouter:
@@ -353,7 +367,7 @@ class ShardRouter:
         self.held: ShardMessageBuffer = ShardMessageBuffer(
             node.settings.buffer,
             node.now,
-            lambda message, reason: self._lose(message, AskError(reason)),
+            lambda message, reason: self.repeat_or_lose(message, AskError(reason)),
             node.senders,
             self._why_held,
         )
@@ -447,6 +461,12 @@ class ShardRouter:
         except EncodeError as error:
             self.entities.lose(*message, AskError(str(error)))
 
+    def as_sent_ask(self, message: EntityMessage) -> SentEntityAsk | None:
+        """See `AskableRef.as_sent_ask`. While the type stops on this node, no other attempt could succeed."""
+        if self.shard_type not in self.node.durable_types or self.entities.stopping or self.rejection is not None:
+            return None
+        return SentEntityAsk(self, message, self.node.runtime.uid, 0, self.node.now())
+
     def route_again(self, message: EntityMessage) -> None:
         """Route the repetition of an open ask. The type may have been spawned again since the first attempt."""
         slot = message[2]
@@ -517,7 +537,7 @@ class ShardRouter:
             else:
                 self.entities.deliver(entity_id, content, slot)
         except DecodeError as error:
-            self._lose(message, RequestRefusedError(str(error)))
+            self.repeat_or_lose(message, RequestRefusedError(str(error)))
 
     def _end_if_too_old(self, slot: ReplySlot) -> bool:
         """Fail an ask that may not be repeated any more, because this machine was suspended. Returns whether it did."""
@@ -562,10 +582,10 @@ class ShardRouter:
                 self._send_held_soon(self.shard_of(entity_id), packed)
                 return b""
             failed = MailboxFullError if isinstance(error, LinkFullError) else UnknownActorError
-            self._lose(message, failed(f"its owner cannot be reached now: {error}"))
+            self.repeat_or_lose(message, failed(f"its owner cannot be reached now: {error}"))
         return b""
 
-    def _lose(self, message: EntityMessage, error: Exception) -> None:
+    def repeat_or_lose(self, message: EntityMessage, error: Exception) -> None:
         """Turn a message into a dead letter, unless its ask can be repeated."""
         sent: SentEntityAsk | None = getattr(message[2], "sent", None)
         if sent is None or not sent.repeat(error):
@@ -575,6 +595,8 @@ class ShardRouter:
 
     def _hold(self, message: EntityMessage, *, is_new: bool = False) -> None:
         """Hold a message. Only a new one needs room in the buffer. Queries leave nine tenths of it to other messages."""
+        if fail_if_not_joined(self.node.cluster, message):
+            return
         if message[2] is not None and _is_query(message[1]) and self.held.count > self.node.settings.buffer // 10:
             message[2].fail(MailboxFullError("too many messages wait for shards without an owner"))
             return
@@ -600,14 +622,14 @@ class ShardRouter:
 
     def _drop(self, message: EntityMessage, reason: str) -> None:
         self.dropped += 1
-        self._lose(message, MailboxFullError(f"{len(self.held)} messages wait for {reason}: there is no room"))
+        self.repeat_or_lose(message, MailboxFullError(f"{len(self.held)} messages wait for {reason}: there is no room"))
 
     def hold_returned(self, messages: Iterable[tuple[int, EntityMessage]]) -> None:
         """Hold messages that waited for a connection to a removed owner, ahead of later ones. Each comes with the owner."""
         returned = list[EntityMessage]()
         for uid, message in messages:
             if self.assignments.may_be_overtaken(self.shard_of(message[0]), uid):
-                self._lose(message, ActorStoppedError(OVERTAKEN))
+                self.repeat_or_lose(message, ActorStoppedError(OVERTAKEN))
             else:
                 returned.append(message)
         self.hold_again([*returned, *self.held.take_all()])
@@ -644,7 +666,7 @@ class ShardRouter:
     def lose_held(self, error: AskError | ShardCountError, until: float = math.inf) -> None:
         """Turn the held messages into dead letters, except later ones than `until`."""
         for message in self.held.take_all(until):
-            self._lose(message, error)
+            self.repeat_or_lose(message, error)
 
     def fail_abandoned_asks(self) -> None:
         """Fail the held asks that no node can answer. Other messages still wait for a new host."""

@@ -49,7 +49,7 @@ from casty_trio.sharding.coordinator import (
     ShardCoordinator,
     StrategyFailed,
 )
-from casty_trio.sharding.held_messages import AcceptedMessage, EntityMessage
+from casty_trio.sharding.held_messages import AcceptedMessage, EntityMessage, fail_if_not_joined
 from casty_trio.sharding.messages import (
     AssignmentsAck,
     FlushMarker,
@@ -375,6 +375,9 @@ class ShardingService:
         if all(member.uid != self._runtime.uid for member in members):  # this node is no member yet, or not any more
             if node.members and self._cluster.looks_for_cluster:
                 self.node_downed()  # the members of the other cluster own these shards
+            for region in list(self._regions.values()):
+                for message in region.router.held.messages():
+                    fail_if_not_joined(self._cluster, message)
             return
         node.members = {m.uid: m for m in sorted(members, key=lambda member: member.age)}
         # Regions come first, because a coordinator may assign the shards of removed members to others at once.

@@ -62,7 +62,7 @@ from casty_trio.remote.node import Node
 from casty_trio.remote.peers import Peer
 from casty_trio.serialization import refs
 from casty_trio.serialization.refs import EncodedMessage
-from casty_trio.sharding.held_messages import ShardMessageBuffer, content_of, mailbox_item
+from casty_trio.sharding.held_messages import ShardMessageBuffer, content_of, fail_if_not_joined, mailbox_item
 from casty_trio.sharding.singleton_placement import (
     SendToMember,
     SingletonMessage,
@@ -624,6 +624,8 @@ class SingletonManager:
 
     def _hold(self, message: Any, slot: ReplySlot | None) -> None:
         """Hold a message until the host can get it, if there is room."""
+        if fail_if_not_joined(self.cluster, ("", message, slot)):
+            return
         if self._refusal is not None:
             self._refuse(message, slot, self._refusal)
         elif self._takes_messages or self._held.has_room:
@@ -631,6 +633,11 @@ class SingletonManager:
         else:
             reason = f"{self._held.count} messages wait for {self.name}: there is no room"
             self._refuse(message, slot, reason, MailboxFullError)
+
+    def fail_asks_if_not_joined(self) -> None:
+        """Call `fail_if_not_joined` for the held messages."""
+        for message in (*self._remaining.messages(), *self._held.messages()):
+            fail_if_not_joined(self.cluster, message)
 
     def _discard_ended_asks(self) -> None:
         self._remaining.discard_ended_asks()
@@ -914,6 +921,8 @@ class SingletonService:
     def cluster_changed(self) -> None:
         for manager in list(self._managers.values()):
             self._update_members(manager)
+            if self.cluster.join_problem:
+                manager.fail_asks_if_not_joined()
 
     def _update_members(self, manager: SingletonManager) -> None:
         state, settings = self.cluster.state, self.cluster.runtime.all_settings.cluster

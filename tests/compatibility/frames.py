@@ -201,6 +201,7 @@ add(
     replica.StatePart(number=1, index=0, entries=(((11, 2), ENTRY),), versions={11: 2}, removed=((12, 4),)),
     replica.ReadRequest(number=1),
     replica.ReadAnswer(number=1, versions={11: 2}),
+    replica.StoreRequest(number=1, versions={11: 2}),
     decode=replica.unpack,
 )
 add(

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -214,7 +215,7 @@ def test_removal_waits_for_the_store(write: str) -> None:
     with_clusters(first, second, store=UnreliableStore())
 
 
-@pytest.mark.parametrize(("remover", "write"), [("n1", "majority"), ("n3", 1)])
+@pytest.mark.parametrize(("remover", "write"), [("n1", 2), ("n3", 1)])
 def test_removal_is_stored_before_the_removed_item_arrives(remover: str, write: Any) -> None:
     """V4"""
 
@@ -225,7 +226,7 @@ def test_removal_is_stored_before_the_removed_item_arrives(remover: str, write: 
             await nodes.wait_formed(*THREE)
             await data(nodes, "n2").set("users", str).read("all")
             nodes.split(["n1"], ["n2"])  # n3 reaches both
-            await data(nodes, "n2").set("users", str).add("ann", write="majority")
+            await data(nodes, "n2").set("users", str).add("ann", write=2)
             await data(nodes, remover).set("users", str).remove("ann", write=write)
             nodes.split(["n3"], ["n2"])
             await trio.sleep(4 * storage.INTERVAL)
@@ -299,3 +300,86 @@ def test_items_of_an_earlier_version_of_their_class_can_be_removed() -> None:
         assert users.value == set()
 
     with_clusters(first, second)
+
+
+# --- Majorities with a store ------------------------------------------------------------------------------------------
+
+
+@asynccontextmanager
+async def three_nodes(sim: Simulation) -> AsyncGenerator[Cluster]:
+    """Nodes that have the set ``users``. n1 is the oldest, so it is the storing node."""
+    async with cluster(sim, seed_nodes=None, store=MemoryStore()) as nodes:
+        await nodes.form("n1")
+        nodes.start("n2", "n3")
+        await nodes.wait_formed(*THREE)
+        await users(nodes, "n2").read("all")
+        yield nodes
+
+
+def users(nodes: Cluster, name: str) -> Any:
+    return data(nodes, name).set("users", str)
+
+
+def test_minority_that_keeps_the_store_reads_the_last_write_of_the_majority() -> None:
+    """V3: the write has never reached that node."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with three_nodes(sim) as nodes:
+            nodes.split(["n3"], ["n1", "n2"])
+            await users(nodes, "n2").add("ann", write="majority")
+            await users(nodes, "n2").add("bob", write="majority")
+            for name in ("n1", "n2"):
+                sim.host(name).lose_store()
+            await nodes.wait_formed("n3")
+            assert await users(nodes, "n3").read("majority") == {"ann", "bob"}
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("level", ["majority", "all"])
+def test_member_that_a_new_cluster_has_replaced_confirms_nothing(level: str) -> None:
+    """V3: it cannot tell this from an outage of the store."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, seed_nodes=None, store=MemoryStore()) as nodes:
+            await nodes.form("n1")
+            await users(nodes, "n1").add("ann", write=level)
+            sim.host("n1").lose_store()
+            nodes.split(["n1"], ["n2"])
+            await nodes.form("n2")
+            assert await users(nodes, "n2").read(level) == {"ann"}
+            with pytest.raises(NotEnoughNodesError, match="the store is needed"):
+                await users(nodes, "n1").read(level)
+            with pytest.raises(NotEnoughNodesError, match="the store is needed"):
+                await users(nodes, "n1").add("bob", write=level)
+
+    run(scenario)
+
+
+def test_majority_without_the_storing_node_confirms_writes_before_it_is_removed() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with three_nodes(sim) as nodes:
+            sim.host("n1").crash()
+            await users(nodes, "n2").add("ann", write="majority", timeout=2)
+
+    run(scenario)
+
+
+def test_member_that_has_lost_the_store_uses_the_commits_of_another_one() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with three_nodes(sim) as nodes:
+            sim.host("n1").lose_store()
+            await users(nodes, "n1").add("ann", write="majority", timeout=15)
+            assert await users(nodes, "n3").read("majority") == {"ann"}
+
+    run(scenario)
+
+
+def test_number_of_nodes_confirms_a_write_while_the_store_is_away() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with three_nodes(sim) as nodes:
+            for name in THREE:
+                sim.host(name).lose_store()
+            await users(nodes, "n2").add("ann", write=3)
+
+    run(scenario)

@@ -30,6 +30,7 @@ from casty_trio import (
     Mailbox,
     MemoryStore,
     OneForOneStrategy,
+    OutcomeUnknownError,
     PostgresStore,
     Settings,
     SqliteStore,
@@ -460,9 +461,9 @@ async def test_entity_with_a_later_owner_is_logged_without_a_traceback(caplog: p
 
     async with ClusteredActorSystem("bank", "127.0.0.1", 0, "n1", store=TakenStore()) as system:
         system.spawn(Behaviors.sharded(account_entity), "account")
-        with pytest.raises(ActorFailedError):
+        with pytest.raises((OutcomeUnknownError, AskTimeoutError)):  # it is repeated until its deadline
             await system.ask(system.entity_ref("account", "ann"), deposit(1), timeout=0.5)
-    [record] = [record for record in caplog.records if "/account/ann failed" in record.getMessage()]
+    record, *_ = [record for record in caplog.records if "/account/ann failed" in record.getMessage()]
     assert "a later owner has loaded the state" in record.getMessage()
     assert (record.levelname, record.exc_info) == ("WARNING", None)
 

@@ -769,9 +769,39 @@ MUTANTS = [
     ),
     _mutant(
         "C12-minority",
-        "a minority marks a member whose counter moves",
+        "a minority marks a member whose counter moves, without waiting for a majority",
         "sim/test_stored_members.py::test_minority_marks_nobody_while_the_majority_waits",
-        ("TableWatcher.change_as_member", "self._is_majority(...)", "True"),
+        ("TableWatcher.change_as_member", "self._patience(suspects)", "0"),
+    ),
+    _mutant(
+        "C12-settle",
+        "nodes that reach only the store wait for a majority for ever",
+        "sim/test_store_splits.py::test_nodes_that_reach_only_the_store_settle_on_one_side",
+        ("TableWatcher.observe", "self._waited += increased", "pass"),
+    ),
+    _mutant(
+        "C12-join",
+        "a node that cannot join lets its calls time out",
+        "durable/test_partitions.py::test_node_that_cannot_join_says_so_and_fails_calls_immediately",
+        ("fail_if_not_joined", "slot.ask_id is None", "False"),
+    ),
+    _mutant(
+        "D6-owner",
+        "a refused claim is reported as a bug",
+        "durable/test_partitions.py::test_calls_of_a_lone_node_that_is_its_own_coordinator_are_repeated",
+        ("Dispatcher.leave", "isinstance(failure, StaleOwnerError)", "False"),
+    ),
+    _mutant(
+        "D6-local",
+        "a call from the node of the previous owner is not repeated",
+        "durable/test_partitions.py::test_nested_call_that_meets_a_marked_owner_is_repeated",
+        ("AskSlot.allow_repetition", "self._parking is not None", "False"),
+    ),
+    _mutant(
+        "V3-store",
+        "a majority of the members is enough, although the store may let the others continue",
+        "sim/test_store_splits.py::test_majority_reads_see_all_writes_whichever_side_keeps_the_store",
+        ("DataService._wait_stored", "storage is None", "True"),
     ),
     _mutant(
         "C12-late",

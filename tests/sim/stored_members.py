@@ -31,6 +31,9 @@ __all__ = ["SWARM", "stored_members"]
 STILL_FOR: Final = 6
 """The number of a node's increments during which another counter has to stay the same."""
 
+WAITS_FOR: Final = 8
+"""The number of a node's increments for which it has to leave the decision to a majority."""
+
 LONGEST_GAP: Final = 3.0
 """Seconds between two increments after which the second one is certainly late."""
 
@@ -128,7 +131,7 @@ def _group_of(uid: int, system: ClusteredActorSystem) -> set[int]:
 
 
 class JustifiedMarks(Invariant):
-    """A node marks a member only if it has a row itself, and if its side prevails or the member's counter stood still."""
+    """A node marks a member only if it has a row itself, and has a majority, has waited for one, or saw a still counter."""
 
     name = "C12 the store decides who is down"
 
@@ -136,6 +139,7 @@ class JustifiedMarks(Invariant):
         self._server = server
         self._rows: dict[int, Row] = {}
         self._increments: dict[int, deque[float]] = {}  # by uid: the times of the last ones
+        self._misses_since: dict[int, float] = {}  # by uid: the first change with an unreachable member in the view
         self._marked: set[int] = set()
         self._marks: Counter[str] = Counter()
 
@@ -143,7 +147,11 @@ class JustifiedMarks(Invariant):
         before, self._rows = self._rows, read_rows(self._server)
         for uid, row in self._rows.items():
             if uid in before and row.counter != before[uid].counter:
-                self._increments.setdefault(uid, deque(maxlen=STILL_FOR + 3)).append(trio.current_time())
+                self._increments.setdefault(uid, deque(maxlen=WAITS_FOR + 3)).append(trio.current_time())
+        if caller.system.cluster_state.unreachable:
+            self._misses_since.setdefault(caller.uid, trio.current_time())
+        else:
+            self._misses_since.pop(caller.uid, None)
         members = {uid: row.joined for uid, row in before.items() if row.joined}
         removed = [uid for uid in sorted(before.keys() - self._rows.keys()) if uid != caller.uid]
         has_no_say = caller.uid in self._marked or (caller.uid not in before and members)  # it may found the first cluster
@@ -169,20 +177,31 @@ class JustifiedMarks(Invariant):
             self._marks["marks of members whose counter stood still"] += 1
         elif 2 * len(side) + (oldest in side) > len(members):
             self._marks["marks by a majority"] += 1
+        elif self._has_waited(caller.uid):
+            self._marks["marks after waiting for a majority"] += 1
         else:
             self.fail(
                 f"{len(side)} of {len(members)} members have marked {victim}, whose counter has not stood still", caller.node
             )
 
+    def _has_waited(self, watcher: int) -> bool:
+        """Whether the watcher has made enough increments in a row while it has missed a member."""
+        began = self._misses_since.get(watcher, inf)
+        return _count_in_a_row([at for at in self._increments.get(watcher, ()) if at >= began]) >= WAITS_FOR
+
     def _has_stood_still(self, victim: int, watcher: int) -> bool:
         """Whether the watcher has made enough increments in a row since the last one of the victim."""
         moved_at = max(self._increments.get(victim, ()), default=-inf)
-        since = [at for at in self._increments.get(watcher, ()) if at >= moved_at]
-        in_time = "".join("+" if later - at <= LONGEST_GAP else "-" for at, later in pairwise(since))
-        return "+" * (STILL_FOR - 1) in in_time
+        return _count_in_a_row([at for at in self._increments.get(watcher, ()) if at >= moved_at]) >= STILL_FOR
 
     def report(self) -> Mapping[str, float]:
         return self._marks
+
+
+def _count_in_a_row(increments: list[float]) -> int:
+    """The largest number of increments without a late one between them."""
+    in_time = "".join("+" if later - at <= LONGEST_GAP else "-" for at, later in pairwise(increments))
+    return min(len(increments), 1 + max(map(len, in_time.split("-"))))
 
 
 class AllIsWell(Invariant):

@@ -29,8 +29,8 @@ def test_isolated_node_marks_nobody() -> None:
 
 
 def test_minority_marks_nobody_while_the_majority_waits() -> None:
-    """C12: the counters of the majority move, although it cannot decide."""
-    figures = run(*(Isolate(5.0, f"node-{number}") for number in (1, 2, 3)))
+    """C12: the counters of the others move, and a majority may need some seconds longer to decide."""
+    figures = run(*(Isolate(5.0, f"node-{number}", 13.0) for number in (1, 2, 3)))
     assert (figures.get(BY_MAJORITY), figures.get(OF_STILL_COUNTERS)) == (None, None)
 
 

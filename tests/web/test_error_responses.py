@@ -40,7 +40,7 @@ ASK_ERRORS = {
     500: ["ActorFailedError", "CircularAskError", "PoisonMessageError", "SelfAskError"],
     502: ["ReplyDecodeError", "ReplyNotSentError"],
     503: [
-        *("AskError", "IndexNotReadyError", "MailboxFullError", "NotConnectedError"),
+        *("AskError", "IndexNotReadyError", "MailboxFullError", "NotConnectedError", "NotJoinedError"),
         *("OverloadedError", "RequestRefusedError", "UnknownActorError"),
     ],
     504: [
