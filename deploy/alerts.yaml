@@ -90,6 +90,14 @@ groups:
             Workflows of {{ $labels.type }} are paused. `casty-trio workflows {{ $labels.type }} --status paused` says why.
           description: They have lost nothing. Deploy a correction, or remove the cause and use `casty-trio resume TYPE/ID`.
 
+      - alert: CastyMessagesRetrying # each node counts those of the whole store
+        expr: max by (job, namespace) (casty_store_retrying_messages) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Tells or timers keep failing. `casty-trio state messages STORE` lists them with their errors.
+          description: Each is tried again for about an hour, and later tells of its sender wait. Then it is set aside.
+
       - alert: CastyMessagesSetAside # each node counts those of the whole store
         expr: max by (job, namespace) (casty_store_set_aside_messages) > 0
         for: 1m

@@ -117,6 +117,7 @@ def _due(message: MessageDetail) -> str:
 
 
 def _status(message: MessageDetail) -> str:
+    error = f" ({message.error})" if message.error else ""
     if message.set_aside:
-        return f"set aside: {message.set_aside}"
-    return f"due {_due(message)}" + (f", failures: {message.failures}" if message.failures else "")
+        return f"set aside: {message.set_aside}{error}"
+    return f"due {_due(message)}" + (f", failures: {message.failures}{error}" if message.failures else "")

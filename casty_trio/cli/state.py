@@ -71,8 +71,8 @@ def add_state_commands(commands: Any) -> Any:
         ("members", list_members, "print the table of members, also while no node runs"),
         ("rotate-secret", replace_secret, "replace the stored secret, while nodes and clients run"),
         ("rename", rename_store, "give the store to a system with another name, while no node runs"),
-        ("retry", partial(resolve_messages, retry=True), "let actors try again to handle messages that were set aside"),
-        ("discard", partial(resolve_messages, retry=False), "delete messages that were set aside"),
+        ("retry", partial(resolve_messages, retry=True), "try messages again now that have failed or were set aside"),
+        ("discard", partial(resolve_messages, retry=False), "delete messages that have failed or were set aside"),
     ):
         parser = parsers[name] = kinds.add_parser(name, help=help_text)
         parser.add_argument("store", metavar="STORE", help=STORE)
@@ -210,6 +210,7 @@ def list_states(options: argparse.Namespace, env: Env) -> None:
             **_key(each),
             "timer": each.name or None,
             "reason": "poison" if each.attempts > MOST_ATTEMPTS else "failures",
+            "error": each.error or None,
             "message": plain_value(each.message),
         }
         for each in set_aside
@@ -227,7 +228,12 @@ def list_states(options: argparse.Namespace, env: Env) -> None:
 
 def _message_row(message: dict[str, Any]) -> list[str]:
     note = "poison: its handler has blocked or ended a node" if message["reason"] == "poison" else ""
-    return [str(message["position"]), f"{message['type']}/{message['id']}", as_text(message["message"]), note]
+    return [
+        str(message["position"]),
+        f"{message['type']}/{message['id']}",
+        as_text(message["message"]),
+        message["error"] or note,
+    ]
 
 
 def show_state(options: argparse.Namespace, env: Env) -> None:
@@ -296,13 +302,13 @@ def show_projections(options: argparse.Namespace, env: Env) -> None:
 
 
 def resolve_messages(options: argparse.Namespace, env: Env, *, retry: bool) -> None:
-    """Let actors get messages again that were set aside, or delete the messages."""
+    """Try messages again now that have failed or were set aside, or delete the messages."""
 
     async def resolve(store: StateStore) -> list[str]:
         return [str(each) for each in dict.fromkeys(options.positions) if not await store.resolve(each, retry=retry)]
 
     if missing := use_store(options, resolve, writes=True):
-        raise SettingsError(f"{options.store} has no message {' or '.join(missing)} that was set aside")
+        raise SettingsError(f"{options.store} has no message {' or '.join(missing)} that has failed or was set aside")
     messages = count(len(set(options.positions)), "message")
     sys.stdout.write(f"{messages} will be delivered again\n" if retry else f"deleted {messages}\n")
 

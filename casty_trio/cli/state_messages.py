@@ -14,11 +14,12 @@ import msgspec
 from casty_trio.cli.output import write_rows
 from casty_trio.cli.state import BATCH, STORE, parse_entity, use_store
 from casty_trio.data import storage
+from casty_trio.durable.inbox import RETRY_DELAYS
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError
 from casty_trio.monitoring.stored_values import as_text, plain_value
 from casty_trio.stores import records
-from casty_trio.stores.state_store import MOST_ATTEMPTS, MOST_FAILURES, StateStore, StateSummary, StoredMessage
+from casty_trio.stores.state_store import MOST_ATTEMPTS, StateStore, StateSummary, StoredMessage
 
 
 def add_message_commands(commands: Any) -> None:
@@ -47,9 +48,11 @@ def list_timers(options: argparse.Namespace, env: Env) -> None:
 
 
 def list_messages(options: argparse.Namespace, env: Env) -> None:
-    """Print the messages of other actors, and all messages that were set aside, also those of timers."""
+    """Print the messages of other actors, and the timers that have failed or were set aside."""
     found = _select(
-        options, lambda each: _is_set_aside(each) or not (each.name or options.set_aside), order=lambda each: each.position
+        options,
+        lambda each: each.is_set_aside if options.set_aside else each.has_failed or not each.name,
+        order=lambda each: each.position,
     )
     rows = [[*_columns(each), _status(each), as_text(plain_value(each.message))] for each in found]
     write_rows(options, "messages", list(map(_as_json, found)), ["NUMBER", "ENTITY", "STATUS", "MESSAGE"], rows)
@@ -76,7 +79,7 @@ def show_statistics(options: argparse.Namespace, env: Env) -> None:
 
     def add_message(message: StoredMessage) -> None:
         own = counts[message.kind]
-        if _is_set_aside(message):
+        if message.is_set_aside:
             own.set_aside += 1
             return
         own.timers += bool(message.name)
@@ -143,19 +146,19 @@ def _select(
     return sorted(first, key=order)[: options.limit]
 
 
-def _is_set_aside(message: StoredMessage) -> bool:
-    return message.failures >= MOST_FAILURES
-
-
 def _columns(message: StoredMessage) -> list[str]:
     return [str(message.position), f"{message.kind}/{message.entity_id}"]
 
 
 def _status(message: StoredMessage) -> str:
-    if _is_set_aside(message):
+    return f"{_progress(message)}: {message.error}" if message.error else _progress(message)
+
+
+def _progress(message: StoredMessage) -> str:
+    if message.is_set_aside:
         return "set aside as poison" if message.attempts > MOST_ATTEMPTS else f"set aside after {message.failures} failures"
     due = f"due in {_time(message.delay)}" if message.delay > 0 else f"waits for {_time(-message.delay)}"
-    return f"{due}, has failed {message.failures} of {MOST_FAILURES} times" if message.failures else due
+    return f"{due}, has failed {message.failures} of {len(RETRY_DELAYS) + 1} times" if message.failures else due
 
 
 def _time(seconds: float) -> str:
@@ -171,6 +174,7 @@ def _as_json(message: StoredMessage) -> dict[str, Any]:
         "timer": message.name or None,
         "due_in": round(message.delay, 3),
         "failures": message.failures,
-        "set_aside": reason if _is_set_aside(message) else None,
+        "set_aside": reason if message.is_set_aside else None,
+        "error": message.error or None,
         "message": plain_value(message.message),
     }

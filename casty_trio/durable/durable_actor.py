@@ -373,7 +373,7 @@ class DurableActor:
             self._read_again()
         elif item is not None:
             outcome.cause, error = item, StoredMessageFailure(failure)
-            self.inbox.failed(item, outcome)  # if it is in the stash, it is skipped there
+            self.inbox.failed(item, outcome, failure)  # if it is in the stash, it is skipped there
             self._actor.read_stored_messages_next()
         if outcome.needs_commit:
             self._queue(outcome)
@@ -398,7 +398,7 @@ class DurableActor:
             return
         try:
             await self.wait_stored()
-            await self._calls.retry(partial(self.attempts.set_aside, self, item.stored.position))
+            await self._calls.retry(partial(self.attempts.set_aside, self, item.stored.position, outcome.refusal))
         except BaseException:
             self._read_again()
             raise
@@ -470,7 +470,7 @@ class DurableActor:
         """
         item = self.changes[0].cause
         if item is not None:
-            await self.attempts.set_aside(self, item.stored.position)
+            await self.attempts.set_aside(self, item.stored.position, reason)
             self._report_stored(item, reason)
 
     def _report_stored(self, item: StoredItem, reason: str) -> None:

@@ -1,4 +1,4 @@
-"""The stored messages and timers of one durable actor."""
+"""The stored messages and timers of one durable actor, and the back-off of those whose handlers fail."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ from casty_trio.errors import (
     UnknownTypeNameError,
 )
 from casty_trio.logs import family_of
+from casty_trio.model.failures import describe_error, shortened
 from casty_trio.model.traced_message import split_context
 from casty_trio.stores.state_store import (
-    MOST_FAILURES,
+    MAX_RETRY_DELAY,
+    FailedMessage,
     StoredMessage,
 )
 
@@ -30,11 +32,21 @@ MOST_MESSAGES: Final = 100
 MAX_MEMORY: Final = 32 * 1024 * 1024
 """The bytes of decoded messages at which a read ends, unless the mailbox has a lower limit."""
 
+RETRY_DELAYS: Final = tuple(min(2.0**number, MAX_RETRY_DELAY) for number in range(19))
+"""Seconds between the attempts to handle a stored message, together about an hour. Then the message is set aside."""
+
 RETRY_ADVICE: Final = "After a correction, send it again with 'python -m casty_trio state retry STORE %d'"
+
+WAITING_ADVICE: Final = "The dashboard and 'python -m casty_trio state messages STORE' show it with the number %d"
 
 
 def may_log_set_aside(cell: ActorCell[Any]) -> bool:
     return cell.runtime.repeat_log.allows(f"messages for {family_of(cell.path)} that were set aside")
+
+
+def storable_error(error: str) -> str:
+    """Make an error message fit into `StoredMessage.error`."""
+    return shortened(error.replace("\0", "\\0"))
 
 
 class ActorInbox:
@@ -94,13 +106,10 @@ class ActorInbox:
         self._cell.dispatcher.drop_requests()
         limit = MOST_MESSAGES + len(self._unhandled)
         found = await self._read(limit)
+        self._restore_timers(found, is_complete=len(found) < limit)
         ready: list[StoredMessage] = []
         is_blocked, due = False, 0
         for stored in found:
-            if stored.name and stored.position not in self._unhandled:
-                self.timers[stored.name] = None
-            if stored.name and stored.delay:
-                self._cell.extras.timers.restore(stored.name, stored.delay, MESSAGES_WAITING)
             if stored.is_future:
                 continue
             due += 1
@@ -108,8 +117,8 @@ class ActorInbox:
                 self._repeated.add(stored.position)
             if stored.position in self._unhandled:
                 continue
-            is_blocked = is_blocked or (stored.failures > 0 and stored.delay > 0)
-            if is_blocked:  # a failed message or timer that is not due yet holds back the later ones
+            is_blocked = is_blocked or stored.is_blocking
+            if is_blocked:
                 continue
             ready.append(stored)
         items = self._decode_first(ready)
@@ -131,6 +140,15 @@ class ActorInbox:
             items.append(item := self._decode(stored))
             load.add(item.message)
         return items
+
+    def _restore_timers(self, found: list[StoredMessage], *, is_complete: bool) -> None:
+        if is_complete:  # an operator may have discarded a timer that has failed
+            self.timers = {stored.name: None for stored in found if stored.name in self.timers}
+        for stored in found:
+            if stored.name and stored.position not in self._unhandled:
+                self.timers[stored.name] = None
+            if stored.name and stored.delay:
+                self._cell.extras.timers.restore(stored.name, stored.delay, MESSAGES_WAITING)
 
     def _decode(self, stored: StoredMessage) -> StoredItem:
         """A message that cannot be decoded fails when its turn comes."""
@@ -177,16 +195,23 @@ class ActorInbox:
         self.current = None
         self._unhandled.clear()
 
-    def failed(self, item: StoredItem, change: Outcome) -> None:
-        """The handler has failed. The message and all later ones are read again."""
-        failures = item.stored.failures + 1
+    def failed(self, item: StoredItem, change: Outcome, failure: BaseException) -> None:
+        """The handler has failed. The change postpones the message or sets it aside, and all later ones are read again."""
+        stored: StoredMessage = item.stored
+        cell, runtime = self._cell, self._cell.runtime
+        retry_in = RETRY_DELAYS[stored.failures] if stored.failures < len(RETRY_DELAYS) else None
         self.forget_unhandled()
-        change.failed.append(item.stored.position)
-        if failures == MOST_FAILURES:
-            text = "%s has failed %d times on a stored message, which is set aside. " + RETRY_ADVICE
-            if may_log_set_aside(self._cell):
-                self._cell.runtime.log.error(text, self._cell.path, failures, item.stored.position)
-            self._cell.runtime.dead_letter(item.message, self._cell.ref, f"set aside after {failures} failures")
+        change.failed.append(FailedMessage(stored.position, retry_in, storable_error(describe_error(failure))))
+        name = f"the timer {stored.name!r}" if stored.name else "a stored message"
+        if retry_in is None:
+            if may_log_set_aside(cell):
+                text = "%s has failed %d times on %s, which is set aside. " + RETRY_ADVICE
+                runtime.log.error(text, cell.path, stored.failures + 1, name, stored.position)
+            runtime.dead_letter(item.message, cell.ref, f"set aside after {stored.failures + 1} failures")
+        elif not stored.failures and runtime.repeat_log.allows(f"messages for {family_of(cell.path)} that are tried again"):
+            text = "%s has failed on %s, and tries it again for about an hour%s. " + WAITING_ADVICE
+            waiting = "" if stored.name else ", while later messages of its sender wait"
+            runtime.log.warning(text, cell.path, name, waiting, stored.position)
 
     def update_timers(self, change: Outcome) -> None:
         """Timers were cancelled or set again, or messages were erased. Those in the mailbox are not handled any more."""

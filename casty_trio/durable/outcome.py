@@ -13,7 +13,7 @@ from casty_trio.held_calls import HeldCall
 from casty_trio.model.behavior import SAME
 from casty_trio.model.context import Behavior
 from casty_trio.stores.state_index import IndexValues
-from casty_trio.stores.state_store import UNCHANGED, StoredAnswer, StoredMessage
+from casty_trio.stores.state_store import UNCHANGED, FailedMessage, StoredAnswer, StoredMessage
 
 if TYPE_CHECKING:
     from casty_trio.actors.spans import OpenSpan
@@ -43,7 +43,7 @@ class Outcome(msgspec.Struct, eq=False):
         is_stashed: whether the handler has put the message into the stash, so that it comes again.
 
         handled: positions of stored messages that were handled.
-        failed: positions of stored messages whose handler has failed.
+        failed: the stored messages whose handler has failed.
         asks: the asks whose handlers have seen this state. They fail if the commit is lost.
         told: the messages from the mailbox, other than asks, whose handlers have seen this state.
         cause: the stored message that was handled. It is set aside if the store refuses the commit.
@@ -73,7 +73,7 @@ class Outcome(msgspec.Struct, eq=False):
     is_stashed: bool = False
     # `DurableActor` adds the rest.
     handled: list[int] = []
-    failed: list[int] = []
+    failed: list[FailedMessage] = []
     asks: list[ReplySlot] = []
     told: list[object] = []
     cause: StoredItem | None = None

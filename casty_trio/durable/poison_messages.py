@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 import anyio
 
 from casty_trio.actors.refs import AskId, format_ask_id
+from casty_trio.durable.inbox import storable_error
 from casty_trio.event_loop import current_time
 from casty_trio.model.failures import describe_error
 from casty_trio.stores.state_store import MOST_ATTEMPTS, MessageId, StateClaim, StateStore
@@ -124,9 +125,10 @@ class Attempts:
                     self._ending.append((actor, message_id))
                     self._end_later(actor, message_id, goes_on, turn.pop_all() if count == MOST_ATTEMPTS else ExitStack())
 
-    async def set_aside(self, actor: AttemptingActor, position: int) -> None:
+    async def set_aside(self, actor: AttemptingActor, position: int, reason: str) -> None:
         """Set a stored message aside now. It may raise a `StoreUnavailableError`, see `StoreCalls.attempt`."""
-        record = partial(self._calls.store.record_attempts, actor.changes.claim, position, MOST_ATTEMPTS + 1)
+        claim, error = actor.changes.claim, storable_error(reason)
+        record = partial(self._calls.store.record_attempts, claim, position, MOST_ATTEMPTS + 1, error)
         await self._calls.attempt("record_attempts", record)
         self.poison_messages += 1
 

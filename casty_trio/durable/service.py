@@ -114,7 +114,7 @@ FULL_SEARCH_INTERVAL: Final = 60.0
 """Seconds after which the searches begin with the oldest message again."""
 
 COUNT_INTERVAL: Final = 5.0
-"""Seconds between two counts of the messages that are set aside."""
+"""Seconds between two counts of the messages that have failed."""
 
 MOST_COUNTED: Final = 100
 
@@ -139,6 +139,7 @@ class PersistenceService:
         commits: the durations of the successful commits.
         stored: the number of stored changes.
         set_aside: the number of messages that are set aside in the whole store, at most `MOST_COUNTED`.
+        retrying: the same for the messages that have failed, and are tried again.
     """
 
     def __init__(
@@ -177,6 +178,7 @@ class PersistenceService:
         self.commits: Durations = Durations()
         self.stored: int = 0
         self.set_aside: int = 0
+        self.retrying: int = 0
         runtime.shutdown.add_limited_step("actors", "storing the last changes", self._wait_stored)
 
     @property
@@ -515,7 +517,7 @@ class PersistenceService:
             found = await self.calls.retry(partial(checked_list, self._store.waiting, last, BATCH, of=DueMessage))
             for message in found:
                 key = message.kind, message.entity_id
-                if key in self._woken or message.position in self._newer:
+                if message.is_held or key in self._woken or message.position in self._newer:
                     continue
                 if self.wake_actor(*key, message.position):
                     self._woken.add(key)
@@ -531,11 +533,12 @@ class PersistenceService:
                 woken = 0
                 await anyio.sleep(SEARCH_INTERVAL)
 
-    async def _count_set_aside(self) -> None:
-        """Only the store has this number: other nodes set messages aside, too, and operators resolve them."""
+    async def _count_failed(self) -> None:
+        """Only the store has these numbers: other nodes set messages aside, too, and operators resolve them."""
         while True:
             await anyio.sleep(COUNT_INTERVAL)
             self.set_aside = await self.calls.retry(partial(self._store.count_set_aside, MOST_COUNTED))
+            self.retrying = await self.calls.retry(partial(self._store.count_retrying, MOST_COUNTED))
 
     async def _advance_age(self, seen: int, seconds: int) -> int:
         if seconds:  # `state rename` cannot see a system without a cluster, so each system checks the name regularly
@@ -575,7 +578,7 @@ class PersistenceService:
                 self._nursery.start_soon(self.calls.end_on_wrong_store, "name of the store")
                 self._nursery.start_soon(self._watch_asks, "slow store")
                 self._nursery.start_soon(self._search, "stored messages")
-                self._nursery.start_soon(self._count_set_aside, "messages that are set aside")
+                self._nursery.start_soon(self._count_failed, "failed messages")
                 self._nursery.start_soon(partial(count_age, self._advance_age, self._remove_old), "old rows")
                 self._nursery.start_soon(self._release_regularly, "ended claims")
                 yield

@@ -23,9 +23,9 @@ from casty_trio.monitoring.details import (
     DeadLetterDetail,
     DeadLetters,
     EntityDetail,
+    FailedMessages,
     History,
     MemberDetail,
-    SetAside,
     StoreDetail,
     Top,
     Tree,
@@ -97,8 +97,8 @@ class ClusterView:
                 return await self._tree(request)
             case requests.GetDeadLetters():
                 return await self._dead_letters(request)
-            case requests.GetSetAside():
-                return SetAside() if self._store is None else await self._store.set_aside(request.after, request.limit)
+            case requests.GetFailedMessages():
+                return FailedMessages() if self._store is None else await self._store.failed_messages(request)
             case requests.GetStore():
                 return await self._store_in_detail(request)
             case requests.GetWorkflows():
@@ -117,9 +117,9 @@ class ClusterView:
         match request:
             case requests.Resolve():
                 if self._store is None:
-                    raise RequestRefusedError(f"{self._runtime.node_id} has no store, so no message is set aside")
+                    raise RequestRefusedError(f"{self._runtime.node_id} has no store, so no stored message has failed")
                 await self._store.resolve(request.number, retry=request.retry)
-                return f"{'retries' if request.retry else 'discards'} the message {request.number}, which was set aside"
+                return f"{'retries' if request.retry else 'discards'} the stored message {request.number}"
             case requests.Resume():
                 await self._call_workflow(request, "resume", {})
                 return f"resumes {escaped(request.type)}/{escaped(request.id)}"

@@ -183,9 +183,10 @@ class MessageDetail(msgspec.Struct, frozen=True):
         id: the id of its recipient.
         text: the method with its arguments, or the class with its fields.
         timer: the name of its timer; empty for a message of another actor.
-        due_in: the time until it is due; negative if it is overdue.
+        due_in: the time until it is due, or until its next attempt; negative if it is overdue.
         failures: how often its handler has failed.
         set_aside: the reason for which it was set aside; None if it was not.
+        error: its last failure, or the details of that reason; empty if there are none.
     """
 
     number: int
@@ -196,6 +197,7 @@ class MessageDetail(msgspec.Struct, frozen=True):
     due_in: float = 0.0
     failures: int = 0
     set_aside: Literal["failures", "poison"] | None = None
+    error: str = ""
 
 
 class WorkflowRow(msgspec.Struct, frozen=True):
@@ -304,7 +306,7 @@ class EntityDetail(msgspec.Struct, frozen=True):
             event-sourced entity that is not running.
         events: its latest events, the newest one first.
         timers: its timers, the next one first.
-        messages: the stored messages that wait for it or were set aside, the oldest one first.
+        messages: the stored messages that wait for it, have failed or were set aside, the oldest one first.
         store_error: the reason why the store could not be read; then events, timers and messages are missing.
         silent: the members that did not answer.
         workflow: its progress, if it is a workflow. This takes the place of its state, events and timers.
@@ -383,8 +385,8 @@ class DeadLetters(msgspec.Struct, frozen=True):
     silent: tuple[str, ...] = ()
 
 
-class SetAside(msgspec.Struct, frozen=True):
-    """Messages that were set aside, the oldest one first.
+class FailedMessages(msgspec.Struct, frozen=True):
+    """Stored messages that are tried again, or that were set aside, the oldest one first.
 
     Attributes:
         messages: one page of them.

@@ -12,8 +12,8 @@ from casty_trio.monitoring.details import (
     ClusterDetail,
     DeadLetters,
     EntityDetail,
+    FailedMessages,
     History,
-    SetAside,
     StoreDetail,
     Top,
     Tree,
@@ -94,16 +94,28 @@ class Inspector:
         check_count("limit", limit, 1, MOST_ROWS)
         return await self._ask(requests.GetDeadLetters(limit), DeadLetters)
 
-    async def set_aside(self, limit: int = 100, *, after: int = 0) -> SetAside:
+    async def retrying(self, limit: int = 100, *, after: int = 0) -> FailedMessages:
+        """Return the stored messages and timers that have failed, and wait for their next attempt.
+
+        Parameters:
+            limit: the length of the page, at most 100.
+            after: the number of the last message on the page before.
+        """
+        return await self._failed_messages(limit, after, set_aside=False)
+
+    async def set_aside(self, limit: int = 100, *, after: int = 0) -> FailedMessages:
         """Return the stored messages that were set aside.
 
         Parameters:
             limit: the length of the page, at most 100.
             after: the number of the last message on the page before.
         """
+        return await self._failed_messages(limit, after, set_aside=True)
+
+    async def _failed_messages(self, limit: int, after: int, *, set_aside: bool) -> FailedMessages:
         check_count("limit", limit, 1, MOST_ROWS)
         check_count("after", after, 0, LAST_NUMBER)
-        return await self._ask(requests.GetSetAside(after, limit), SetAside)
+        return await self._ask(requests.GetFailedMessages(set_aside, after, limit), FailedMessages)
 
     async def store(self) -> StoreDetail:
         """Return the location, the health and the contents of the store."""
@@ -145,12 +157,15 @@ class Inspector:
         await self._send(requests.Cancel(type, id, force))
 
     async def retry(self, number: int) -> None:
-        """Let its entity get a message again that was set aside. ``number`` is that of its `MessageDetail`."""
+        """Try a message again now that has failed or was set aside. ``number`` is that of its `MessageDetail`."""
         check_count("number", number, 0, LAST_NUMBER)
         await self._send(requests.Resolve(number, retry=True))
 
     async def discard(self, number: int) -> None:
-        """Delete a message that was set aside. ``number`` is that of its `MessageDetail`."""
+        """Delete a message that has failed or was set aside. ``number`` is that of its `MessageDetail`.
+
+        An attempt that its entity has already read may still take effect.
+        """
         check_count("number", number, 0, LAST_NUMBER)
         await self._send(requests.Resolve(number, retry=False))
 

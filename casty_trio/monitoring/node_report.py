@@ -168,6 +168,7 @@ def _report_store(service: PersistenceService, now: float) -> StoreReport:
         stored=service.stored,
         poison_messages=service.attempts.poison_messages,
         set_aside=service.set_aside,
+        retrying=service.retrying,
         deleted_events=service.deleted_events,
     )
 

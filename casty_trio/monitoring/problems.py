@@ -54,6 +54,7 @@ class Problem(msgspec.Struct, frozen=True):
         "silent",
         "late",
         "certificate",
+        "retrying",
         "set aside",
         "paused",
         "stuck",
@@ -81,7 +82,7 @@ def find_problems(cluster: ClusterDetail, top: Top) -> list[Problem]:
     actors = {(each.node, each.path): each for each in (*top.stuck, *top.queued, *top.failing)}
     problems = [*_of_store(cluster), *_of_members(cluster)]
     problems += [problem for report in reports for problem in _of_node(report, cluster.seen_by)]
-    problems += [*_of_set_aside(reports), *_of_workflows(reports)]
+    problems += [*_of_failed_messages(reports), *_of_workflows(reports)]
     problems += [problem for each in actors.values() for problem in problems_of_actor(each, now)]
     return sorted(problems, key=lambda problem: not problem.is_severe)
 
@@ -111,12 +112,15 @@ def _of_node(report: NodeReport, seen_by: str) -> Iterator[Problem]:
         yield Problem("certificate", report.node_id, "", text, is_severe=left <= 0)
 
 
-def _of_set_aside(reports: list[NodeReport]) -> Iterator[Problem]:
+def _of_failed_messages(reports: list[NodeReport]) -> Iterator[Problem]:
     """Each node counts the messages of the whole store."""
     stores = [report.store for report in reports if report.store]
     if found := max((store.set_aside for store in stores), default=0):
         text = f"keeps {'at least ' * (found >= MOST_COUNTED)}{count(found, 'message')} that could not be handled"
         yield Problem("set aside", stores[0].name, "", text, is_severe=False)
+    if found := max((store.retrying for store in stores), default=0):
+        text = f"keeps {'at least ' * (found >= MOST_COUNTED)}{count(found, 'failed message')} for another attempt"
+        yield Problem("retrying", stores[0].name, "", text, is_severe=False)
 
 
 def _of_workflows(reports: list[NodeReport]) -> Iterator[Problem]:

@@ -65,8 +65,9 @@ _STORE_METRICS: Final = (
     ("store_loading_actors", "loading", "Actors that wait for their state."),
     ("store_oldest_load_age_seconds", "oldest_loading", "Longest wait of an actor for its state."),
     ("store_stored_changes_total", "stored", "Stored changes."),
-    ("store_poison_messages_total", "poison_messages", "Messages that were set aside at once, without five failures."),
+    ("store_poison_messages_total", "poison_messages", "Messages that were set aside immediately, without a back-off."),
     ("store_set_aside_messages", "set_aside", "Messages that are set aside at present in the whole store, at most 100."),
+    ("store_retrying_messages", "retrying", "Failed messages in the whole store that are tried again, at most 100."),
     ("store_deleted_events_total", "deleted_events", "Events whose retention was over."),
 )
 

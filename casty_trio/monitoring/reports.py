@@ -181,6 +181,7 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True):
         stored: number of stored changes. Divided by ``commits.count``, it is the mean size of a batch.
         poison_messages: number of asks, stored messages and timers that this node has set aside.
         set_aside: number of messages that are set aside at present in the whole store, at most 100. It is some seconds old.
+        retrying: the same for the stored messages and timers that have failed, and wait for their next attempt.
         deleted_events: number of events that this node has deleted, because their ``event_retention`` was over.
     """
 
@@ -196,6 +197,7 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True):
     stored: int = 0
     poison_messages: int = 0
     set_aside: int = 0
+    retrying: int = 0
     deleted_events: int = 0
 
 

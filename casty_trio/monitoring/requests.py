@@ -70,7 +70,8 @@ class GetDeadLetters(_Request, frozen=True):
     limit: Limit
 
 
-class GetSetAside(_Request, frozen=True):
+class GetFailedMessages(_Request, frozen=True):
+    set_aside: bool
     after: Position
     limit: Limit
 
@@ -118,7 +119,7 @@ Question: TypeAlias = (
     | GetEntity
     | GetTree
     | GetDeadLetters
-    | GetSetAside
+    | GetFailedMessages
     | GetStore
     | GetWorkflows
 )

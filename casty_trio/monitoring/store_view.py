@@ -23,12 +23,12 @@ from casty_trio.errors import RequestRefusedError, StoreUnavailableError
 from casty_trio.event_loop import current_time
 from casty_trio.failure_guards import catch_failures
 from casty_trio.model.failures import describe_error, escaped, shortened
-from casty_trio.monitoring.details import EntityDetail, EventDetail, SetAside, StoreDetail, StoredType, Workflows
-from casty_trio.monitoring.requests import GetWorkflows
+from casty_trio.monitoring.details import EntityDetail, EventDetail, FailedMessages, StoreDetail, StoredType, Workflows
+from casty_trio.monitoring.requests import GetFailedMessages, GetWorkflows
 from casty_trio.monitoring.stored_values import LONGEST_STATE, bounded_value, message_detail
 from casty_trio.monitoring.stored_workflows import StoredWorkflows
 from casty_trio.stores import records
-from casty_trio.stores.state_store import MOST_FAILURES, StateStore, is_storable
+from casty_trio.stores.state_store import StateStore, is_storable
 
 T = TypeVar("T")
 
@@ -75,14 +75,12 @@ class StoreView:
         row = await self._store.read(kind, entity_id)
         stored = await self._store.list_messages((kind, entity_id), 0, MESSAGE_PAGE)
         if row is not None and (state := self._workflows.decode(row.state)):
-            set_aside = [message_detail(each) for each in stored if each.failures >= MOST_FAILURES][:MOST_MESSAGES]
+            failed = [message_detail(each) for each in stored if each.has_failed][:MOST_MESSAGES]
             workflow = await self._workflows.detail(kind, entity_id, state)
-            return EntityDetail(kind, entity_id, messages=tuple(set_aside), workflow=workflow)
+            return EntityDetail(kind, entity_id, messages=tuple(failed), workflow=workflow)
         events = [] if row is None else await self._store.last_events(kind, entity_id, MOST_EVENTS)
-        timers = sorted(
-            (each for each in stored if each.name and each.failures < MOST_FAILURES), key=lambda each: each.delay
-        )
-        messages = [each for each in stored if not each.name or each.failures >= MOST_FAILURES]
+        timers = sorted((each for each in stored if each.name and not each.has_failed), key=lambda each: each.delay)
+        messages = [each for each in stored if not each.name or each.has_failed]
         return EntityDetail(
             kind,
             entity_id,
@@ -94,13 +92,14 @@ class StoreView:
             messages=tuple(map(message_detail, messages[:MOST_MESSAGES])),
         )
 
-    async def set_aside(self, after: int, limit: int) -> SetAside:
-        """See `Inspector.set_aside`."""
+    async def failed_messages(self, request: GetFailedMessages) -> FailedMessages:
+        """See `Inspector.retrying` and `Inspector.set_aside`."""
+        read, limit = self._store.set_aside if request.set_aside else self._store.retrying, request.limit
         try:
-            found = await self._within(READ_TIMEOUT, partial(self._store.set_aside, after, limit + 1))
+            found = await self._within(READ_TIMEOUT, partial(read, request.after, limit + 1))
         except StoreUnavailableError as error:
-            return SetAside(store_error=str(error))
-        return SetAside(tuple(map(message_detail, found[:limit])), has_more=len(found) > limit)
+            return FailedMessages(store_error=str(error))
+        return FailedMessages(tuple(map(message_detail, found[:limit])), has_more=len(found) > limit)
 
     async def workflows(self, request: GetWorkflows) -> Workflows:
         """See `Inspector.workflows`."""
@@ -136,14 +135,14 @@ class StoreView:
         return replace(detail, types=types, is_partial=not count.is_complete or len(kinds) > MOST_TYPES)
 
     async def resolve(self, number: int, *, retry: bool) -> None:
-        """Retry or discard a message that was set aside.
+        """Retry or discard a message that has failed or was set aside.
 
         Raises:
             RequestRefusedError: there is no such message.
             StoreUnavailableError: the store has failed. The change may still take effect.
         """
         if not await self._within(CHANGE_TIMEOUT, partial(self._store.resolve, number, retry=retry)):
-            raise RequestRefusedError(f"the store has no message {number} that is set aside")
+            raise RequestRefusedError(f"the store has no message {number} that has failed or is set aside")
 
     async def _within(self, timeout: float, call: Callable[[], Awaitable[T]]) -> T:
         """Return the result of a call, or raise a `StoreUnavailableError`."""
@@ -211,7 +210,7 @@ class _Count:
             page = await self._store.list_messages(None, after, MESSAGE_PAGE)
             self.pages += 1
             for each in page:
-                field = "set_aside" if each.failures >= MOST_FAILURES else "timers" if each.name else "waiting"
+                field = "set_aside" if each.is_set_aside else "timers" if each.name else "waiting"
                 self.counts[each.kind][field] += 1
                 after = each.position
             is_last = len(page) < MESSAGE_PAGE

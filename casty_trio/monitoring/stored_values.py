@@ -21,7 +21,7 @@ from casty_trio.serialization import refs, state_codec
 from casty_trio.serialization.secret_values import ENCODED_KEY, MASK, SECRET_KEY
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.serialization.zoned_times import unpack_time
-from casty_trio.stores.state_store import MOST_ATTEMPTS, MOST_FAILURES, StoredMessage
+from casty_trio.stores.state_store import MOST_ATTEMPTS, StoredMessage
 
 CALL: Final = wire_name(Call)
 
@@ -89,7 +89,8 @@ def message_detail(stored: StoredMessage) -> MessageDetail:
         shortened(stored.name),
         stored.delay,
         stored.failures,
-        None if stored.failures < MOST_FAILURES else "poison" if stored.attempts > MOST_ATTEMPTS else "failures",
+        None if not stored.is_set_aside else "poison" if stored.attempts > MOST_ATTEMPTS else "failures",
+        shortened(stored.error),
     )
 
 

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from casty_trio.stores.state_store import LONGEST_PAUSE, StoredMessage
+from casty_trio.stores.state_store import MAX_PAUSE, StoredMessage
 
 
 class _Row(NamedTuple):
-    """A message, and the time at which it was first due. A failure of its handler does not change this time."""
+    """A message, and the time at which it was first due. Failures do not change this time, until it is postponed."""
 
     first_due: float
     message: StoredMessage
@@ -41,7 +41,7 @@ def in_order(rows: Iterable[tuple[Any, ...]], limit: int) -> list[StoredMessage]
 
 def _without_jump(message: StoredMessage) -> StoredMessage:
     """Remove a delay that exists only because the clock has jumped back."""
-    longest = LONGEST_PAUSE if message.failures else 0.0
+    longest = MAX_PAUSE if message.failures else 0.0
     return replace(message, delay=0.0) if not message.is_future and message.delay > longest else message
 
 

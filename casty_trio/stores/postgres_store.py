@@ -6,6 +6,7 @@ itself; `stores.postgres_connection` has the reason, and the rules for statement
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
@@ -23,17 +24,16 @@ from casty_trio.stores.layout import check_layout
 from casty_trio.stores.message_order import in_order
 from casty_trio.stores.state_index import IndexValues, UnindexedState, entries, field_list
 from casty_trio.stores.state_store import (
+    COUNT_FAILURE,
     FIRST_DUE,
+    IS_RETRYING,
     IS_SET_ASIDE,
-    KEEP_FIRST_DUE,
     LAST_POSITION,
     MOST_ERASED,
-    MOST_FAILURES,
     MOST_FORGOTTEN,
     OLD_ANSWERS,
     REMOVE_DELETIONS,
     REMOVED_REVISION,
-    RETRY_DELAY,
     UNCHANGED,
     CoveredEvent,
     DatabaseConnection,
@@ -43,8 +43,11 @@ from casty_trio.stores.state_store import (
     StoredEvent,
     StoredMessage,
     StoredState,
+    channel_of,
     claimed_state,
     cluster_values,
+    is_held,
+    literal,
     member_values,
 )
 from casty_trio.validation import refuse
@@ -89,7 +92,8 @@ CREATE INDEX IF NOT EXISTS casty_tag_position ON casty_tag USING hash (position)
 CREATE TABLE IF NOT EXISTS casty_message (
     position bigserial PRIMARY KEY, kind text NOT NULL, id text NOT NULL, message bytea NOT NULL,
     name text NOT NULL, due timestamptz NOT NULL,
-    failures integer NOT NULL DEFAULT 0, attempts integer NOT NULL DEFAULT 0, first_due timestamptz
+    failures integer NOT NULL DEFAULT 0, attempts integer NOT NULL DEFAULT 0, first_due timestamptz,
+    channel bigint, error text NOT NULL DEFAULT '', set_aside integer NOT NULL DEFAULT 0
 );
 CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, name, position);
 CREATE INDEX IF NOT EXISTS casty_message_waiting ON casty_message (due, position) WHERE name = '';
@@ -97,6 +101,8 @@ CREATE INDEX IF NOT EXISTS casty_message_timer_due ON casty_message (due, positi
 CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, coalesce(first_due, due), position)
     WHERE name <> '';
 CREATE INDEX IF NOT EXISTS casty_message_set_aside ON casty_message (position) WHERE {IS_SET_ASIDE};
+CREATE INDEX IF NOT EXISTS casty_message_retrying ON casty_message (position) WHERE {IS_RETRYING};
+CREATE INDEX IF NOT EXISTS casty_message_channel ON casty_message (channel) WHERE {IS_RETRYING};
 CREATE TABLE IF NOT EXISTS casty_answer (
     ask text PRIMARY KEY, reply bytea NOT NULL, at bigint NOT NULL, message bigint NOT NULL DEFAULT 0
 );
@@ -336,9 +342,14 @@ A position is at least the time in microseconds. After a failover or a restored 
 events, but readers continue after the positions that they have seen. It is also above all stored positions, because logical
 replication does not copy sequences."""
 
+NOW: Final = "extract(epoch FROM now())::float8"
+
+DELAY: Final = "extract(epoch FROM due - now())::float8"
+
 CHANGE_MESSAGES: Final = f"""
 , own AS MATERIALIZED ( -- the handled and failed messages, if they belong to the committing actor
-    SELECT w.position, w.has_failed FROM unnest(?::int[], ?::bigint[], ?::bool[]) AS w(n, position, has_failed)
+    SELECT w.* FROM unnest(?::int[], ?::bigint[], ?::bool[], ?::float8[], ?::text[])
+        AS w(n, position, has_failed, retry_in, error)
     JOIN accepted a USING (n)
     WHERE (SELECT (m.kind, m.id) = (a.kind, a.id) FROM casty_message m WHERE m.position = w.position)
 ), ended AS MATERIALIZED ( -- the handled messages and the cancelled timers
@@ -349,13 +360,17 @@ CHANGE_MESSAGES: Final = f"""
 ), removed AS (
     DELETE FROM casty_message WHERE position = ANY(ARRAY(SELECT position FROM ended))
 ), failed AS (
-    UPDATE casty_message SET failures = failures + 1, due = now() + ? * interval '1 second', {KEEP_FIRST_DUE}
+    UPDATE casty_message m SET {COUNT_FAILURE}, (due, set_aside, error) = (
+        SELECT now() + coalesce(nullif(retry_in, 'NaN'), 0) * interval '1 second', (retry_in = 'NaN')::int, own.error
+        FROM own WHERE own.position = m.position LIMIT 1
+    )
     WHERE position = ANY(ARRAY(SELECT position FROM own EXCEPT SELECT position FROM ended))
 ), sent AS (
-    INSERT INTO casty_message (kind, id, message, name, due)
-    SELECT w.kind, w.id, w.message, w.name, now() + least(w.delay, 1e11) * interval '1 second' -- a limit of timestamptz
-    FROM unnest(?::int[], ?::int[], ?::text[], ?::text[], ?::bytea[], ?::text[], ?::float8[])
-        AS w(m, n, kind, id, message, name, delay)
+    INSERT INTO casty_message (kind, id, message, name, channel, due)
+    SELECT w.kind, w.id, w.message, w.name, nullif(w.channel, 0),
+        now() + least(coalesce(nullif(w.due, 'NaN') - {NOW}, w.delay), 1e11) * interval '1 second' -- a limit of timestamptz
+    FROM unnest(?::int[], ?::int[], ?::text[], ?::text[], ?::bytea[], ?::text[], ?::bigint[], ?::float8[], ?::float8[])
+        AS w(m, n, kind, id, message, name, channel, due, delay)
     JOIN accepted USING (n) ORDER BY w.m
 )
 """
@@ -386,7 +401,7 @@ ERASE: Final = f"""
     DELETE FROM casty_message WHERE position = ANY(ARRAY(SELECT unnest(ARRAY(
         SELECT position FROM casty_message m
         WHERE (m.kind, m.id) = (d.kind, d.id)
-            AND (name <> '' OR position <= d.until OR (d.until <> 0 AND failures >= {MOST_FAILURES}))
+            AND (name <> '' OR position <= d.until OR (d.until <> 0 AND {IS_SET_ASIDE}))
     )) FROM deleted d)) RETURNING 1
 ), erased_events AS (
     DELETE FROM casty_event WHERE position = ANY(ARRAY(SELECT unnest(ARRAY(
@@ -510,17 +525,17 @@ triggers, and damaged rows or indexes."""
 
 MESSAGE_COLUMNS: Final = (
     f"extract(epoch FROM {FIRST_DUE} - now())::float8, "
-    "kind, id, message, name, greatest(0, extract(epoch FROM due - now())::float8), position, failures, attempts"
+    f"kind, id, message, name, greatest(0, {DELAY}), position, failures, attempts, error"
 )
 MESSAGES: Final = f"""
 SELECT m.* FROM unnest(?::text[], ?::text[]) AS w(kind, id) CROSS JOIN LATERAL (
     (
-        SELECT {MESSAGE_COLUMNS} FROM casty_message
-        WHERE (kind, id) = (w.kind, w.id) AND failures < ? AND name = ''
+        SELECT {MESSAGE_COLUMNS} FROM casty_message m
+        WHERE (kind, id) = (w.kind, w.id) AND set_aside = 0 AND name = '' AND NOT {is_held(DELAY)}
         ORDER BY position LIMIT ?
     ) UNION ALL (
         SELECT {MESSAGE_COLUMNS} FROM casty_message
-        WHERE (kind, id) = (w.kind, w.id) AND failures < ? AND name <> ''
+        WHERE (kind, id) = (w.kind, w.id) AND set_aside = 0 AND name <> ''
         ORDER BY {FIRST_DUE}, position LIMIT ?
     )
 ) AS m
@@ -549,7 +564,8 @@ class PostgresStore(SqlStore):
         >>> async with ClusteredActorSystem("bank", "10.0.0.1", 25520, "node-1", store=store) as system: ...
     """
 
-    _DELAY = "extract(epoch FROM due - now())::float8"
+    _DELAY = DELAY
+    _NOW = NOW
 
     def __init__(self, dsn: str, *, schema: str | None = None) -> None:
         try:
@@ -695,22 +711,13 @@ class PostgresStore(SqlStore):
             arguments += _columns(2, [(m, tag) for m, event in enumerate(events) for tag in event[-1]])
         if any(c.messages or c.handled or c.failed or c.cancelled for c in commits):
             statement += CHANGE_MESSAGES
-            sent = [  # psycopg refuses a list with integers and floats
-                (n, each.kind, each.entity_id, each.message, each.name, float(each.delay))
-                for n, c in enumerate(commits)
-                for each in c.messages
-            ]
-            own = [(n, position, False) for n, c in enumerate(commits) for position in c.handled]
-            own += [(n, position, True) for n, c in enumerate(commits) for position in c.failed]
-            arguments += _columns(3, own)
-            arguments += _columns(2, [(n, name) for n, c in enumerate(commits) for name in c.cancelled])
-            arguments += [RETRY_DELAY, list(range(len(sent))), *_columns(6, sent)]
+            arguments += _message_changes(commits)
         if any(c.started or c.stopped for c in commits):
             statement += CHANGE_RUNNING
             arguments += _columns(3, [(n, each, hash_of(each)) for n, c in enumerate(commits) for each in c.started])
             arguments += _columns(2, [(n, each) for n, c in enumerate(commits) for each in c.stopped])
         if deleted := [(n, c.erases_until) for n, c in enumerate(commits) if c.erases_until or c.cancels_timers]:
-            statement += LIST_DELETED + _literal(ERASE)
+            statement += LIST_DELETED + literal(ERASE)
             arguments += _columns(2, deleted)
         change_index, index_arguments = _index_change(commits)
         accepted = {
@@ -731,7 +738,7 @@ class PostgresStore(SqlStore):
         await self._execute(RELEASE, *_columns(3, [(claim.kind, claim.entity_id, claim.number) for claim in claims]))
 
     async def messages(self, keys: Sequence[tuple[str, str]], limit: int) -> list[StoredMessage]:
-        rows = await self._execute(MESSAGES, *_columns(2, keys), MOST_FAILURES, limit, MOST_FAILURES, 2 * limit)
+        rows = await self._execute(MESSAGES, *_columns(2, keys), limit, 2 * limit)
         return in_order(rows, limit)
 
     async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
@@ -765,7 +772,7 @@ class PostgresStore(SqlStore):
             pass
 
     async def delete(self, kind: str, entity_id: str) -> bool:
-        was_found = bool(await self._execute_script(_literal(DELETE), kind=kind, id=entity_id))
+        was_found = bool(await self._execute_script(literal(DELETE), kind=kind, id=entity_id))
         await self._finish_erasures()
         return was_found
 
@@ -782,9 +789,21 @@ class PostgresStore(SqlStore):
         return await self._connection.run(lambda connection: connection.execute_script(script, arguments))
 
 
-def _literal(statement: str) -> LiteralString:
-    """Mark a constant of this module as safe. Type checkers cannot see that, because it contains formatted numbers."""
-    return statement  # pyright: ignore[reportReturnType] # see the docstring
+def _message_changes(commits: Sequence[StateCommit]) -> list[list[Any]]:
+    """The arguments of `CHANGE_MESSAGES`. NaN and 0 stand for None, because psycopg needs one type for each list."""
+    own = [(n, position, False, 0.0, "") for n, c in enumerate(commits) for position in c.handled]
+    own += [(n, m.position, True, _seconds(m.retry_in), m.error) for n, c in enumerate(commits) for m in c.failed]
+    cancelled = [(n, name) for n, c in enumerate(commits) for name in c.cancelled]
+    sent = [
+        (n, m.kind, m.entity_id, m.message, m.name, channel_of(c.claim, m) or 0, _seconds(m.due), float(m.delay))
+        for n, c in enumerate(commits)
+        for m in c.messages
+    ]
+    return [*_columns(5, own), *_columns(2, cancelled), list(range(len(sent))), *_columns(8, sent)]
+
+
+def _seconds(value: float | None) -> float:
+    return math.nan if value is None else float(value)
 
 
 def _columns(count: int, rows: Sequence[tuple[Any, ...]]) -> list[list[Any]]:

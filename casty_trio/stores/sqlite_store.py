@@ -31,17 +31,16 @@ from casty_trio.stores.message_order import in_order
 from casty_trio.stores.sqlite_guard import FileGuard
 from casty_trio.stores.state_index import IndexValues, UnindexedState, entries, field_list
 from casty_trio.stores.state_store import (
+    COUNT_FAILURE,
     FIRST_DUE,
+    IS_RETRYING,
     IS_SET_ASIDE,
-    KEEP_FIRST_DUE,
     LAST_POSITION,
     MOST_ERASED,
-    MOST_FAILURES,
     MOST_FORGOTTEN,
     OLD_ANSWERS,
     REMOVE_DELETIONS,
     REMOVED_REVISION,
-    RETRY_DELAY,
     UNCHANGED,
     CoveredEvent,
     DatabaseConnection,
@@ -51,8 +50,10 @@ from casty_trio.stores.state_store import (
     StoredAnswer,
     StoredMessage,
     StoredState,
+    channel_of,
     claimed_state,
     cluster_values,
+    is_held,
     member_values,
 )
 from casty_trio.validation import refuse
@@ -129,13 +130,15 @@ TABLES: Final = (
     """CREATE TABLE IF NOT EXISTS casty_message (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, message BLOB NOT NULL,
         name TEXT NOT NULL, due REAL NOT NULL, failures INTEGER NOT NULL DEFAULT 0, attempts INTEGER NOT NULL DEFAULT 0,
-        first_due REAL
+        first_due REAL, channel INTEGER, error TEXT NOT NULL DEFAULT '', set_aside INTEGER NOT NULL DEFAULT 0
     )""",
     "CREATE INDEX IF NOT EXISTS casty_message_recipient ON casty_message (kind, id, name, position)",
     "CREATE INDEX IF NOT EXISTS casty_message_due ON casty_message (due) WHERE name = ''",
     "CREATE INDEX IF NOT EXISTS casty_message_timer_due ON casty_message (due) WHERE name <> ''",
     f"CREATE INDEX IF NOT EXISTS casty_message_timer ON casty_message (kind, id, {FIRST_DUE}) WHERE name <> ''",
     f"CREATE INDEX IF NOT EXISTS casty_message_set_aside ON casty_message (position) WHERE {IS_SET_ASIDE}",
+    f"CREATE INDEX IF NOT EXISTS casty_message_retrying ON casty_message (position) WHERE {IS_RETRYING}",
+    f"CREATE INDEX IF NOT EXISTS casty_message_channel ON casty_message (channel) WHERE {IS_RETRYING}",
     """CREATE TABLE IF NOT EXISTS casty_answer (
         ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL, message INTEGER NOT NULL DEFAULT 0
     ) WITHOUT ROWID""",
@@ -176,13 +179,15 @@ SELECT kind, id, revision,
 FROM casty_entity e WHERE empty_since < {AGE_COUNTER} - ? LIMIT ?
 """
 
+ROUNDED_DELAY: Final = "max(0.0, round(due - :now, 6))"
+
 OWN_MESSAGES: Final = f"""
-SELECT {FIRST_DUE}, kind, id, message, name, max(0.0, round(due - :now, 6)), position, failures, attempts
-FROM casty_message WHERE kind = :kind AND id = :id AND failures < {MOST_FAILURES}
+SELECT {FIRST_DUE}, kind, id, message, name, {ROUNDED_DELAY}, position, failures, attempts, error
+FROM casty_message m WHERE kind = :kind AND id = :id AND set_aside = 0
 """
 
 MESSAGES: Final = f"""
-SELECT * FROM ({OWN_MESSAGES} AND name = '' ORDER BY position LIMIT :limit)
+SELECT * FROM ({OWN_MESSAGES} AND name = '' AND NOT {is_held(ROUNDED_DELAY)} ORDER BY position LIMIT :limit)
 UNION ALL SELECT * FROM ({OWN_MESSAGES} AND name <> '' ORDER BY {FIRST_DUE}, position LIMIT 2 * :limit)
 """
 """Delays are rounded. Otherwise, a rounding error could leave a tiny delay when a timer is due. The clock of a test would
@@ -215,6 +220,7 @@ class SqliteTables(SqlStore):
     """Reads and writes the tables of a database, for both stores."""
 
     _DELAY = "due - now()"
+    _NOW = "now()"
 
     @abstractmethod
     async def _run(self, work: Callable[[Database], T]) -> T:
@@ -733,25 +739,30 @@ def _commit_messages(database: sqlite3.Connection, commit: StateCommit) -> None:
         database.executemany(delete, [(position, *key) for position in commit.handled])
     if commit.failed:
         update = (
-            f"UPDATE casty_message SET failures = failures + 1, due = now() + ?, {KEEP_FIRST_DUE} "
+            f"UPDATE casty_message SET {COUNT_FAILURE}, due = now() + ?, set_aside = ?, error = ? "
             "WHERE position = ? AND kind = ? AND id = ?"
         )
-        database.executemany(update, [(RETRY_DELAY, position, *key) for position in commit.failed])
+        failed = [(each.retry_in or 0.0, each.retry_in is None, each.error, each.position, *key) for each in commit.failed]
+        database.executemany(update, failed)
     if commit.cancels_timers:
         database.execute("DELETE FROM casty_message WHERE kind = ? AND id = ? AND name <> ''", key)
     if commit.cancelled:
         delete = "DELETE FROM casty_message WHERE kind = ? AND id = ? AND name = ?"
         database.executemany(delete, [(*key, name) for name in commit.cancelled])
     if commit.messages:
-        insert = "INSERT INTO casty_message (kind, id, message, name, due) VALUES (?, ?, ?, ?, now() + ?)"
-        database.executemany(insert, [(m.kind, m.entity_id, m.message, m.name, m.delay) for m in commit.messages])
+        columns = "kind, id, message, name, due, channel"
+        insert = f"INSERT INTO casty_message ({columns}) VALUES (?, ?, ?, ?, coalesce(?, now() + ?), ?)"
+        sent = [
+            (m.kind, m.entity_id, m.message, m.name, m.due, m.delay, channel_of(commit.claim, m)) for m in commit.messages
+        ]
+        database.executemany(insert, sent)
 
 
 def _erase(database: sqlite3.Connection, key: tuple[str, str], until: int) -> bool:
     """See `StateCommit.erases_until`. Returns whether there was anything."""
     before = database.total_changes
-    is_erased = "name <> '' OR failures >= ? OR position <= ?"
-    database.execute(f"DELETE FROM casty_message WHERE kind = ? AND id = ? AND ({is_erased})", (*key, MOST_FAILURES, until))
+    is_erased = f"name <> '' OR {IS_SET_ASIDE} OR position <= ?"
+    database.execute(f"DELETE FROM casty_message WHERE kind = ? AND id = ? AND ({is_erased})", (*key, until))
     database.execute(RECORD_ERASED, {"kind": key[0], "id": key[1]})
     events = f"SELECT position FROM casty_event WHERE kind = ? AND id = ? ORDER BY revision LIMIT {MOST_ERASED}"
     database.execute(f"DELETE FROM casty_tag WHERE position IN ({events})", key)

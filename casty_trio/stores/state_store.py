@@ -22,6 +22,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
+from hashlib import blake2b
 from itertools import takewhile
 from queue import SimpleQueue
 from socket import socket, socketpair  # noqa: TID251 - for the thread of a database, which simulations refuse
@@ -54,8 +55,9 @@ T = TypeVar("T")
 MOST_KEY_BYTES: Final = 1_000
 """The length of ids and tags in UTF-8. PostgreSQL has no index for texts of more than 2 704 bytes."""
 
-MOST_FAILURES: Final = 5
-"""Failures of its handler after which a stored message is set aside: the actor does not get it again."""
+MAX_BLOCKING_FAILURES: Final = 2
+"""Failures after which a stored message still holds back all later ones. After more, it is *postponed* until its next
+attempt, and holds back only the later messages of its sender."""
 
 MOST_ATTEMPTS: Final = 2
 """Recorded attempts that have not ended, after which a message is set aside; see `durable.poison_messages`."""
@@ -63,10 +65,10 @@ MOST_ATTEMPTS: Final = 2
 MessageId: TypeAlias = int | str
 """The position of a stored message, or the id of an ask."""
 
-RETRY_DELAY: Final = 1.0
-"""Seconds after which an actor gets a stored message again whose handler has failed."""
+MAX_RETRY_DELAY: Final = 300.0
+"""The longest `FailedMessage.retry_in`, in seconds. A corrected program waits at most so long for a message."""
 
-LONGEST_PAUSE: Final = 2 * RETRY_DELAY
+MAX_PAUSE: Final = MAX_RETRY_DELAY + 1
 """Seconds. If a failed message is due still later, the clock of the store has jumped back, and the message is due now."""
 
 MOST_IDS: Final = 10_000
@@ -173,6 +175,9 @@ class StoredMessage(msgspec.Struct, frozen=True):
         position: number of the message among all in the store, in the order of one sender's commits; 0 for a new one.
         failures: how often its handler has failed.
         attempts: see `StateStore.record_attempts`.
+        error: the last failure of its handler, or the reason for which it is set aside; empty if there is none.
+        is_set_aside: whether its actor does not get it again, until an operator retries it.
+        due: only for a new timer: the time at which it fires, by `StateStore.current_time`. It replaces ``delay``.
     """
 
     kind: str
@@ -183,11 +188,38 @@ class StoredMessage(msgspec.Struct, frozen=True):
     position: int = 0
     failures: int = 0
     attempts: int = 0
+    error: str = ""
+    is_set_aside: bool = False
+    due: float | None = None
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether it is tried again after a failure, or is set aside."""
+        return self.failures > 0 or self.is_set_aside
+
+    @property
+    def is_blocking(self) -> bool:
+        """Whether all later messages and timers of its actor wait for its next attempt."""
+        return self.delay > 0 and 0 < self.failures <= MAX_BLOCKING_FAILURES
 
     @property
     def is_future(self) -> bool:
-        """Whether this is a timer that has not fired yet."""
-        return bool(self.name) and self.delay > 0 and not self.failures
+        """Whether this is a timer that has not fired yet, or that is postponed."""
+        return bool(self.name) and self.delay > 0 and not self.is_blocking
+
+
+class FailedMessage(msgspec.Struct, frozen=True):
+    """A stored message whose handler has failed; a part of a `StateCommit`.
+
+    Attributes:
+        position: see `StoredMessage`.
+        retry_in: seconds from the commit until the next attempt, at most 300. None sets the message aside.
+        error: the new `StoredMessage.error`, without NUL characters.
+    """
+
+    position: int
+    retry_in: float | None
+    error: str = ""
 
 
 class DueMessage(msgspec.Struct, frozen=True):
@@ -198,12 +230,14 @@ class DueMessage(msgspec.Struct, frozen=True):
         entity_id: see `StateClaim`.
         due: the time from which it is due, in the form of the database.
         position: see `StoredMessage`.
+        is_held: whether it waits for a postponed message of its sender; see `StateStore.messages`.
     """
 
     kind: str
     entity_id: str
     due: Any
     position: int
+    is_held: bool = False
 
 
 class StoredAnswer(msgspec.Struct, frozen=True):
@@ -247,11 +281,10 @@ class StateCommit(msgspec.Struct, frozen=True):
         events: new events. The last one has the number ``revision``, and the others precede it without a gap.
         tags: for each event, the tags under which `StateStore.events` finds it.
         at: time of the changes, in seconds since 1970.
-        messages: new messages for this and other actors.
+        messages: new messages for this and other actors. This actor is their sender.
         handled: positions of messages for this actor that it has handled. They are deleted. Messages of other actors stay: a
             database may use positions again after it has lost some messages.
-        failed: positions of messages whose handler has failed. They count one failure more, and are due again after one
-            second. After five failures, a message is set aside.
+        failed: messages for this actor whose handler has failed, each at most once. They count one failure more.
         answers: replies to asks. The commit is refused if the store already has an answer to one of these asks,
             unless the new one replaces it.
         cancelled: names of timers that were cancelled or set. Their messages are deleted before ``messages`` are added.
@@ -278,7 +311,7 @@ class StateCommit(msgspec.Struct, frozen=True):
     at: float = 0.0
     messages: tuple[StoredMessage, ...] = ()
     handled: tuple[int, ...] = ()
-    failed: tuple[int, ...] = ()
+    failed: tuple[FailedMessage, ...] = ()
     cancelled: tuple[str, ...] = ()
     answers: tuple[StoredAnswer, ...] = ()
     started: tuple[str, ...] = ()
@@ -508,9 +541,16 @@ class StateStore(MemberStore):
         ``limit`` timers that have not fired yet. Messages that are set aside are left out.
 
         Messages of other actors have the order of their positions, and timers that of their due times. A timer precedes a
-        message only if it was set and was due before the message was stored. A failure does not change this order. If the
+        message only if it was set and was due before the message was stored. Two failures do not change this order. If the
         clock jumps back, messages of other actors stay due.
+
+        After more than two failures, a message is *postponed* until it is due again. It is left out, and so are the later
+        messages of its sender. A postponed timer counts as one that has not fired yet.
         """
+
+    @abstractmethod
+    async def current_time(self) -> float:
+        """Return the time of the clock that counts the delays of timers, in seconds since any fixed moment."""
 
     @abstractmethod
     async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
@@ -540,7 +580,7 @@ class StateStore(MemberStore):
         """Return the last count of `record_attempts` for a stored message or an ask; 0 if there is none."""
 
     @abstractmethod
-    async def record_attempts(self, claim: StateClaim, message: MessageId, count: int) -> None:
+    async def record_attempts(self, claim: StateClaim, message: MessageId, count: int, error: str = "") -> None:
         """Store how many attempts to handle a message have begun and have not ended.
 
         Parameters:
@@ -548,6 +588,7 @@ class StateStore(MemberStore):
                 token. The number does not matter: the same owner may have started the actor again.
             message: the position of a stored message for this actor, or the id of an ask.
             count: the number of attempts. A stored message with more than two is set aside.
+            error: the new `StoredMessage.error`, if the message is set aside.
         """
 
     @abstractmethod
@@ -582,6 +623,14 @@ class StateStore(MemberStore):
         """
 
     @abstractmethod
+    async def retrying(self, after: int, limit: int) -> list[StoredMessage]:
+        """Return the next messages that have failed and are not set aside, after a position; see `list_messages`."""
+
+    @abstractmethod
+    async def count_retrying(self, limit: int) -> int:
+        """Like `count_set_aside`, for the messages of `retrying`."""
+
+    @abstractmethod
     async def list_messages(self, key: tuple[str, str] | None, after: int, limit: int) -> list[StoredMessage]:
         """Return the next stored messages after a position, with all timers and the messages that are set aside.
 
@@ -595,9 +644,9 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def resolve(self, position: int, *, retry: bool) -> bool:
-        """Let the actor get a message again that is set aside, or delete it. Returns whether there was one.
+        """Make a message due now that has failed or is set aside, or delete it. Returns whether there was one.
 
-        A message that is sent again has no failures and no attempts.
+        A message that was set aside starts again without failures, attempts and error. Another one keeps them.
         """
 
     @abstractmethod
@@ -682,29 +731,64 @@ class StateStore(MemberStore):
 
 # --- Databases with SQL -----------------------------------------------------------------------------------------------
 
-COLUMNS: Final = "kind, id, message, name, 0 AS delay, position, failures, attempts"
-"""The columns of a `StoredMessage` that is due."""
 
-IS_SET_ASIDE: Final = "failures >= 5"
-"""The condition of an index, with `MOST_FAILURES`. If the number were a parameter, a database might not use the index."""
+def literal(statement: str) -> LiteralString:
+    """Mark a constant statement as safe. Type checkers cannot see that, because it contains formatted numbers."""
+    return statement  # pyright: ignore[reportReturnType] # see the docstring
+
+
+IS_SET_ASIDE: Final = "set_aside = 1"
+
+IS_RETRYING: Final = "failures > 0 AND set_aside = 0"
+"""Indexes have this condition and `IS_SET_ASIDE`. SQLite uses them only for queries that have the same words."""
+
+
+def channel_of(sender: StateClaim, message: StoredMessage) -> int | None:
+    """The number that all messages from one actor to another one have in the column ``channel``; None for a timer."""
+    if message.name:
+        return None
+    names = f"{sender.kind}\0{sender.entity_id}\0{message.kind}\0{message.entity_id}".encode(errors="replace")
+    return int.from_bytes(blake2b(names, digest_size=8).digest(), signed=True)
+
+
+def is_held(delay: LiteralString) -> LiteralString:
+    """The condition that the message ``m`` is postponed, or follows a postponed one of its sender.
+
+    ``delay`` is the expression for the seconds until a message is due. Only the index of channels can serve the subquery,
+    because of ``+ 0``. PostgreSQL might choose any other one while the table is empty, and would keep that plan.
+    """
+    return literal(f"""(
+        SELECT 1 FROM casty_message WHERE channel = m.channel AND position + 0 <= m.position AND {IS_RETRYING}
+        AND failures > {MAX_BLOCKING_FAILURES} AND {delay} > 0 AND {delay} <= {MAX_PAUSE} LIMIT 1
+    ) IS NOT NULL""")
+
 
 FIRST_DUE: Final = "coalesce(first_due, due)"
 """The time at which a message was first due; see `stores.message_order`."""
 
-KEEP_FIRST_DUE: Final = f"first_due = {FIRST_DUE}"
-"""Belongs to each statement that changes ``due``."""
+COUNT_FAILURE: Final = literal(
+    f"first_due = CASE WHEN failures < {MAX_BLOCKING_FAILURES} THEN {FIRST_DUE} END, failures = failures + 1"
+)
+"""A postponed timer loses its place. Otherwise, many of them would hide the timers that are due."""
+
+RETRY_NOW: Final = f"""
+UPDATE casty_message SET due = now(), first_due = CASE WHEN due < now() THEN {FIRST_DUE} ELSE first_due END,
+    failures = failures * (1 - set_aside), attempts = attempts * (1 - set_aside),
+    error = CASE WHEN set_aside = 0 THEN error ELSE '' END, set_aside = 0
+"""
 
 IS_OWNER: Final = (
     "EXISTS (SELECT 1 FROM casty_entity e WHERE e.kind = ? AND e.id = ? AND (cluster, term, number) = (?, ?, ?))"
 )
 
 RECORD_MESSAGE: Final = f"""
-UPDATE casty_message SET attempts = ?, failures = coalesce(CAST(? AS integer), failures)
+UPDATE casty_message SET attempts = ?,
+    set_aside = coalesce(CAST(? AS integer), set_aside), error = coalesce(CAST(? AS text), error)
 WHERE position = ? AND kind = ? AND id = ? AND {IS_OWNER} RETURNING 1
 """
 
-DUE_MESSAGES: Final = "name = '' AND (failures = 0 OR due <= now() OR due > now() + '2')"
-"""The messages of other actors that are due. Both databases read the last text as seconds; it is `LONGEST_PAUSE`."""
+DUE_MESSAGES: Final = literal(f"name = '' AND (failures = 0 OR due <= now() OR due > now() + '{MAX_PAUSE}')")
+"""The messages of other actors that are due. Both databases read the last string as seconds."""
 
 DUE_TIMERS: Final = "name <> '' AND due <= now()"
 
@@ -825,6 +909,9 @@ class SqlStore(StateStore):
     _DELAY: ClassVar[LiteralString]
     """An expression of SQL for the seconds until a message is due."""
 
+    _NOW: ClassVar[LiteralString]
+    """An expression of SQL for `current_time`."""
+
     @abstractmethod
     async def _execute(self, statement: LiteralString, *arguments: object) -> list[tuple[Any, ...]]:
         """Run one statement with ``?`` for its arguments, and return its rows."""
@@ -911,25 +998,29 @@ class SqlStore(StateStore):
             rows = await self._execute("SELECT attempts FROM casty_message WHERE position = ?", message)
         return int(rows[0][0]) if rows else 0
 
-    async def record_attempts(self, claim: StateClaim, message: MessageId, count: int) -> None:
+    async def record_attempts(self, claim: StateClaim, message: MessageId, count: int, error: str = "") -> None:
         key = claim.kind, claim.entity_id
         owner = *key, claim.cluster, *claim.token
         if isinstance(message, str):
             await self._execute(RECORD_ASK, ATTEMPTS_OF + message, b"%d" % count, *owner)
         else:
-            failures = MOST_FAILURES if count > MOST_ATTEMPTS else None
-            await self._execute(RECORD_MESSAGE, count, failures, message, *key, *owner)
+            set_aside = (1, error) if count > MOST_ATTEMPTS else (None, None)
+            await self._execute(RECORD_MESSAGE, count, *set_aside, message, *key, *owner)
+
+    async def current_time(self) -> float:
+        [(now,)] = await self._execute(f"SELECT {self._NOW}")
+        return float(now)
 
     async def waiting(self, after: DueMessage | None, limit: int) -> list[DueMessage]:
         later, place = ("AND (due, position) > (?, ?)", (after.due, after.position)) if after else ("", ())
         first: LiteralString = "ORDER BY due, position LIMIT ?"
-        rows = f"SELECT kind, id, due, position FROM casty_message WHERE failures < ? {later}"
+        rows = f"SELECT kind, id, due, position, {is_held(self._DELAY)} FROM casty_message m WHERE set_aside = 0 {later}"
         query = (
             f"SELECT * FROM ({rows} AND {DUE_MESSAGES} {first}) AS messages "
             f"UNION ALL SELECT * FROM ({rows} AND {DUE_TIMERS} {first}) AS timers {first}"
         )
-        given = MOST_FAILURES, *place, limit
-        return [DueMessage(*row) for row in await self._execute(query, *given, *given, limit)]
+        found = await self._execute(query, *place, limit, *place, limit, limit)
+        return [DueMessage(kind, entity_id, due, position, bool(held)) for kind, entity_id, due, position, held in found]
 
     async def take_messages(self, kind: str, entity_id: str, limit: int) -> list[StoredMessage]:
         due = list(takewhile(lambda message: not message.delay, await self.messages([(kind, entity_id)], limit)))
@@ -941,30 +1032,38 @@ class SqlStore(StateStore):
         return [message for message in due if message.position in taken]  # another owner may have taken some
 
     async def set_aside(self, after: int, limit: int) -> list[StoredMessage]:
-        query = f"SELECT {COLUMNS} FROM casty_message WHERE {IS_SET_ASIDE} AND position > ? ORDER BY position LIMIT ?"
-        return [StoredMessage(*row) for row in await self._execute(query, after, limit)]
+        return await self._page_of_messages(IS_SET_ASIDE, after, limit)
 
     async def count_set_aside(self, limit: int) -> int:
-        query = f"SELECT count(*) FROM (SELECT 1 FROM casty_message WHERE {IS_SET_ASIDE} LIMIT ?) AS found"
+        return await self._count_messages(IS_SET_ASIDE, limit)
+
+    async def retrying(self, after: int, limit: int) -> list[StoredMessage]:
+        return await self._page_of_messages(IS_RETRYING, after, limit)
+
+    async def count_retrying(self, limit: int) -> int:
+        return await self._count_messages(IS_RETRYING, limit)
+
+    async def list_messages(self, key: tuple[str, str] | None, after: int, limit: int) -> list[StoredMessage]:
+        return await self._page_of_messages("kind = ? AND id = ?" if key else "true", *key or (), after, limit)
+
+    async def _page_of_messages(self, condition: LiteralString, *arguments: object) -> list[StoredMessage]:
+        """The last two arguments are the position after which the page starts, and its length."""
+        query = (
+            f"SELECT set_aside, kind, id, message, name, {self._DELAY}, position, failures, attempts, error "
+            f"FROM casty_message WHERE {condition} AND position > ? ORDER BY position LIMIT ?"
+        )
+        rows = await self._execute(query, *arguments)
+        return [replace(StoredMessage(*fields), is_set_aside=bool(set_aside)) for set_aside, *fields in rows]
+
+    async def _count_messages(self, condition: LiteralString, limit: int) -> int:
+        query = f"SELECT count(*) FROM (SELECT 1 FROM casty_message WHERE {condition} LIMIT ?) AS found"
         [(count,)] = await self._execute(query, limit)
         return int(count)
 
-    async def list_messages(self, key: tuple[str, str] | None, after: int, limit: int) -> list[StoredMessage]:
-        recipient, given = ("", ()) if key is None else ("kind = ? AND id = ? AND", key)
-        query = (
-            f"SELECT kind, id, message, name, {self._DELAY}, position, failures, attempts FROM casty_message "
-            f"WHERE {recipient} position > ? ORDER BY position LIMIT ?"
-        )
-        return [StoredMessage(*row) for row in await self._execute(query, *given, after, limit)]
-
     async def resolve(self, position: int, *, retry: bool) -> bool:
-        change: LiteralString = (
-            f"UPDATE casty_message SET attempts = 0, failures = 0, due = now(), {KEEP_FIRST_DUE}"
-            if retry
-            else "DELETE FROM casty_message"
-        )
-        statement = f"{change} WHERE position = ? AND failures >= ? RETURNING 1"
-        return bool(await self._execute(statement, position, MOST_FAILURES))
+        change: LiteralString = RETRY_NOW if retry else "DELETE FROM casty_message"
+        statement = f"{change} WHERE position = ? AND (failures > 0 OR {IS_SET_ASIDE}) RETURNING 1"
+        return bool(await self._execute(statement, position))
 
     async def running(self, kind: str, shards: Sequence[int], num_shards: int) -> list[list[str]]:
         found: dict[int, list[str]] = {shard: [] for shard in shards}

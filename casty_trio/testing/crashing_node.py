@@ -20,7 +20,7 @@ from casty_trio.entities.running_method import current_method
 from casty_trio.env import Env
 from casty_trio.errors import ApplicationError
 from casty_trio.stores.sqlite_store import MemoryClock, MemoryStore, reach_memory_store
-from casty_trio.stores.state_store import MOST_FAILURES, StateCommit
+from casty_trio.stores.state_store import StateCommit
 from casty_trio.testing.simulation import SimulatedHost
 from casty_trio.testing.system import OfflineEnv, TestSystem
 from casty_trio.workflows.host import REVIEW
@@ -28,7 +28,7 @@ from casty_trio.workflows.journal import Request
 from casty_trio.workflows.records import JournalEntry, WorkflowState
 from casty_trio.workflows.replay import current_branch, current_step
 
-NEXT_TIMER: Final = f"SELECT min(due) FROM casty_message WHERE failures < {MOST_FAILURES} AND due > now()"
+NEXT_TIMER: Final = "SELECT min(due) FROM casty_message WHERE set_aside = 0 AND due > now()"
 
 REVIEWED_STATES: Final = "SELECT position, kind, state FROM casty_message JOIN casty_entity USING (kind, id) WHERE name = ?"
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from typing import Final
 
@@ -14,11 +13,11 @@ from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.stores.state_index import StatePage, StateQuery, UnindexedState
 from casty_trio.stores.state_store import (
     LAST_POSITION,
+    MAX_BLOCKING_FAILURES,
     MOST_ATTEMPTS,
-    MOST_FAILURES,
     MOST_KEY_BYTES,
-    RETRY_DELAY,
     CoveredEvent,
+    FailedMessage,
     StateClaim,
     StateCommit,
     StateStore,
@@ -498,7 +497,7 @@ async def _check_messages(one: StateStore, other: StateStore) -> None:
     _expect(await texts(limit=2), [b"1", b"2"], "messages() returns at most limit")
     _expect(found[0], StoredMessage(*key, b"1", position=found[0].position), "a message keeps its fields")
     first, second, third = (each.position for each in found)
-    await _commit(one, StateCommit(ann, 0, 3, handled=(first,), failed=(second,)))
+    await _commit(one, StateCommit(ann, 0, 3, handled=(first,), failed=(FailedMessage(second, 1),)))
     _expect(await other.messages([key], 100), found, "a commit changes only the messages of its own actor")
 
     # programs give delays as integers, too
@@ -515,7 +514,8 @@ async def _check_messages(one: StateStore, other: StateStore) -> None:
 
     [row] = await other.claim([replace(bob, number=9)])
     _require(row is not None and row.has_messages, "claim() tells whether messages wait")
-    refused = StateCommit(bob, 0, 5, handled=(second,), failed=(third,), cancelled=("late",), messages=(to_bob(b"no"),))
+    failed = (FailedMessage(third, None),)
+    refused = StateCommit(bob, 0, 5, handled=(second,), failed=failed, cancelled=("late",), messages=(to_bob(b"no"),))
     _require(await one.commit([refused]) == [False], "a commit with a former claim is refused")
     _expect(await texts(), [b"2", b"3", b"again", b"late"], "a refused commit changes no message")
 
@@ -614,9 +614,8 @@ async def _check_due_messages(one: StateStore, other: StateStore) -> None:
     await _commit(one, StateCommit(bob, 0, 1, messages=messages))
     positions = {each.message: each.position for each in await other.messages([key], 10)}
     soon, now, aside = positions[b"soon"], positions[b"now"], positions[b"aside"]
-    for number in range(MOST_FAILURES):
-        await _commit(one, StateCommit(bob, 0, 2 + number, failed=(aside,)))
-    await anyio.sleep(RETRY_DELAY + 0.1)  # until the first timer is due, and the failed message would be
+    await _commit(one, StateCommit(bob, 0, 2, failed=(FailedMessage(aside, None),)))
+    await anyio.sleep(0.2)  # until the first timer is due
     everything = await other.waiting(None, 1_000)
     found = [(each.entity_id, each.position) for each in everything if each.kind == "due"]
     _expect(found, [("bob", now), ("bob", soon)], "waiting() returns the messages that are due, the oldest first")
@@ -641,7 +640,7 @@ async def _check_order(one: StateStore, other: StateStore) -> None:
         _expect(await texts(limit), expected[:limit], "timers follow earlier messages, in the order of their due times")
     first = await one.take_messages(*key, 2)
     _expect([each.message for each in first], expected[:2], "take_messages() has the order of messages()")
-    await _commit(one, StateCommit(bob, 0, 3, failed=((await other.messages([key], 1))[0].position,)))
+    await _commit(one, StateCommit(bob, 0, 3, failed=(FailedMessage((await other.messages([key], 1))[0].position, 1.0),)))
     _expect(await texts(10), expected[2:], "a timer keeps its place after a failure")
 
 
@@ -655,30 +654,66 @@ async def _check_failed_messages(one: StateStore, other: StateStore) -> None:
     new = (StoredMessage(*key, b"2"), StoredMessage(*key, b"3"), StoredMessage(*key, b"timer", "timer"))
     await _commit(one, StateCommit(bob, 0, 1, messages=(*new, StoredMessage(*key, b"later", "later", 1e6))))
     second = (await other.messages([key], 1))[0].position
-    failed_at = -math.inf
-    for number in range(MOST_FAILURES):
-        failing = (await other.messages([key], 1))[0]
-        _expect((failing.position, failing.failures), (second, number), "a failed message stays the first")
-        least = RETRY_DELAY - (anyio.current_time() - failed_at) - 0.01  # the clock of the store may be a little different
-        is_due = least <= failing.delay <= RETRY_DELAY
-        _require(is_due, f"a failed message is due again after {RETRY_DELAY:g} s, not after {failing.delay:g} s")
-        failed_at = anyio.current_time()
-        await _commit(one, StateCommit(bob, 0, 6 + number, failed=(second,)))
-    _expect(await texts(), [b"3", b"timer", b"later"], "a message that fails too often is set aside")
+    for failures in range(1, MAX_BLOCKING_FAILURES + 1):
+        await _commit(one, StateCommit(bob, 0, 1 + failures, failed=(FailedMessage(second, 200.0, f"error {failures}"),)))
+        [failing] = [each for each in await other.messages([key], 1) if not each.name]
+        _expect((failing.position, failing.failures), (second, failures), "a failed message stays the first")
+        _require(100 < failing.delay <= 200, f"a failed message is due again after retry_in, not after {failing.delay:g} s")
+    retrying = [(each.position, each.error) for each in await other.retrying(second - 1, 10)]
+    _expect(retrying, [(second, f"error {MAX_BLOCKING_FAILURES}")], "retrying() returns failed messages with their errors")
+    before = await other.count_retrying(100)
+    await _commit(one, StateCommit(bob, 0, 6, failed=(FailedMessage(second, None, "last error"),)))
+    _expect(await other.count_retrying(100), before - 1, "count_retrying() does not count messages that are set aside")
+    _expect(await texts(), [b"3", b"timer", b"later"], "a failed message without retry_in is set aside")
     [aside] = await other.set_aside(0, 10)
-    _require((aside.position, aside.message) == (second, b"2"), "set_aside() returns these messages")
+    found = aside.position, aside.message, aside.error, aside.is_set_aside
+    _expect(found, (second, b"2", "last error", True), "set_aside() returns these messages")
     _require(not await other.set_aside(second, 10), "set_aside() continues after a position")
     _expect(await other.count_set_aside(10), 1, "count_set_aside() counts only these messages")
     await one.resolve(second, retry=True)
     again = (await other.messages([key], 1))[0]
-    is_due = again.message == b"2" and again.delay <= RETRY_DELAY
+    is_due = again.message == b"2" and not again.delay
     _require(is_due, "the actor gets the message again after resolve(retry=True)")
-    _require(not await one.resolve(second, retry=False), "resolve() changes only messages that are set aside")
+    _require(not await one.resolve(second, retry=False), "resolve() changes only messages that have failed")
 
     taken = await one.take_messages(*key, 3)
     _require([each.message for each in taken] == [b"2", b"3", b"timer"], "take_messages() returns the first messages")
     _require(not await one.take_messages(*key, 3), "take_messages() returns no timers that are not due")
     _require(await texts() == [b"later"], "take_messages() deletes what it returns")
+
+
+async def _check_postponed_messages(one: StateStore, other: StateStore) -> None:
+    ann, bob, key = _claim("ann", 1, kind="postponed"), _claim("bob", 2, kind="postponed"), ("postponed", "bob")
+
+    async def due(limit: int) -> list[bytes]:
+        return [each.message for each in await other.messages([key], limit) if not each.delay]
+
+    await one.claim([ann, bob])
+    await _commit(one, StateCommit(bob, 0, 1, messages=tuple(StoredMessage(*key, b"%d" % n, str(n)) for n in range(3))))
+    await _commit(one, StateCommit(ann, 0, 1, messages=(StoredMessage(*key, b"failing"), StoredMessage(*key, b"held"))))
+    *timers, failing, held = (each.position for each in await other.list_messages(key, 0, 10))
+    failed = tuple(FailedMessage(position, 200.0) for position in (*timers[:2], failing))
+    for number in range(MAX_BLOCKING_FAILURES + 1):
+        await _commit(one, StateCommit(bob, 0, 2 + number, failed=failed))
+    await _commit(one, StateCommit(bob, 0, 9, messages=(StoredMessage(*key, b"other"),)))
+    _expect(await due(1), [b"2"], "postponed timers do not hide the others")
+    _expect(await due(2), [b"2", b"other"], "a postponed message holds back only the later messages of its sender")
+    found = [each.position for each in await other.waiting(None, 1_000) if each.is_held]
+    _expect(found, [held], "waiting() marks the messages that wait for a postponed one")
+    _require(await one.resolve(timers[0], retry=False), "resolve(retry=False) deletes a postponed timer")
+    await one.resolve(failing, retry=True)
+    again = [(each.message, each.failures) for each in await other.messages([key], 10) if not each.name]
+    expected = [(b"failing", MAX_BLOCKING_FAILURES + 1), (b"held", 0), (b"other", 0)]
+    _expect(again, expected, "resolve(retry=True) makes a postponed message due, and keeps its failures")
+
+
+async def _check_due_times(one: StateStore, other: StateStore) -> None:
+    bob, key = _claim("bob", 1, kind="punctual"), ("punctual", "bob")
+    await one.claim([bob])
+    timer = StoredMessage(*key, b"timer", "timer", 5.0, due=await one.current_time() + 1e6)
+    await _commit(one, StateCommit(bob, 0, 1, messages=(timer,)))
+    [found] = await other.messages([key], 1)
+    _require(1e6 - 100 < found.delay < 1e6 + 1, f"due counts by current_time(), but the delay is {found.delay:g} s")
 
 
 async def _check_interruptions(one: StateStore, other: StateStore) -> None:
@@ -711,9 +746,10 @@ async def _check_attempts(one: StateStore, other: StateStore) -> None:
                 await one.record_attempts(former, message, 0 if count else 1)
             _expect(await other.attempts(message), count, "attempts() returns the last count of the present owner")
     _expect([each.attempts for each in await other.messages([key], 1)], [MOST_ATTEMPTS], "messages() returns the attempts")
-    await one.record_attempts(bob, position, MOST_ATTEMPTS + 1)
+    await one.record_attempts(bob, position, MOST_ATTEMPTS + 1, "reason")
     _expect(await other.messages([key], 1), [], "a message with too many attempts is set aside")
-    _expect([each.attempts for each in await other.set_aside(0, 10)], [MOST_ATTEMPTS + 1], "set_aside() returns it")
+    aside = [(each.attempts, each.error) for each in await other.set_aside(0, 10)]
+    _expect(aside, [(MOST_ATTEMPTS + 1, "reason")], "set_aside() returns it")
     await one.resolve(position, retry=True)
     _expect(await other.attempts(position), 0, "resolve(retry=True) deletes the attempts")
     await one.forget_answers(1e3)
@@ -886,6 +922,8 @@ CHECKS: Final = (
     _check_due_messages,
     _check_order,
     _check_failed_messages,
+    _check_postponed_messages,
+    _check_due_times,
     _check_interruptions,
     _check_attempts,
     _check_duplicate,

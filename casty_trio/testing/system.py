@@ -29,7 +29,7 @@ from casty_trio.errors import UnknownActorError, WaitTimeoutError
 from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
 from casty_trio.settings import Settings, SettingsSection
 from casty_trio.stores.sqlite_store import MemoryClock, MemoryStore
-from casty_trio.stores.state_store import MOST_FAILURES, DueMessage, StoredMessage
+from casty_trio.stores.state_store import DueMessage
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.testing.event_loops import is_on_real_time
 from casty_trio.testing.failures import LivelockError
@@ -60,7 +60,7 @@ QUICK_LOOKS: Final = 10
 ROUNDING: Final = 1e-5
 """Seconds. The clock moves so much past a timer, so that no rounding error keeps the timer from firing."""
 
-NEXT_DUE: Final = f"SELECT min(due) - now() FROM casty_message WHERE failures < {MOST_FAILURES} AND due > ?"
+NEXT_DUE: Final = "SELECT min(due) - now() FROM casty_message WHERE set_aside = 0 AND due > ?"
 
 NEXT_ATTEMPT: Final = "SELECT min(due) - now() FROM casty_message WHERE name LIKE '%#%/backoff'"
 
@@ -182,8 +182,8 @@ class TestSystem(ClusteredActorSystem):
     async def settle(self) -> None:
         """Wait until entities have handled all stored tells and due timers, and until workflows wait or have ended.
 
-        A message whose method has failed is tried again a second later, and a step after its back-off. This method does not
-        wait for that; `advance` does.
+        A message whose method has failed is tried again after its back-off, and so is a step. This method does not wait
+        for that; `advance` does.
 
         Raises:
             UnknownActorError: a message waits for a type that is not served.
@@ -246,8 +246,9 @@ class TestSystem(ClusteredActorSystem):
         while found := await self.store.waiting(after, BATCH):
             after = found[-1]
             for message in found:
-                first.setdefault((message.kind, message.entity_id), message)
-        blocked = {(each.kind, each.entity_id) for each in await self.store.messages([*first], 1) if _has_to_wait(each)}
+                if not message.is_held:
+                    first.setdefault((message.kind, message.entity_id), message)
+        blocked = {(each.kind, each.entity_id) for each in await self.store.messages([*first], 1) if each.is_blocking}
         return [message for key, message in first.items() if message.kind and key not in blocked]
 
     def _has_busy_workflows(self) -> bool:
@@ -311,10 +312,6 @@ async def _let_others_run(looks: int) -> None:
         await checkpoint()
     if looks > QUICK_LOOKS:
         await anyio.sleep(min(0.001 * (looks - QUICK_LOOKS), 0.1))
-
-
-def _has_to_wait(message: StoredMessage) -> bool:
-    return message.failures > 0 and message.delay > 0
 
 
 def _recipients(messages: list[DueMessage]) -> str:

@@ -32,8 +32,8 @@ from casty_trio.cli import state
 from casty_trio.cli.commands import main
 from casty_trio.monitoring.stored_values import plain_value
 from casty_trio.serialization.state_codec import encode
-from casty_trio.stores import StateStore
-from casty_trio.stores.state_store import MOST_FAILURES, StateClaim, StateCommit, StateSummary, StoredMessage
+from casty_trio.stores import FailedMessage, StateStore
+from casty_trio.stores.state_store import StateClaim, StateCommit, StateSummary, StoredMessage
 from tests.cli import program
 from tests.durable.tills import Sales, sell, till
 from tests.store_reports import store_report
@@ -246,8 +246,7 @@ async def set_aside(path: Path, count: int = 1) -> None:
     message = StoredMessage("cart", "ann", encode(("str", 1, "tea")))
     await store.commit([StateCommit(claim, 0, 1, messages=(message,) * count)])
     positions = tuple(each.position for each in await store.messages([("cart", "ann")], count))
-    for _ in range(MOST_FAILURES):
-        await store.commit([StateCommit(claim, 0, 1, failed=positions)])
+    await store.commit([StateCommit(claim, 0, 1, failed=tuple(FailedMessage(each, None) for each in positions))])
     await store.close()
 
 
@@ -258,7 +257,7 @@ def test_failed_messages_are_listed_and_retried(tmp_path: Path, capsys: pytest.C
     assert run(capsys, "retry", str(path), "1") == "1 message will be delivered again\n"
     assert json.loads(run(capsys, "ls", str(path), "--json"))["set_aside"] == []
     assert main(("state", "discard", str(path), "1")) == 1
-    assert "has no message 1 that was set aside" in capsys.readouterr().err
+    assert "has no message 1 that has failed or was set aside" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("command", ["retry", "discard"])
@@ -268,7 +267,7 @@ def test_several_failed_messages_are_resolved_at_once(
     path = tmp_path / "shop.db"
     trio.run(set_aside, path, 3)
     assert main(("state", command, str(path), "1", "7", "3", "8", "3")) == 1
-    assert "has no message 7 or 8 that was set aside" in capsys.readouterr().err
+    assert "has no message 7 or 8 that has failed or was set aside" in capsys.readouterr().err
     assert [each["position"] for each in json.loads(run(capsys, "ls", str(path), "--json"))["set_aside"]] == [2]
 
 

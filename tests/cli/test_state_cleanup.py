@@ -17,9 +17,9 @@ from casty_trio.cli import state_deletion, state_messages
 from casty_trio.cli.commands import main
 from casty_trio.data import storage
 from casty_trio.serialization.state_codec import encode
-from casty_trio.stores import StateStore
+from casty_trio.stores import FailedMessage, StateStore
 from casty_trio.stores.locations import parse_store
-from casty_trio.stores.state_store import MOST_ATTEMPTS, MOST_FAILURES, StateClaim, StateCommit, StoredMessage
+from casty_trio.stores.state_store import MOST_ATTEMPTS, StateClaim, StateCommit, StoredMessage
 from tests.durable.notes import Do, ask, with_events
 from tests.stores.postgres import new_database
 
@@ -70,8 +70,10 @@ async def fill(store: StateStore) -> None:
     await store.claim([claim])
     await store.commit([StateCommit(claim, 1, 1, text("tea"), 1, messages=messages)])
     found = await store.list_messages(None, 0, 10)
-    for _ in range(MOST_FAILURES):
-        await store.commit([StateCommit(claim, 1, 1, failed=(found[2].position,))])
+    for retry_in in (1.0, None):
+        await store.commit(
+            [StateCommit(claim, 1, 1, failed=(FailedMessage(found[2].position, retry_in, "ValueError: no"),))]
+        )
     await store.record_attempts(claim, found[3].position, MOST_ATTEMPTS + 1)
     await store.release([claim])
 
@@ -87,7 +89,7 @@ def test_timers_are_listed_in_the_order_of_their_due_times(location: str, capsys
 def test_messages_are_listed_with_their_status(location: str, capsys: Capture) -> None:
     use(location, fill)
     assert [(row[1], row[2].rstrip("0123456789:"), row[3]) for row in state(capsys, "messages", location)] == [
-        ("cart/ann", "set aside after 5 failures", 'str "failing"'),
+        ("cart/ann", "set aside after 2 failures: ValueError: no", 'str "failing"'),
         ("cart/ann", "set aside as poison", 'str "poison"'),
         ("cart/bob", "waits for ", 'str "waiting"'),
         ("order/1", "waits for ", 'str "ordered"'),
@@ -115,6 +117,21 @@ def test_listed_number_can_be_retried(location: str, capsys: Capture) -> None:
     numbers = [row[0] for row in state(capsys, "messages", location, "--set-aside")]
     state(capsys, "retry", location, *numbers)
     assert state(capsys, "messages", location, "--set-aside") == []
+
+
+def test_failed_timer_is_listed_with_its_error_and_can_be_retried_now(location: str, capsys: Capture) -> None:
+    async def fail(store: StateStore) -> None:
+        claim = StateClaim("cart", "ann", 1)
+        await store.claim([claim])
+        await store.commit([StateCommit(claim, 1, 1, messages=(StoredMessage("cart", "ann", text("due"), "remind"),))])
+        [timer] = await store.list_messages(None, 0, 10)
+        await store.commit([StateCommit(claim, 1, 1, failed=(FailedMessage(timer.position, 299.0, "ValueError: no"),))])
+
+    use(location, fail)
+    [[number, _, status, _]] = state(capsys, "messages", location)
+    assert re.fullmatch(r"due in 0:04:\d\d, has failed 1 of 20 times: ValueError: no", status)
+    state(capsys, "retry", location, number)
+    assert state(capsys, "messages", location)[0][2].startswith("waits for")
 
 
 def test_statistics_count_each_type(location: str, capsys: Capture) -> None:

@@ -54,6 +54,10 @@ class Note(Entity[Lines], num_shards=12, timeout=3600, passivation=Passivation(i
     async def fail(self, text: str) -> None:
         raise ValueError(text)
 
+    async def trouble(self, other: str, text: str) -> None:
+        """The tell keeps failing."""
+        self.ctx.tell(self.ctx.entity(Note, other).fail, text)
+
     async def invite(self, other: str) -> None:
         """The tell is set aside, unless the other note has a line."""
         self.ctx.tell(self.ctx.entity(Note, other).welcome, self.ctx.id)

@@ -146,6 +146,19 @@ async def test_overview_warns_of_a_message_that_was_set_aside_until_it_is_discar
         assert "could not be handled" not in words(await http.get(""))
 
 
+async def test_message_that_is_tried_again_is_shown_with_its_error_until_it_is_discarded() -> None:
+    async with dashboard(actions=True) as (system, http):
+        await system.entity(Note, "ann").trouble("bob", "no tea")
+        await system.advance(600)
+        await anyio.sleep(6)
+        assert "Retrying MemoryStore keeps 1 failed message for another attempt" in words(await http.get(""))
+        for page in ("entity?type=Note&id=bob", "messages"):
+            shown = await http.get(page)
+            assert re.search("ValueError: no tea Waiting after 10 failures next attempt in 3.* Retry now", words(shown))
+        [address] = (each for each in addresses(shown, "action") if each.startswith("discard"))
+        assert "Nothing waits for another attempt" in words(await http.post(address))
+
+
 @pytest.mark.parametrize(("action", "lines"), [("retry", 2), ("discard", 1)])
 async def test_a_button_resolves_a_message_that_was_set_aside(action: str, lines: int) -> None:
     async with dashboard(actions=True) as (system, http):

@@ -60,6 +60,16 @@ tests:
         expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="CastyFailingAsks", job="a"}', value: 1 }]
 
+  - name: messages that are tried again fire only if the failures last
+    interval: 15s
+    input_series:
+      - { series: 'casty_store_retrying_messages{job="a", instance="1"}', values: 2x40 }
+      - { series: 'casty_store_retrying_messages{job="b", instance="2"}', values: 0x30 1x10 }
+    promql_expr_test:
+      - eval_time: 10m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="CastyMessagesRetrying", job="a"}', value: 1 }]
+
   - name: messages that are set aside fire once for the cluster, until they are resolved
     interval: 15s
     input_series:

@@ -83,9 +83,9 @@ class ProcessStore(MemoryStore):
             await anyio.sleep_forever()
         return work(self._database)
 
-    async def record_attempts(self, claim: StateClaim, message: MessageId, count: int) -> None:
+    async def record_attempts(self, claim: StateClaim, message: MessageId, count: int, error: str = "") -> None:
         self._records.append(message)
-        await super().record_attempts(claim, message, count)
+        await super().record_attempts(claim, message, count, error)
 
 
 class Office:
@@ -322,9 +322,10 @@ def test_message_that_fails_after_a_crash_is_no_poison() -> None:
             await anyio.sleep(0.1)
             office.crash("n1")
             await anyio.sleep(200)
-            [aside] = await office.store.set_aside(0, 10)
+            [failed] = await office.store.retrying(0, 10)
             assert office.records
-            assert aside.attempts == 0
+            assert failed.failures > MOST_ATTEMPTS
+            assert failed.attempts == 0
 
     simulate(scenario, 1)
 

@@ -27,17 +27,23 @@ from casty_trio import (
     ShardEnvelope,
     UsageError,
 )
-from casty_trio.durable import service, transaction
+from casty_trio.durable import inbox, service, transaction
 from casty_trio.monitoring.stored_values import plain_value
 from casty_trio.serialization import type_names
 from casty_trio.serialization.state_codec import encode
-from casty_trio.stores.state_store import MOST_FAILURES, DueMessage, StateClaim, StateCommit, StoredMessage
+from casty_trio.stores.state_store import DueMessage, FailedMessage, StateClaim, StateCommit, StoredMessage
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import Panic
 
 pytestmark = pytest.mark.anyio
 
 Handler: TypeAlias = Callable[[ActorContext[str], tuple[str, ...], str], Any]
+
+
+@pytest.fixture
+def short_back_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Five attempts in a few seconds. An hour takes long, even on virtual time."""
+    monkeypatch.setattr(inbox, "RETRY_DELAYS", (1.0,) * 4)
 
 
 def diary(on_command: Handler) -> Callable[[str], Behavior[str]]:
@@ -218,6 +224,7 @@ def test_handler_that_tells_many_entities_does_not_start_them_all_at_once(monkey
 
 
 @pytest.mark.parametrize("failure", [ValueError, Panic])
+@pytest.mark.usefixtures("short_back_off")
 def test_failing_message_is_set_aside_before_later_ones_are_handled(failure: type[BaseException]) -> None:
     attempts: list[str] = []
 
@@ -246,6 +253,7 @@ def test_failing_message_is_set_aside_before_later_ones_are_handled(failure: typ
     simulate(scenario, 1)
 
 
+@pytest.mark.usefixtures("short_back_off")
 def test_log_says_how_to_retry_a_message_that_is_set_aside(caplog: pytest.LogCaptureFixture) -> None:
     def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> None:
         raise ValueError(message)
@@ -264,7 +272,8 @@ def test_log_says_how_to_retry_a_message_that_is_set_aside(caplog: pytest.LogCap
 
 @pytest.mark.parametrize("texts", [["bad"] * 3 + ["good"], ["bad"] + ["good"] * 120], ids=["several bad", "many good"])
 @pytest.mark.parametrize("recipient", ["bob", "supervised"])
-def test_failing_messages_delay_later_ones_only_for_seconds(recipient: str, texts: list[str]) -> None:
+@pytest.mark.usefixtures("short_back_off")
+def test_failing_messages_delay_later_ones_only_until_they_are_set_aside(recipient: str, texts: list[str]) -> None:
     def on_command(ctx: ActorContext[str], state: tuple[str, ...], message: str) -> tuple[str, ...]:
         if message == "send":
             for text in texts:
@@ -278,6 +287,31 @@ def test_failing_messages_delay_later_ones_only_for_seconds(recipient: str, text
 
         await node.run(tell("ann", "send", 30))
         assert await node.read(recipient) == [text for text in texts if text == "good"]
+
+    simulate(scenario, 1)
+
+
+@pytest.mark.parametrize("recipient", ["bob", "supervised"])
+def test_behaviour_handles_other_messages_during_the_back_off_of_a_stored_one(recipient: str) -> None:
+    """D8: without a supervisor, each failure stops the entity."""
+
+    def on_command(ctx: ActorContext[str], texts: tuple[str, ...], message: str) -> tuple[str, ...]:
+        if message == "bad" and "repair" not in texts:
+            raise ValueError(message)
+        return (*texts, message)
+
+    async def scenario(sim: Simulation) -> None:
+        node = Node(sim, diary(on_command))
+        await node.store_unannounced(recipient, encode(("str", 1, "bad")), encode(("str", 1, "later")))
+
+        async def use(system: ClusteredActorSystem) -> None:
+            await anyio.sleep(45)
+            await tell(recipient, "repair", 0.5)(system)
+            assert await node.read(recipient) == ["repair"]
+            await anyio.sleep(40)
+
+        await node.run(use)
+        assert await node.read(recipient) == ["repair", "bad", "later"]
 
     simulate(scenario, 1)
 
@@ -1122,8 +1156,7 @@ def test_message_that_was_set_aside_is_found_like_a_new_one_when_it_is_retried()
         store, claim = MemoryStore(), StateClaim("diary", "bob", 1)
         await store.claim([claim])
         await store.commit([StateCommit(claim, 0, 1, messages=(StoredMessage("diary", "bob", b""),))])
-        for _ in range(MOST_FAILURES):
-            await store.commit([StateCommit(claim, 0, 1, failed=(1,))])
+        await store.commit([StateCommit(claim, 0, 1, failed=(FailedMessage(1, None),))])
         await anyio.sleep(5)
         await store.commit([StateCommit(claim, 0, 1, messages=(StoredMessage("diary", "ann", b""),))])
         await anyio.sleep(5)

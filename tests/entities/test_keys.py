@@ -229,13 +229,13 @@ async def test_nested_calls_of_a_message_that_was_set_aside_for_days_take_effect
     system: TestSystem, script: Script, how: str, key: str | None
 ) -> None:
     """E2."""
-    script.interruptions = [fail] * 5
+    script.interruptions = [fail] * 20
     await system.entity(Order, "1").place_later(how, "tea", key)
     await system.advance(timedelta(days=10))
     [message] = await system.store.set_aside(0, 10)
     await system.store.resolve(message.position, retry=True)
     await system.advance(10)
-    assert script.results == [5] * 6
+    assert script.results == [5] * 21
 
 
 async def test_nested_call_with_other_arguments_in_the_second_run_raises(system: TestSystem, script: Script) -> None:

@@ -44,6 +44,7 @@ async def test_tell_is_set_aside_at_once_after_an_application_error(caplog: pyte
         await desk.node.advance(100)
         [message] = await desk.store.set_aside(0, 10)
     assert (len(runs), len(letters)) == (1, 1)
+    assert message.error.endswith("PageFullError: 24")
     assert re.search(r"\(Notebook\.run\) is set aside, because its method has raised .*PageFullError: 24", caplog.text)
     assert f"state retry STORE {message.position}" in caplog.text
 
@@ -64,7 +65,7 @@ async def test_timer_is_set_aside_after_an_application_error() -> None:
         assert [each.name for each in await desk.store.set_aside(0, 10)] == ["first"]
 
 
-async def test_tell_is_tried_five_times_with_one_call_id_after_a_bug() -> None:
+async def test_all_attempts_of_a_tell_have_one_call_id() -> None:
     runs: list[str] = []
 
     async def fail(self: Notebook) -> None:
@@ -74,10 +75,10 @@ async def test_tell_is_tried_five_times_with_one_call_id_after_a_bug() -> None:
 
     async with open_desk() as desk:
         await desk.tell(fail)
-        await desk.node.advance(100)
+        await desk.node.advance(3_600)
         assert await desk.ann.read() == ["later"]
         assert len(await desk.store.set_aside(0, 10)) == 1
-    assert runs == [runs[0]] * 5
+    assert runs == [runs[0]] * 20
 
 
 async def test_each_call_has_its_own_id() -> None:

@@ -124,8 +124,8 @@ async def test_bug_after_a_tell_is_a_failure_at_each_attempt(system: TestSystem,
     await system.entity(Diary, "ann").pass_on("next")
     await system.settle()
     assert actor_failures.seen
-    await system.advance(60)
-    assert (len(actor_failures.seen), await texts(system)) == (5, ["next"])
+    await system.advance(3_600)
+    assert (len(actor_failures.seen), await texts(system)) == (20, ["next"])
 
 
 async def test_settle_does_not_wait_for_a_message_that_is_set_aside(system: TestSystem) -> None:

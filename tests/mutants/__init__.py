@@ -317,6 +317,18 @@ MUTANTS = [
         ("_without_jump", "message.delay > longest", "False"),
     ),
     _mutant(
+        "D8-back-off",
+        "a message that fails is set aside after seconds",
+        "entities/test_back_off.py::test_failing_message_is_tried_for_about_an_hour_with_growing_delays",
+        ("ActorInbox.failed", "len(RETRY_DELAYS)", "4"),
+    ),
+    _mutant(
+        "D8-sender",
+        "a tell overtakes a failing one of its sender",
+        "entities/test_back_off.py::test_later_tells_of_the_same_sender_wait_for_a_failing_one",
+        ("channel_of", "digest_size=8", "digest_size=8, key=message.message[-64:]"),
+    ),
+    _mutant(
         "D5-commit",
         "the shards of a node that has lost the store wait for their commits",
         "durable/test_lost_store.py::test_ask_whose_commit_has_failed_takes_effect_once_at_the_new_owner",

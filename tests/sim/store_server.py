@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, TypeAlias, TypeVar, get_args
 
 import trio
+from msgspec.structs import replace
 
 from casty_trio import ClusteredActorSystem
+from casty_trio.durable.inbox import RETRY_DELAYS
+from casty_trio.stores import FailedMessage, StateCommit
 from casty_trio.stores.sqlite_store import Database, SqliteTables
 from casty_trio.testing import Bench
 from casty_trio.testing.faults import Stage, Step
@@ -137,6 +140,12 @@ class StoreServer(AccountStore):
         return result
 
 
+def _hurried(failed: FailedMessage) -> FailedMessage:
+    """Shorten the back-off to five attempts in four seconds, so that messages are postponed and set aside within a run."""
+    is_last = failed.retry_in is None or failed.retry_in > RETRY_DELAYS[3]
+    return replace(failed, retry_in=None if is_last else (failed.retry_in or 0.0) / 4)
+
+
 class StoreConnection(SqliteTables):
     """The store of one node."""
 
@@ -146,6 +155,9 @@ class StoreConnection(SqliteTables):
 
     def __repr__(self) -> str:
         return "the store"
+
+    async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
+        return await super().commit([replace(each, failed=tuple(map(_hurried, each.failed))) for each in commits])
 
     async def open(self) -> str:
         return await self._run(lambda database: self._server._identity)

@@ -16,16 +16,26 @@ import anyio
 import psycopg
 import pytest
 import trio
+from msgspec.structs import replace
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, MemoryStore
 from casty_trio.cli.commands import main
 from casty_trio.errors import SettingsError, StoreLayoutError
 from casty_trio.model.member_table import MemberChange, MemberRow
-from casty_trio.stores import StateClaim, StateCommit, StateQuery, StateStore, StoredAnswer, StoredMessage, copying
+from casty_trio.stores import (
+    FailedMessage,
+    StateClaim,
+    StateCommit,
+    StateQuery,
+    StateStore,
+    StoredAnswer,
+    StoredMessage,
+    copying,
+)
 from casty_trio.stores.bulk_access import open_bulk_access
 from casty_trio.stores.copying import CLAIM_COLUMNS, NOT_COPIED, Progress, copied_tables, copy_store
 from casty_trio.stores.locations import parse_store
-from casty_trio.stores.state_store import MOST_ATTEMPTS, MOST_ERASED, MOST_FAILURES
+from casty_trio.stores.state_store import MOST_ATTEMPTS, MOST_ERASED
 from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.anyio
@@ -107,7 +117,9 @@ async def fill(store: StateStore) -> None:
     await add_carts(store, ["ann", ODD_ID, "deleted"])
     await store.delete("cart", "deleted")
     [message, timer] = sorted(await store.messages([("cart", "ann")], 10), key=lambda each: each.name)
-    assert await store.commit([StateCommit(claim_of("ann"), 9, 1, failed=(timer.position,))]) == [True]
+    assert await store.commit(
+        [StateCommit(claim_of("ann"), 9, 1, failed=(FailedMessage(timer.position, 1.0, "error"),))]
+    ) == [True]
     await store.record_attempts(claim_of("ann"), message.position, MOST_ATTEMPTS + 1)
     erased, count = claim_of("erased"), MOST_ERASED + 1
     await store.claim([erased])
@@ -144,7 +156,7 @@ def test_store_reads_the_copy_like_the_source(source: str, target: str) -> None:
         [waiting, timer] = sorted(await store.messages([("cart", ODD_ID)], 10), key=lambda each: each.name)
         assert 3_500 < timer.delay <= 3_600.5
         [set_aside] = await store.set_aside(0, 10)
-        assert set_aside.failures == MOST_FAILURES
+        assert set_aside.is_set_aside
         actors = [await store.read("cart", each) for each in ("ann", ODD_ID, "deleted")]
         others = (
             *await store.answers(["ask of ann"]),
@@ -154,7 +166,7 @@ def test_store_reads_the_copy_like_the_source(source: str, target: str) -> None:
         found = await store.find(StateQuery("cart", (("status", b"open"),)))
         assert found is not None
         assert len(found.states) == 2
-        return [actors, found, await store.events("sales", 0, 10), waiting, set_aside, others]
+        return [actors, found, await store.events("sales", 0, 10), waiting, replace(set_aside, delay=0.0), others]
 
     copy(source, target)
     assert use(target, read) == use(source, read)

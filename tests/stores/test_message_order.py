@@ -20,7 +20,7 @@ from casty_trio import (
     OneForOneStrategy,
 )
 from casty_trio.serialization.state_codec import encode
-from casty_trio.stores import StateClaim, StateCommit, StoredMessage
+from casty_trio.stores import FailedMessage, StateClaim, StateCommit, StoredMessage
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import Carts, run_node_and_client
 
@@ -139,7 +139,7 @@ def test_failed_message_is_not_delayed_by_a_jump_back() -> None:
         await store.send("b")
         recipient, [first, _] = StateClaim("diary", "ann", 1), await store.messages([("diary", "ann")], 10)
         await store.claim([recipient])
-        await store.commit([StateCommit(recipient, 0, 1, failed=(first.position,))])
+        await store.commit([StateCommit(recipient, 0, 1, failed=(FailedMessage(first.position, 1.0),))])
         store.offset = -3_600
 
     assert handled_after(prepare) == ["a", "b"]

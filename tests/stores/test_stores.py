@@ -19,6 +19,7 @@ from trio.testing import MockClock
 from casty_trio import MemoryStore, PostgresStore, SqliteStore
 from casty_trio.errors import SettingsError, StoreLayoutError
 from casty_trio.stores import (
+    FailedMessage,
     StateClaim,
     StateCommit,
     StatePage,
@@ -218,15 +219,19 @@ MISTAKES = {
     "removes rows of shards": ("kind LIKE '%/%' OR", ""),
     "forgets removed revisions": ("VALUES (1, max(?,", "VALUES (1, min(?,"),
     "releases claims of new owners": ("claim = ? AND revision = origin", "? <> 0 AND revision = origin"),
-    "finds messages that are set aside": ("casty_message WHERE failures < ?", "casty_message WHERE ? > 0"),
+    "finds messages that are set aside": ("casty_message m WHERE set_aside = 0", "casty_message m WHERE true"),
     "reads timers in the order of positions": ("ORDER BY coalesce(first_due, due), position", "ORDER BY position"),
-    "forgets when a failed timer was due": ("first_due = coalesce(first_due, due)", "first_due = NULL"),
+    "forgets when a failed timer was due": ("THEN coalesce(first_due, due) END", "THEN NULL END"),
+    "keeps the place of a postponed timer": ("CASE WHEN failures < 2", "CASE WHEN true"),
+    "holds back the messages of all senders": ("channel = m.channel", "channel IS NOT NULL"),
+    "holds back only the postponed message": ("position + 0 <= m.position", "position = m.position"),
+    "ignores the due time of a timer": ("coalesce(?, now() + ?)", "coalesce(NULL + ?, now() + ?)"),
     "finds messages in the order of positions": ("ORDER BY due, position LIMIT", "ORDER BY position LIMIT"),
     "finds messages without a limit": ("ORDER BY due, position LIMIT ?", "ORDER BY due, position LIMIT 1000 + ?"),
     "repeats failed messages at once": ("failures + 1, due = now() + ?", "failures + 1, due = now() + 0 * ?"),
     "keeps released claims": ("UPDATE casty_entity SET claim = 0 WHERE", "UPDATE casty_entity SET claim = claim WHERE"),
     "records attempts of former owners": ("(cluster, term, number) = (?", "(cluster, term, number) >= (?"),
-    "keeps attempts after resolve()": ("attempts = 0, failures = 0", "failures = 0"),
+    "keeps attempts after resolve()": ("attempts * (1 - set_aside)", "attempts"),
     "lists actors of other kinds": ("kind = ? AND id > ?", "? <> '' AND id > ?"),
 }
 """For each mistake, a part of a right statement and a wrong one."""
@@ -292,6 +297,13 @@ async def test_count_of_sqlite_reads_only_messages_that_are_set_aside() -> None:
     assert "INDEX casty_message_set_aside" in await plan_of(store.count_set_aside(10), store, "EXPLAIN QUERY PLAN ")
 
 
+async def test_sqlite_reads_only_failed_messages_to_count_them_and_to_find_held_ones() -> None:
+    store = MemoryStore()
+    assert "INDEX casty_message_channel" in await plan_of(store.waiting(None, 10), store, "EXPLAIN QUERY PLAN ")
+    assert "INDEX casty_message_retrying" in await plan_of(store.retrying(0, 10), store, "EXPLAIN QUERY PLAN ")
+    assert "USING INDEX" in await plan_of(store.count_retrying(10), store, "EXPLAIN QUERY PLAN ")
+
+
 async def test_actor_with_many_stored_messages_does_not_read_them_all_at_once() -> None:
     store, claim = MemoryStore(), StateClaim("diary", "ann", 1)
     await store.claim([claim])
@@ -329,6 +341,14 @@ async def test_count_of_postgres_reads_only_messages_that_are_set_aside() -> Non
     async with postgres_store() as (store, connection):
         add_messages(connection, 3_000, name="timer")
         assert "casty_message_set_aside" in await plan_of(store.count_set_aside(10), store)
+
+
+@pytest.mark.slow
+async def test_postgres_finds_held_messages_by_their_channel_also_if_it_plans_with_an_empty_table() -> None:
+    async with postgres_store() as (store, connection):
+        connection.execute("VACUUM ANALYZE")
+        for call in (store.waiting(None, 10), store.messages([("account", "ann")], 10)):
+            assert "Index Cond: (channel = m" in await plan_of(call, store)
 
 
 @pytest.mark.slow
@@ -640,7 +660,7 @@ OPEN = (("status", b"open"),)
 CALLS: dict[str, Callable[[PostgresStore, list[StateClaim]], Awaitable[object]]] = {
     "state": committing(state=b"", state_revision=1),
     "handled": committing(handled=(1,)),
-    "failed": committing(failed=(1,)),
+    "failed": committing(failed=(FailedMessage(1, 1.0),)),
     "cancelled": committing(cancelled=("timer",)),
     "stopped": committing(stopped=("ann",)),
     "index": committing(state=b"1", state_revision=0, index=OPEN),

@@ -280,7 +280,16 @@ async def test_api_answers_each_question_of_the_inspector(entity_system: TestSys
     http = connect(mounted(system=entity_system, protected=True))
     entity = await http.get("/ops/admin/api/entity", params={"type": "Safe", "id": "../a/b?<c>"})
     assert entity.json()["state"]["json"] == "gold"
-    for path in ("cluster", "history", "top?limit=3&type=Safe", "tree", "dead-letters", "set-aside?after=1", "store"):
+    for path in (
+        "cluster",
+        "history",
+        "top?limit=3&type=Safe",
+        "tree",
+        "dead-letters",
+        "retrying",
+        "set-aside?after=1",
+        "store",
+    ):
         assert (await http.get(f"/ops/admin/api/{path}")).json()
 
 

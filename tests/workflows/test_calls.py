@@ -86,7 +86,7 @@ async def test_call_that_is_set_aside_pauses_the_workflow_until_it_is_handled() 
     """F3."""
     async with open_office(Plan(is_ledger_broken=True)) as office:
         await office.start(lambda job: job.ledger.add("once"))
-        await office.node.advance(HOUR)
+        await office.node.advance(3 * HOUR)
         reason = await office.reason()
         assert "set aside" in reason
         assert "Ledger" in reason

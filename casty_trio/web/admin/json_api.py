@@ -20,7 +20,18 @@ from casty_trio.monitoring.inspector import Inspector
 from casty_trio.web.admin.context import Admin
 from casty_trio.web.json_values import to_json
 
-QUESTIONS: Final = ("cluster", "history", "top", "entity", "tree", "dead_letters", "set_aside", "store", "workflows")
+QUESTIONS: Final = (
+    "cluster",
+    "history",
+    "top",
+    "entity",
+    "tree",
+    "dead_letters",
+    "retrying",
+    "set_aside",
+    "store",
+    "workflows",
+)
 ACTIONS: Final = ("retry", "discard", "resume", "cancel", "drain", "down")
 
 

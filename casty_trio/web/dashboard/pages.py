@@ -105,9 +105,10 @@ async def actors(visit: Visit) -> Variables:
 
 
 async def messages(visit: Visit) -> Variables:
-    after = visit.number("after") if "after" in visit.query else 0
-    set_aside = partial(visit.inspector.set_aside, 50, after=after)
-    return {"after": after, **await _together(dead_letters=visit.inspector.dead_letters, set_aside=set_aside)}
+    after = {name: visit.number(name) if name in visit.query else 0 for name in ("retrying_after", "after")}
+    retrying = partial(visit.inspector.retrying, 50, after=after["retrying_after"])
+    set_aside = partial(visit.inspector.set_aside, 50, after=after["after"])
+    return {**after, **await _together(dead_letters=visit.inspector.dead_letters, retrying=retrying, set_aside=set_aside)}
 
 
 async def store(visit: Visit) -> Variables:
