@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
 import msgspec
 
@@ -17,6 +17,7 @@ from casty_trio.model.context import Timers
 if TYPE_CHECKING:
     from casty_trio.actors.refs import MailboxRef
     from casty_trio.actors.spans import Tracer
+    from casty_trio.env import Env
     from casty_trio.model.deadlines import Expiring
 
 M = TypeVar("M")
@@ -26,6 +27,7 @@ class Scheduler(Protocol):
     """The members of `BaseRuntime` that timers use."""
 
     clock: Callable[[], float]
+    env: Env
     tracer: Tracer | None
 
     def check_thread(self) -> None: ...
@@ -41,6 +43,23 @@ class TimedActor(Protocol):
     def ref(self) -> MailboxRef[Any]: ...
     @property
     def runtime(self) -> Scheduler: ...
+
+
+class DelayUntil(float):
+    """The delay of a timer for a point in time. Unlike a plain delay, it does not start again at the commit.
+
+    Parameters:
+        end: the point in time, in seconds since 1970. One in the past counts as ``now``.
+        now: the current time.
+    """
+
+    __slots__ = ("end",)
+    end: float
+
+    def __new__(cls, end: float, now: float) -> Self:
+        delay = super().__new__(cls, max(0.0, end - now))
+        delay.end = max(end, now)
+        return delay
 
 
 class Timer(msgspec.Struct, eq=False):
@@ -128,6 +147,8 @@ class ActorTimers(Timers[M]):
 
     def start_reserved(self, timer: Timer, delay: float) -> None:
         """Start a timer, unless it was cancelled or replaced since `reserve`."""
+        if isinstance(delay, DelayUntil):
+            delay = max(0.0, delay.end - self._cell.runtime.env.wall_time())
         if not timer.closed:
             self._start(timer.name, delay, timer.message, timer.interval)
 

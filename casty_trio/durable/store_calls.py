@@ -22,6 +22,7 @@ from anyio.lowlevel import checkpoint, checkpoint_if_cancelled
 from outcome import Error, Outcome, Value
 
 from casty_trio.actors.tracing_switch import untraced
+from casty_trio.durable.due_times import with_due_times
 from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError, WrongStoreError
 from casty_trio.event_loop import ParkingLot, current_time
 from casty_trio.failure_guards import catch_failures
@@ -314,7 +315,12 @@ class StoreCalls:
             StoreUnavailableError: see `attempt`. Unless it is a `RefusalError`, the commit may still take effect later,
                 until the caller renews the claims of its rows.
         """
-        return await self.attempt("commit", partial(checked_list, self.store.commit, commits, rows=commits))
+
+        async def commit() -> list[bool]:
+            converted = await with_due_times(commits, self.store, self._runtime.env.wall_time)
+            return await checked_list(self.store.commit, converted, rows=commits)
+
+        return await self.attempt("commit", commit)
 
     async def attempt_claims(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         """Call `StateStore.claim` once. It may raise a `StoreUnavailableError`, see `attempt`."""

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any, ParamSpec, TypeVar
 
+from casty_trio.actors.timers import DelayUntil
 from casty_trio.entities.find import FoundEntities
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.history import EntityEvents
@@ -178,7 +179,8 @@ class EntityContext:
 
         Parameters:
             name: the name of the timer. It replaces an earlier timer with this name.
-            when: the seconds or the time after the commit, or a point in time with a time zone. One in the past is due now.
+            when: the seconds or the time after the commit, or a point in time with a time zone. A point in time counts by
+                the clock of `now`, however long the method takes. One in the past is due now.
             method: a public method of ``self``.
 
         Raises:
@@ -272,7 +274,7 @@ def seconds_until(what: str, when: float | timedelta | datetime, now: float) -> 
     if isinstance(when, datetime):
         if when.utcoffset() is None:
             refuse(what, when, "a datetime with a time zone, such as datetime.now(UTC)")
-        return max(0.0, when.timestamp() - now)
+        return DelayUntil(when.timestamp(), now)
     seconds = when.total_seconds() if isinstance(when, timedelta) else when
     check_seconds(what, seconds, finite=True)
     return seconds

@@ -317,6 +317,12 @@ MUTANTS = [
         ("_without_jump", "message.delay > longest", "False"),
     ),
     _mutant(
+        "D7-datetime",
+        "a timer for a datetime is late by as long as its method and its commit take",
+        "entities/test_timers_for_a_time.py::test_timer_for_a_datetime_is_not_delayed_by_what_precedes_its_commit",
+        ("with_due_times", "not any(...)", "True"),
+    ),
+    _mutant(
         "D8-back-off",
         "a message that fails is set aside after seconds",
         "entities/test_back_off.py::test_failing_message_is_tried_for_about_an_hour_with_growing_delays",
@@ -326,7 +332,7 @@ MUTANTS = [
         "D8-sender",
         "a tell overtakes a failing one of its sender",
         "entities/test_back_off.py::test_later_tells_of_the_same_sender_wait_for_a_failing_one",
-        ("channel_of", "digest_size=8", "digest_size=8, key=message.message[-64:]"),
+        ("channel_of", "blake2b(names, digest_size=8)", "blake2b(message.message, digest_size=8)"),
     ),
     _mutant(
         "D5-commit",

@@ -1,0 +1,49 @@
+"""Converts the points in time of new timers from the clock of this node to the clock of the store.
+
+The store counts a delay from the commit, which may come long after the method has set the timer. So a timer for a point in
+time gets a due time instead. The two clocks may differ or jump, so each commit with such a timer compares them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from casty_trio.actors.timers import DelayUntil
+from casty_trio.stores.state_store import StateCommit, StateStore, StoredMessage
+
+PRECISION: Final = 0.1
+"""Seconds. If the store takes longer to return its time, the clocks are compared again."""
+
+MAX_COMPARISONS: Final = 3
+
+ROUNDING: Final = 2e-6
+"""Seconds that are added to each due time, because stores and `datetime` round times to microseconds."""
+
+
+async def with_due_times(
+    commits: Sequence[StateCommit], store: StateStore, wall_time: Callable[[], float]
+) -> Sequence[StateCommit]:
+    """Set `StoredMessage.due` of the timers whose delay is a `DelayUntil`. Only then does this call the store."""
+    if not any(isinstance(message.delay, DelayUntil) for commit in commits for message in commit.messages):
+        return commits
+    lead = await _lead_of(store, wall_time)
+
+    def convert(message: StoredMessage) -> StoredMessage:
+        delay = message.delay
+        return replace(message, delay=0.0, due=delay.end + lead + ROUNDING) if isinstance(delay, DelayUntil) else message
+
+    return [replace(commit, messages=tuple(map(convert, commit.messages))) for commit in commits]
+
+
+async def _lead_of(store: StateStore, wall_time: Callable[[], float]) -> float:
+    """The seconds by which the clock of the store is ahead at most. An error makes a timer late, and never early."""
+    leads: list[float] = []
+    for _ in range(MAX_COMPARISONS):
+        before = wall_time()
+        leads.append(await store.current_time() - before)
+        if wall_time() - before <= PRECISION:
+            break
+    return min(leads)
