@@ -94,14 +94,14 @@ class EntityObject:
             self._construct_again()
             self._is_outdated, self._loads = False, loads
         self._before = self._attributes()
-        self._state_parts = list(_mutable_parts(state)) if self._before and self.may_refer_to_state() else []
+        self._state_parts = list(_mutable_parts(state)) if self.may_refer_to_state() else []
 
     def after_commit(self, state: object) -> None:
         """A method has returned, and the entity continues with this state."""
         if self._state_parts:
             current = set(map(id, _mutable_parts(state)))
             replaced = {id(part) for part in self._state_parts} - current
-            self._is_outdated = bool(replaced) and self._refers_to(replaced)
+            self._is_outdated = bool(replaced) and (self._class.has_caches or self._refers_to(replaced))
         self._before, self._state_parts = {}, []
 
     def after_rollback(self) -> None:

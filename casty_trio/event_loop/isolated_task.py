@@ -81,6 +81,7 @@ class TrioIsolatedTask(IsolatedTask):
                 raise
             if others is not None:
                 raise others from None
+        await trio.lowlevel.checkpoint_if_cancelled()  # the function has caught the cancellation
 
     def _cancel(self) -> None:
         if self._scope is not None:

@@ -1,0 +1,174 @@
+"""Attributes that refer to the state stay attached to it, and nothing of a method remains after its rollback (E7)."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache, cached_property
+from typing import Any
+
+import pytest
+
+from casty_trio import ActorFailedError, ApplicationError, Entity
+from casty_trio.testing import TestSystem
+
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+
+
+@dataclass
+class Contents:
+    items: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Basket:
+    items: list[str]
+
+
+class Cart(Entity[Contents]):
+    """Each subclass keeps a `Basket` around the items of the state in another way."""
+
+    def _get_basket(self) -> Basket:
+        raise NotImplementedError
+
+    async def add(self, item: str) -> list[str]:
+        items = self._get_basket().items
+        items.append(item)
+        if item in ("refused", "bug"):
+            raise ApplicationError() if item == "refused" else KeyError()
+        return items
+
+    async def clear(self, how: str) -> None:
+        if how == "delete":
+            self.ctx.delete()
+        elif how == "new state":
+            self.state = Contents()
+        else:
+            self.state.items = []
+
+
+class InProperty(Cart):
+    @cached_property
+    def _basket(self) -> Basket:
+        return Basket(self.state.items)
+
+    def _get_basket(self) -> Basket:
+        return self._basket
+
+
+class InDict(Cart):
+    def __init__(self) -> None:
+        self._baskets: dict[str, Basket] = {}
+
+    def _get_basket(self) -> Basket:
+        if not self._baskets:
+            self._baskets["main"] = Basket(self.state.items)
+        return self._baskets["main"]
+
+
+class InSlot(Cart):
+    __slots__ = ("_basket",)
+
+    def _get_basket(self) -> Basket:
+        if not hasattr(self, "_basket"):
+            self._basket = Basket(self.state.items)
+        return self._basket
+
+
+class InCache(Cart):
+    @cache  # noqa: B019 - programs do this
+    def _get_basket(self) -> Basket:
+        return Basket(self.state.items)
+
+
+class Room(Entity[Contents]):
+    def __init__(self, defaults: list[str]) -> None:
+        self.defaults = defaults
+        self.visits = 0
+
+    async def visit(self, ending: str = "") -> int:
+        if ending == "refused first":
+            raise ApplicationError
+        self.visits += 1
+        if ending:
+            raise ApplicationError() if ending == "refused" else KeyError()
+        return self.visits
+
+    async def reset(self) -> None:
+        self.state.items = self.defaults
+
+    async def add(self, item: str) -> list[str]:
+        self.state.items.append(item)
+        return self.state.items
+
+
+@pytest.fixture
+async def system(autojump_clock: object) -> AsyncIterator[TestSystem]:
+    async with TestSystem() as running:
+        running.serve(Room, ["chair"])
+        yield running
+
+
+async def cart_with_tea(system: TestSystem, cls: type[Cart]) -> Cart:
+    system.serve(cls)
+    cart = system.entity(cls, "a")
+    await cart.add("tea")
+    return cart
+
+
+async def stored_items(system: TestSystem, cls: Any) -> list[list[str]]:
+    return [state.items async for _, state in system.find(cls)]
+
+
+each_way = pytest.mark.parametrize("cls", [InProperty, InDict, InSlot, InCache])
+
+
+@each_way
+async def test_change_through_a_kept_object_is_stored(system: TestSystem, cls: type[Cart]) -> None:
+    """E7."""
+    cart = await cart_with_tea(system, cls)
+    assert [await cart.add("milk")] == await stored_items(system, cls) == [["tea", "milk"]]
+
+
+@each_way
+@pytest.mark.parametrize("item", ["refused", "bug"])
+async def test_kept_object_is_rolled_back_with_the_state(system: TestSystem, cls: type[Cart], item: str) -> None:
+    """E7."""
+    cart = await cart_with_tea(system, cls)
+    with pytest.raises((ApplicationError, ActorFailedError)):
+        await cart.add(item)
+    assert [await cart.add("milk")] == await stored_items(system, cls) == [["tea", "milk"]]
+
+
+@each_way
+@pytest.mark.parametrize("how", ["delete", "new state", "new list"])
+async def test_kept_object_follows_a_state_that_was_replaced(system: TestSystem, cls: type[Cart], how: str) -> None:
+    cart = await cart_with_tea(system, cls)
+    await cart.clear(how)
+    assert [await cart.add("milk")] == await stored_items(system, cls) == [["milk"]]
+
+
+@pytest.mark.parametrize("ending", ["refused", "bug"])
+async def test_attribute_that_a_method_has_changed_is_gone_after_its_rollback(system: TestSystem, ending: str) -> None:
+    room = system.entity(Room, "a")
+    with suppress(ApplicationError, ActorFailedError):
+        await room.visit(ending)
+    assert await room.visit() == 1
+
+
+async def test_attributes_stay_after_a_refusal_that_has_changed_nothing(system: TestSystem) -> None:
+    room = system.entity(Room, "a")
+    await room.visit()
+    with pytest.raises(ApplicationError):
+        await room.visit("refused first")
+    await system.advance(86_400)
+    assert await room.visit() == 2
+
+
+async def test_entities_do_not_share_a_list_that_they_have_assigned_to_their_states(system: TestSystem) -> None:
+    first, second = system.entity(Room, "a"), system.entity(Room, "b")
+    await first.reset()
+    await second.reset()
+    await first.add("table")
+    assert await second.add("lamp") == ["chair", "lamp"]

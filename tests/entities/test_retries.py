@@ -1,0 +1,330 @@
+"""After a failure, the next attempt of a method neither doubles an effect nor builds on what is out of date (E2)."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias
+
+import anyio
+import pytest
+
+from casty_trio import ActorFailedError, ApplicationError, Entity
+from casty_trio.errors import SettingsError
+from casty_trio.testing import TestSystem
+from tests.event_loops import only_on_asyncio
+
+pytestmark = pytest.mark.anyio
+
+Script: TypeAlias = Callable[["Order"], Awaitable[object]]
+
+
+class EmptyError(ApplicationError):
+    pass
+
+
+@dataclass
+class World:
+    """The things outside the store.
+
+    Attributes:
+        script: the body of `Order.run`.
+        is_down: whether `Order.use_service` fails.
+        requests: the requests that `Stock.request` has sent.
+    """
+
+    script: Script | None = None
+    is_down: bool = True
+    requests: list[str] = field(default_factory=list)
+
+
+class Stock(Entity[int]):
+    def __init__(self, world: World) -> None:
+        self.world = world
+
+    async def add(self, amount: int) -> int:
+        self.state += amount
+        return self.state
+
+    async def take(self) -> int:
+        if not self.state:
+            raise EmptyError
+        return await self.add(-1)
+
+    async def count(self) -> int:
+        return self.state
+
+    async def count_of(self, item: str) -> int:
+        return await self.ctx.entity(Stock, item).count()
+
+    async def charge_and_take(self) -> int:
+        await self.ctx.entity(Stock, "card").add(1)
+        return await self.take()
+
+    async def request(self) -> None:
+        await anyio.sleep(0.1)
+        self.world.requests.append("awaited")
+
+    async def request_with_key(self) -> None:
+        self.world.requests.append(self.ctx.call_id)
+
+
+class Order(Entity[None], timeout=5):
+    def __init__(self, world: World) -> None:
+        self.world = world
+
+    async def run(self) -> Any:
+        assert self.world.script is not None
+        return await self.world.script(self)
+
+    async def run_later(self) -> None:
+        self.ctx.tell(self.run)
+
+    def _stock(self, item: str) -> Stock:
+        return self.ctx.entity(Stock, item)
+
+    def _use_service(self) -> None:
+        if self.world.is_down:
+            raise ConnectionError("the service is down")
+
+
+class Shop:
+    def __init__(self, system: TestSystem, world: World) -> None:
+        self.system, self.world = system, world
+        self.tea, self.card = system.entity(Stock, "tea"), system.entity(Stock, "card")
+        self.order = system.entity(Order, "1", idempotency_key="a")
+
+    async def fail(self, script: Script) -> None:
+        """Let the first attempt fail. The service is back afterwards."""
+        self.world.script, self.world.is_down = script, True
+        with pytest.raises(ActorFailedError):
+            await self.order.run()
+        self.world.is_down = False
+
+
+@pytest.fixture
+async def shop(autojump_clock: object) -> AsyncIterator[Shop]:
+    async with TestSystem() as system:
+        system.serve(Stock, world := World())
+        system.serve(Order, world)
+        yield Shop(system, world)
+
+
+def then_service(*calls: Script) -> Script:
+    """A script that makes some calls, uses the service, and returns the results. A refusal counts as "empty"."""
+
+    async def script(self: Order) -> list[object]:
+        results: list[object] = []
+        for call in calls:
+            try:
+                results.append(await call(self))
+            except EmptyError:
+                results.append("empty")
+        self._use_service()
+        return results
+
+    return script
+
+
+async def count(self: Order) -> int:
+    return await self._stock("tea").count()
+
+
+async def count_through_another(self: Order) -> int:
+    return await self._stock("shelf").count_of("tea")
+
+
+async def take(self: Order) -> int:
+    return await self._stock("tea").take()
+
+
+async def charge(self: Order) -> int:
+    return await self._stock("card").add(1)
+
+
+# --- Reads and refusals -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("call", "result"), [(count, 5), (count_through_another, 5), (take, 4)])
+async def test_read_or_refusal_that_no_effect_has_followed_is_asked_again(shop: Shop, call: Script, result: int) -> None:
+    """E2."""
+    await shop.fail(then_service(charge, call))
+    await shop.tea.add(5)
+    assert (await shop.order.run(), await shop.card.count()) == ([1, result], 1)
+
+
+@pytest.mark.parametrize(("call", "result"), [(count, 0), (take, "empty")])
+async def test_read_or_refusal_that_an_effect_has_followed_is_replayed(shop: Shop, call: Script, result: object) -> None:
+    """E2."""
+    await shop.fail(then_service(call, charge))
+    await shop.tea.add(5)
+    assert await shop.order.run() == [result, 1]
+
+
+async def test_read_stays_replayed_after_an_attempt_that_has_failed_before_its_effect(shop: Shop) -> None:
+    await shop.fail(then_service(count, charge))
+    await shop.fail(then_service(count))
+    await shop.tea.add(5)
+    shop.world.script = then_service(count, charge)
+    assert await shop.order.run() == [0, 1]
+
+
+async def test_refusal_that_is_asked_again_does_not_double_its_own_nested_effect(shop: Shop) -> None:
+    await shop.fail(then_service(lambda self: self._stock("tea").charge_and_take()))
+    await shop.tea.add(5)
+    assert (await shop.order.run(), await shop.card.count()) == ([4], 1)
+
+
+async def test_message_that_a_refusal_has_set_aside_succeeds_when_it_is_sent_again(shop: Shop) -> None:
+    shop.world.script = take
+    await shop.order.run_later()
+    await shop.system.settle()
+    await shop.tea.add(5)
+    [message] = await shop.system.store.set_aside(0, 10)
+    await shop.system.store.resolve(message.position, retry=True)
+    await shop.system.advance(10)
+    assert await shop.tea.count() == 4
+
+
+@pytest.mark.parametrize("method", ["request", "request_with_key"])
+async def test_method_that_may_have_called_another_service_is_no_read(shop: Shop, method: str) -> None:
+    await shop.fail(then_service(lambda self: getattr(self._stock("bank"), method)()))
+    await shop.order.run()
+    assert len(shop.world.requests) == 1
+
+
+# --- Clean-up ---------------------------------------------------------------------------------------------------------
+
+
+def take_and_give_back(*, forgets: bool) -> Script:
+    async def script(self: Order) -> None:
+        await charge(self)
+        tea = self._stock("tea")
+        await tea.take()
+        try:
+            self._use_service()
+        except ConnectionError:
+            await tea.add(1)
+            if forgets:
+                self.ctx.forget_calls(tea.take, tea.add)
+            raise
+
+    return script
+
+
+async def test_forgotten_calls_are_made_again_and_others_are_not(shop: Shop) -> None:
+    """E2."""
+    await shop.tea.add(1)
+    for _ in range(3):
+        await shop.fail(take_and_give_back(forgets=True))
+        assert await shop.tea.count() == 1
+    await shop.order.run()
+    assert (await shop.tea.count(), await shop.card.count()) == (0, 1)
+
+
+async def test_retry_fails_with_the_remedy_if_the_clean_up_may_have_undone_a_call(shop: Shop) -> None:
+    """E2."""
+    await shop.tea.add(1)
+    await shop.fail(take_and_give_back(forgets=False))
+    with pytest.raises(ActorFailedError, match=r"Stock/tea\.add while it cleaned up.*Stock/tea\.take.*forget_calls"):
+        await shop.order.run()
+
+
+async def test_tell_whose_retry_is_unsafe_is_set_aside_without_further_attempts(shop: Shop) -> None:
+    await shop.tea.add(1)
+    shop.world.script = take_and_give_back(forgets=False)
+    await shop.order.run_later()
+    await shop.system.advance(10)
+    assert len(await shop.system.store.set_aside(0, 10)) == 1
+
+
+async def test_method_cannot_swallow_the_error_of_an_unsafe_retry(shop: Shop) -> None:
+    async def swallow(self: Order) -> None:
+        try:
+            await charge(self)
+        except Exception as error:
+            raise ApplicationError from error
+
+    await shop.tea.add(1)
+    await shop.fail(take_and_give_back(forgets=False))
+    shop.world.script = swallow
+    with pytest.raises(ActorFailedError, match="UnsafeRetryError"):
+        await shop.order.run()
+
+
+async def test_retry_fails_if_it_leaves_out_a_call_that_has_followed_a_replayed_one(shop: Shop) -> None:
+    """E2."""
+
+    async def give_back_without_an_exception(self: Order) -> None:
+        await take(self)
+        if self.world.is_down:
+            await self._stock("returns").add(1)
+            raise ConnectionError
+
+    await shop.tea.add(1)
+    await shop.fail(give_back_without_an_exception)
+    with pytest.raises(ActorFailedError, match=r"Stock/returns\.add after Stock/tea\.take, and this attempt has not"):
+        await shop.order.run()
+
+
+async def test_clean_up_that_follows_no_effect_happens_once_and_blocks_no_retry(shop: Shop) -> None:
+    async def remind(self: Order) -> int:
+        try:
+            return await take(self)
+        except EmptyError as error:
+            await self._stock("reminders").add(1)
+            raise ConnectionError from error
+
+    for _ in range(2):
+        await shop.fail(remind)
+    await shop.tea.add(5)
+    assert (await shop.order.run(), await shop.system.entity(Stock, "reminders").count()) == (4, 1)
+
+
+async def test_fallback_after_a_refusal_is_no_clean_up(shop: Shop) -> None:
+    async def take_or_order(self: Order) -> int:
+        try:
+            return await take(self)
+        except EmptyError:
+            return await self._stock("orders").add(1)
+
+    await shop.fail(then_service(charge, take_or_order))
+    assert await shop.order.run() == [1, 1]
+
+
+@only_on_asyncio
+async def test_clean_up_after_the_time_limit_counts_too(shop: Shop) -> None:
+    async def hang(self: Order) -> None:
+        await take(self)
+        try:
+            await anyio.sleep(60 * self.world.is_down)
+        finally:
+            await self._stock("tea").add(1)
+
+    await shop.tea.add(1)
+    await shop.fail(hang)
+    with pytest.raises(ActorFailedError, match="UnsafeRetryError"):
+        await shop.order.run()
+
+
+async def test_record_of_a_failed_attempt_survives_a_restart(autojump_clock: object) -> None:
+    world = World(take_and_give_back(forgets=True))
+    async with TestSystem() as first:
+        first.serve(Stock, world)
+        first.serve(Order, world)
+        await Shop(first, world).tea.add(1)
+        await Shop(first, world).fail(take_and_give_back(forgets=True))
+    async with TestSystem(store=first.store) as second:
+        second.serve(Stock, world)
+        second.serve(Order, world)
+        await Shop(second, world).order.run()
+        assert await Shop(second, world).tea.count() == 0
+
+
+async def test_forget_calls_refuses_a_proxy_instead_of_its_method(shop: Shop) -> None:
+    async def forget_the_proxy(self: Any) -> None:
+        with pytest.raises(SettingsError, match=r"a method of self\.ctx\.entity"):
+            self.ctx.forget_calls(self._stock("tea"))
+
+    shop.world.script = forget_the_proxy
+    await shop.order.run()
