@@ -18,8 +18,8 @@ from itertools import count
 from typing import Any, NamedTuple, TypeVar
 
 import anyio
-from hypothesis import settings, strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis import Phase, settings, strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule, run_state_machine_as_test
 
 from casty_trio import ActorFailedError, ApplicationError, Entity, MemoryStore, Passivation
 from casty_trio.testing import TestSystem, virtual_time
@@ -317,8 +317,11 @@ class EntityPrograms(RuleBasedStateMachine):
 
     @rule()
     def passivate(self) -> None:
-        self.wait(anyio.sleep(16))
-        assert self.system.report().type("Clerk").running == 0
+        async def wait_until_idle() -> None:
+            await anyio.sleep(16)
+            assert self.system.report().type("Clerk").running == 0
+
+        self.wait(wait_until_idle())
 
     @rule(seats=st.integers(1, 2))
     def add_seats(self, seats: int) -> None:
@@ -394,5 +397,7 @@ class EntityPrograms(RuleBasedStateMachine):
         assert values == [self.model.seats, self.model.card]
 
 
-TestEntityPrograms = EntityPrograms.TestCase
-TestEntityPrograms.settings = settings(stateful_step_count=20)
+def test_generated_programs_agree_with_the_model() -> None:
+    """E2, E6, E7."""
+    without_shrinking = settings(stateful_step_count=20, phases=[Phase.generate])  # it would take minutes
+    run_state_machine_as_test(EntityPrograms, settings=without_shrinking)  # type: ignore[no-untyped-call] # Hypothesis
