@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 from contextlib import AsyncExitStack, ExitStack, suppress
 from contextvars import ContextVar
 from typing import Any
@@ -75,8 +74,6 @@ async def test_task_group_that_is_left_open_fails_its_method_and_is_cancelled() 
             await desk.run(keep_a_session)
         with anyio.fail_after(1):
             await ended.wait()
-        gc.collect()
-        await anyio.sleep(300)  # the entity is passivated
         assert await desk.ann.read() == []
 
 

@@ -72,7 +72,7 @@ RELEASES = st.frozensets(st.sampled_from(OPTIONAL_FIELDS))
 # --- The program ------------------------------------------------------------------------------------------------------
 
 
-class Counter(Entity[int], passivation=Passivation(10)):
+class Counter(Entity[int], passivation=Passivation(1)):
     async def add(self, amount: int) -> int:
         if self.state + amount < 0:
             raise ApplicationError
@@ -86,7 +86,7 @@ class Counter(Entity[int], passivation=Passivation(10)):
         return self.state
 
 
-class Clerk(Entity[S], passivation=Passivation(10)):
+class Clerk(Entity[S], passivation=Passivation(1)):
     def __init__(self, outage: set[str]) -> None:
         self.outage = outage
 
@@ -318,7 +318,7 @@ class EntityPrograms(RuleBasedStateMachine):
     @rule()
     def passivate(self) -> None:
         async def wait_until_idle() -> None:
-            await anyio.sleep(16)
+            await anyio.sleep(2.5)
             assert self.system.report().type("Clerk").running == 0
 
         self.wait(wait_until_idle())

@@ -29,7 +29,7 @@ class Server:
     problems: list[str] = field(default_factory=list)
 
 
-class Agent(Entity[int], passivation=Passivation(60), timeout=10):
+class Agent(Entity[int], passivation=Passivation(12), timeout=10):
     def __init__(self, server: Server) -> None:
         self.server = server
 
@@ -91,7 +91,7 @@ async def test_resources_open_once_and_in_the_order_of_their_definition(agent: A
 async def test_resource_awaits_its_clean_up_when_the_entity_is_passivated(agent: Agent, server: Server) -> None:
     """E8."""
     await agent.chat()
-    await anyio.sleep(200)
+    await anyio.sleep(20)
     await agent.chat()
     assert server.log == ["opened", "closed", "opened"]
 
