@@ -187,8 +187,9 @@ def _was_given(value: object, name: str, default: FieldDefault) -> bool:
 
 def _is_immutable(value: object) -> bool:
     """Whether a value has no parts, and a hash of its own, as a UUID, a time or a string has."""
-    has_parts = isinstance(value, tuple | frozenset) or _fields_of(value) is not None
-    return not has_parts and class_of(value).__hash__ not in (None, object.__hash__)
+    cls = class_of(value)
+    has_parts = issubclass(cls, tuple | frozenset) or _fields_of(value) is not None
+    return not has_parts and cls.__hash__ not in (None, object.__hash__)
 
 
 def _text_of(value: object) -> str:

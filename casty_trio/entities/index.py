@@ -21,8 +21,8 @@ import msgspec
 from casty_trio.errors import DecodeError, SettingsError, UnsupportedTypeError, UsageError
 from casty_trio.model.message_types import strip_annotation, union_members
 from casty_trio.serialization.encoding_errors import name_of
-from casty_trio.serialization.field_defaults import NO_DEFAULT, defaults_of
-from casty_trio.serialization.plain_values import decode_plain, field_keys
+from casty_trio.serialization.field_defaults import NO_DEFAULT, FieldDefault, defaults_of
+from casty_trio.serialization.plain_values import decode_plain, field_keys, is_map
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import fields_of, is_data, runtime_class
 from casty_trio.serialization.type_names import upcasters_of
@@ -68,7 +68,7 @@ class EntityIndex:
         self._state_class: Any = runtime_class(self._type_with_fields)
         self._codec = codec
         self._types = {field: self._check_field(field) for field in fields}
-        defaults = defaults_of(self._state_class) if fields else {}
+        defaults: Mapping[str, FieldDefault] = defaults_of(self._state_class) if fields else {}
         self._defaults = {field: defaults[field] for field in fields if field in defaults}
         is_struct = bool(fields) and issubclass(self._state_class, msgspec.Struct)
         self._omits_defaults = is_struct and self._state_class.__struct_config__.omit_defaults
@@ -107,7 +107,7 @@ class EntityIndex:
             return self.values_of(state)
         plain = decode_plain(self._codec.upcast(encoded, self._state_type)[1])
         keys = field_keys(type(state), fields_of(strip_annotation(self._type_with_fields)), plain)
-        stored = plain if isinstance(plain, dict) else range(len(plain))
+        stored = plain if is_map(plain) else range(len(plain))
         absent = [field for field in self._defaults if keys[field] not in stored]
         return self._values(state, [field for field in absent if not self._is_computed(field, state, encoded)])
 

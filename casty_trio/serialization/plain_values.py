@@ -22,9 +22,14 @@ def encode_plain(plain: object) -> bytes:
     return _encode(hide_zoned_times(plain))
 
 
-def field_keys(cls: Any, fields: tuple[Field, ...], plain: object) -> dict[str, str | int]:
+def is_map(plain: object) -> bool:
+    """Whether a plain value was a map. Classes and dicts may also be encoded as arrays."""
+    return isinstance(plain, dict)
+
+
+def field_keys(cls: Any, fields: tuple[Field, ...], plain: Any) -> dict[str, str | int]:
     """Return the key or the position of each field of a class in one of its plain values, by the name of the field."""
-    if isinstance(plain, dict):
+    if is_map(plain):
         return {field.name: field.name if field.name in plain else field.key for field in fields}
     return {field.name: position for position, field in enumerate(fields, tag_key(cls) is not None)}
 

@@ -31,7 +31,7 @@ import msgspec
 from casty_trio.errors import EncodeError
 from casty_trio.model.failures import escaped
 from casty_trio.serialization.encoding_errors import name_of
-from casty_trio.serialization.plain_values import decode_plain, encode_plain, field_keys, tag_key
+from casty_trio.serialization.plain_values import decode_plain, encode_plain, field_keys, is_map, tag_key
 from casty_trio.serialization.pydantic_models import EXTRA, UNSET, generic_origin, is_model
 from casty_trio.serialization.state_codec import StateCodec, decode_row, encode
 from casty_trio.serialization.type_inspection import TypeInfo, TypeKind, declaring_class, runtime_class
@@ -148,7 +148,7 @@ class _ObjectFinder:
             case TypeKind.ROW:
                 return tuple([self._visit(part, plain[number], number) for number, part in enumerate(info.parts)])
             case TypeKind.DICT:
-                pairs: Any = plain.items() if isinstance(plain, dict) else plain
+                pairs = plain.items() if is_map(plain) else plain
                 keys = self._items_content(info.parts[0], [key for key, _ in pairs])
                 items = zip(keys, (item for _, item in pairs), strict=True)
                 return frozenset([(key, self._visit(info.parts[1], item, ("key", key))) for key, item in items])
@@ -178,7 +178,7 @@ class _ObjectFinder:
 
     def _object_content(self, info: TypeInfo, plain: Any) -> Hashable:
         cls = generic_origin(declaring_class(info))
-        values: dict[Any, Any] = dict(plain) if isinstance(plain, dict) else dict(enumerate(plain))
+        values: dict[Any, Any] = dict(plain) if is_map(plain) else dict(enumerate[Any](plain))
         keys, content = field_keys(cls, info.fields, plain), list[Hashable]()
         for field in info.fields:
             if keys[field.name] in values:
@@ -188,7 +188,7 @@ class _ObjectFinder:
             elif field.name not in (EXTRA, UNSET) and not _may_omit_fields(info):
                 self.missing.add((cls, field.name))
         if (tag := tag_key(cls)) is not None:
-            values.pop(tag if isinstance(plain, dict) else 0, None)
+            values.pop(tag if is_map(plain) else 0, None)
         unknown = {key: value for key, value in values.items() if key not in removed_fields_of(cls)}
         self._objects.append(_Object(cls, plain, unknown, frozenset(content)))  # a frozenset keeps its hash
         return self._objects[-1].content
@@ -199,8 +199,8 @@ def _has_shape(member: TypeInfo, plain: Any) -> bool:
     if member.kind is TypeKind.DATA:
         is_struct = issubclass(member.cls, msgspec.Struct)
         is_array = member.cls.__struct_config__.array_like if is_struct else issubclass(member.cls, tuple)
-        return is_array != isinstance(plain, dict)
-    return member.kind in ((TypeKind.DICT,) if isinstance(plain, dict) else (TypeKind.ITEMS, TypeKind.ROW))
+        return is_array != is_map(plain)
+    return member.kind in ((TypeKind.DICT,) if is_map(plain) else (TypeKind.ITEMS, TypeKind.ROW))
 
 
 def _tag_of(member: TypeInfo) -> str | None:
@@ -271,11 +271,11 @@ def _by_content(objects: list[_Object]) -> dict[Hashable, list[_Object]]:
 def _copy_unknown(old: _Object, new: _Object) -> None:
     if not old.unknown:
         return
-    if isinstance(old.plain, dict) and isinstance(new.plain, dict):
+    if is_map(old.plain) and is_map(new.plain):
         new.plain.update(old.unknown)
         if is_model(old.cls) and (unset := [name for name in old.plain.get(UNSET, ()) if name in old.unknown]):
             new.plain[UNSET] = [*new.plain.get(UNSET, ()), *unset]
-    elif isinstance(new.plain, list) and len(new.plain) in old.unknown:
+    elif not is_map(new.plain) and len(new.plain) in old.unknown:
         new.plain += old.unknown.values()
     else:
         raise _refusal(old)
@@ -295,7 +295,7 @@ def _describe(old: _Object) -> str:
 
 def _remedy(old: _Object) -> str:
     declaration = f"@message({wire_name(old.cls)!r}, removed_fields={list(old.unknown)})"
-    removal = f"put {declaration} above the class" if isinstance(old.plain, dict) else "drop it in an upcaster"
+    removal = f"put {declaration} above the class" if is_map(old.plain) else "drop it in an upcaster"
     return (
         "If a newer release has added it, finish the deploy. If you have renamed it, add an upcaster. If you have removed "
         f"it, {removal}"

@@ -19,7 +19,7 @@ def release(*, has_notes: bool, removed_fields: tuple[str, ...] = ()) -> Any:
     notes = [("note", str, "")] if has_notes else []
     declare_line, declare_state = (message(f"unknown.{name}", removed_fields=removed_fields) for name in ("Line", "Cart"))
     line: Any = declare_line(make_dataclass("Line", [("count", int), *notes]))
-    lines = ("lines", list[line], field(default_factory=list))
+    lines: Any = ("lines", list[line], field(default_factory=list))
     contents: Any = declare_state(make_dataclass("Contents", [lines, *notes]))
 
     class Cart(Entity[contents]):
