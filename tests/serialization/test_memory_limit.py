@@ -23,6 +23,7 @@ from casty_trio import (
     Entity,
     Mailbox,
     MemoryStore,
+    Topic,
 )
 from casty_trio.errors import DecodeError, InvalidCallError, MessageTooLargeError, ReplyDecodeError, RequestRefusedError
 from casty_trio.serialization.codec import Codec
@@ -240,6 +241,34 @@ def test_reply_and_result_that_take_too_much_memory_are_refused() -> None:
             await client.ask(client.entity_ref("importer", "a"), partial(Import, [], wanted=TOO_LARGE))
         with pytest.raises(ActorFailedError, match="bytes of memory"):
             await client.entity(Sheet, "a").export(TOO_LARGE)
+
+    with_client(body)
+
+
+def test_publication_that_takes_too_much_memory_reaches_no_subscriber() -> None:
+    """W11."""
+    topic, received = Topic[Import]("imports"), list[int]()
+
+    async def body(node: ClusteredActorSystem, client: ClusterClient) -> None:
+        node.client_receptionist().register_topic(topic, Import)
+        async with client.follow(topic, Import) as messages:
+            for rows in (TOO_LARGE, 1):
+                node.pubsub.publish(topic, Import(sets(rows)))
+            async for message in messages:
+                if isinstance(message, Import):
+                    received.append(len(message.rows))
+                    break
+
+    with_client(body)
+    assert received == [1]
+
+
+def test_client_cannot_share_an_item_that_takes_too_much_memory() -> None:
+    """W11."""
+
+    async def body(node: ClusteredActorSystem, client: ClusterClient) -> None:
+        with pytest.raises(RequestRefusedError, match="bytes of memory"):
+            await client.data.register("import", value_type=Import).set(Import(sets(TOO_LARGE)))
 
     with_client(body)
 
