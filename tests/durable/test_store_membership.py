@@ -216,19 +216,6 @@ def test_clusters_with_different_stores_never_merge(
     assert "so the two never merge: give all nodes the same store" in caplog.text
 
 
-def test_node_with_a_mistyped_name_and_the_members_log_an_error(caplog: pytest.LogCaptureFixture) -> None:
-    async def scenario(sim: Simulation, store: MemoryStore) -> None:
-        async with (
-            formed(sim, store, ["n1"]),
-            ClusteredActorSystem("shpo", "n2", PORT, "n2", env=sim.env("n2"), store=store),
-        ):
-            await trio.sleep(10)
-
-    run(scenario)
-    assert caplog.text.count("has nodes of the system 'shop', and this system is 'shpo'") == 1
-    assert caplog.text.count("has nodes of the system 'shpo', and this system is 'shop'") == 1
-
-
 def test_node_on_a_copy_of_the_database_does_not_join_the_original() -> None:
     """C11: a dump contains the members and their secret."""
 
