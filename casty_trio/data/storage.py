@@ -111,7 +111,7 @@ class DataStorage:
         self._on_loaded = on_loaded
         self._on_stored = on_stored
         self._requests: dict[Request, None] = {}
-        self._pause = anyio.CancelScope()  # between two writes
+        self._pause: anyio.CancelScope | None = None  # between two writes; a node may be created outside an event loop
         self._keys: defaultdict[int, set[str]] = defaultdict(set)  # the names of the values in each row
         self._changed: set[int] = set()  # rows
         self._is_storing = self._has_claims = self._is_unreadable = False
@@ -138,7 +138,8 @@ class DataStorage:
         if not self._is_unreadable and len(self._requests) < MAX_REQUESTS:
             self._requests[request] = None
             self._wakeup.set()
-            self._pause.cancel()
+            if self._pause is not None:
+                self._pause.cancel()
 
     async def run(self) -> None:
         """Write changes while this is the storing node, and on request."""
