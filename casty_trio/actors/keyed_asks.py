@@ -187,9 +187,8 @@ def _was_given(value: object, name: str, default: FieldDefault) -> bool:
 
 def _is_immutable(value: object) -> bool:
     """Whether a value has no parts, and a hash of its own, as a UUID, a time or a string has."""
-    cls = class_of(value)
-    has_parts = issubclass(cls, tuple | frozenset) or _fields_of(value) is not None
-    return not has_parts and cls.__hash__ not in (None, object.__hash__)
+    has_own_hash = class_of(value).__hash__ not in (None, object.__hash__)
+    return has_own_hash and _fields_of(value) is None and not isinstance(value, tuple | frozenset)
 
 
 def _text_of(value: object) -> str:
