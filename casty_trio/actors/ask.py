@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from anyio.lowlevel import checkpoint
 
@@ -129,7 +129,7 @@ class AskSlot(ReplySlot):
     def allow_repetition(self) -> None:
         target: Any = self.target
         if self._parking is not None and getattr(self, "sent", None) is None and isinstance(target, AskableRef):
-            self.sent = cast("AskableRef[Any]", target).as_sent_ask(self.message, self)
+            self.sent = target.as_sent_ask(self.message, self)  # pyright: ignore[reportUnknownMemberType] # any message
             if self.sent is not None:
                 self.given_id = self.lasting_id
 
