@@ -137,13 +137,14 @@ def test_failing_extract_function_raises_at_the_sender(on_node: Runner, function
 
     async def program(node: ClusteredActorSystem, _: Carts) -> None:
         accounts: ActorRef[Any] = node.spawn(Behaviors.sharded(account, **functions), "account")
-        before = message_counts(node)
+        before, report = message_counts(node), node.report()
         with pytest.raises(UsageError, match=text):
             accounts.tell(Add("ann", 1))
         with pytest.raises(UsageError, match=text):
             await node.ask(accounts, lambda _: Add("ann", 1))
         assert message_counts(node) == before
-        assert (node.report().actors, node.report().open_asks, node.report().dead_letters) == (1, 0, 0)
+        assert (node.report().actors, node.report().open_asks) == (report.actors, 0)
+        assert node.report().dead_letters == report.dead_letters
 
     on_node(program)
 
