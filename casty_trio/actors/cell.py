@@ -41,7 +41,7 @@ from casty_trio.actors.tracing_switch import leave_trace
 from casty_trio.actors.watchdog import waiting_place
 from casty_trio.env import real_time
 from casty_trio.errors import ActorFailedError, HandlerTimeoutError, SystemClosedError
-from casty_trio.event_loop import EventLoop, allow_ctrl_c, current_time, delay_ctrl_c
+from casty_trio.event_loop import EventLoop, allow_clean_up, allow_ctrl_c, current_time, delay_ctrl_c, forbid_clean_up
 from casty_trio.failure_guards import as_failure, split_failure
 from casty_trio.model import events
 from casty_trio.model.behavior import NO_WRAPPERS, SAME, STOPPED, UNHANDLED, Blueprint, Instruction, Receive, TaskBehavior
@@ -287,10 +287,13 @@ class ActorCell(Generic[R]):
             pending = await self._wait() or self._handle_batch()
         if pending is STOPPED:
             return
-        with self.supervision.open_scope():  # it stays open: a scope for each handler would cost more than the handler
+        # Both blocks stay open: a scope for each handler would cost more than the handler.
+        with self.supervision.open_scope(), allow_clean_up() as clean_up:
             while type(pending) is not Instruction:
-                step = self._wait() if pending is None else self._finish(pending)
-                pending = await step or self._handle_batch()
+                pending = await (self._wait() if pending is None else self._finish(pending))
+                if clean_up.is_running:
+                    clean_up.end()
+                pending = pending or self._handle_batch()
             return
         self.supervision.raise_cancelling_signal(self.dispatcher)
 
@@ -622,6 +625,13 @@ class ActorCell(Generic[R]):
         self.supervision.limit_stop(stop_at)
         self.signal(STOPPED)
         return self.children if is_sooner and self.children is not None and self.children.closing else None
+
+    def forbid_clean_up(self) -> None:
+        """Cancel each further ``await`` of cancelled code in the actor, its descendants and their background tasks."""
+        for cell in [self, *(() if self.children is None else self.children.descendants())]:
+            for task in [cell.task, *(() if cell.children is None else cell.children.background_tasks())]:
+                if task is not None:
+                    forbid_clean_up(task.native)
 
     def time_out(self, timeout: float) -> None:
         """Cancel the handler, because it has run for ``timeout`` seconds. The actor then fails."""

@@ -27,7 +27,6 @@ from casty_trio.failure_guards import catch_task_failures
 from casty_trio.model.address import check_name
 from casty_trio.model.failures import flatten
 from casty_trio.model.restart_strategies import RestartWindow, SupervisionStrategy
-from casty_trio.validation import check_awaitable
 
 if TYPE_CHECKING:
     from casty_trio.actors.actor_meter import ActorMeter
@@ -312,9 +311,7 @@ class Children(Generic[C]):
         task.task.begin_step()
         try:
             with catch_task_failures(self._task_failed), task.scope:
-                result = run()
-                check_awaitable(f"the result of {task.task.name}", result)  # else the traceback would name no function
-                await result
+                await run()
         finally:
             task.task.end()
             del self._tasks[task]

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
 from anyio.lowlevel import checkpoint
 
+from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.keyed_asks import keyed_ask_id
 from casty_trio.actors.local_refs import AdapterRef, LocalRef
@@ -21,6 +22,7 @@ from casty_trio.actors.policy import ORDINARY, ActorPolicy
 from casty_trio.actors.refs import AskableRef, LastingRef, WatchableRef, format_ask_id, instance_of
 from casty_trio.actors.task_behavior import run_task_behavior
 from casty_trio.errors import NotWatchableError, UsageError
+from casty_trio.event_loop import allow_clean_up
 from casty_trio.failure_guards import as_failure
 from casty_trio.held_calls import (
     hold,
@@ -139,7 +141,7 @@ class Context(ActorContext[M]):
         check_callable("what is to run in the background", run)
         is_in_setup = self._cell.behavior.handler is None  # such a task lasts as long as the actor: no stop waits for it
         patience = 0.0 if is_in_setup else self._cell.runtime.all_settings.entities.stop_timeout
-        self._start_task(partial(run, *args), run, patience)
+        self._start_task(partial(_run_in_background, run, *args), run, patience)
 
     def pipe_to_self(
         self,
@@ -153,7 +155,8 @@ class Context(ActorContext[M]):
 
         async def pipe() -> None:
             try:
-                result = await awaitable
+                with allow_clean_up():
+                    result = await awaitable
                 message: Any = result if mapper is None else mapper(result)
             except BaseException as error:  # `on_failure` handles a failure; without that, the actor fails
                 failure = None if on_failure is None else as_failure(error)
@@ -199,6 +202,14 @@ class Context(ActorContext[M]):
         raise NotWatchableError(
             f"{self._cell.path} cannot watch {ref!r}: it is not another actor of this system, or of a connected node"
         )
+
+
+async def _run_in_background(run: Callable[[*Ts], Awaitable[object]], *args: *Ts) -> None:
+    result, task = run(*args), running_task()
+    assert task is not None  # `Children` has started it
+    check_awaitable(f"the result of {task.name}", result)  # else the traceback would name no function
+    with allow_clean_up():
+        await result
 
 
 def new_cell(

@@ -124,6 +124,11 @@ class HostedActor(ActorPolicy):
             request.next_look = None
             self.cell.mailbox.put(request)
 
+    def stop_before_successor(self) -> None:
+        """Stop within `DOWNED_GRACE`, any clean-up included: another node starts the actor without waiting for this one."""
+        self.cell.stop(min(DOWNED_GRACE, self.cell.runtime.settings.grace))
+        self.cell.runtime.call_later(DOWNED_GRACE, self.cell.forbid_clean_up)
+
     def stop_without_store(self, abandon: Callable[[HostedActor], None]) -> None:
         """Stop immediately: this node has lost the store. ``abandon`` returns the messages of the unstored changes."""
         self.cell.stop(0.0)

@@ -33,7 +33,7 @@ from casty_trio.actors.life_cycle import RESTARTING, LifeCycle
 from casty_trio.actors.refs import repeat_or_fail
 from casty_trio.actors.signals import OverdueHandler, RestartOrder, Signal, StoredMessageFailure, UndecidedFailure
 from casty_trio.errors import NotWatchableError, OutcomeUnknownError, StaleOwnerError
-from casty_trio.event_loop import current_time
+from casty_trio.event_loop import StopScope, current_time
 from casty_trio.failure_guards import as_failure, limit_hooks
 from casty_trio.logs import failure_topic, family_of
 from casty_trio.model import events
@@ -77,7 +77,7 @@ class Supervision:
     stop_at: float = math.inf
     restart: RestartOrder | None = None
     failure: Exception | None = None
-    _scope: anyio.CancelScope | None = None
+    _scope: StopScope | None = None
     _backoff: anyio.CancelScope | None = None
     _restart_windows: dict[SupervisionStrategy, RestartWindow] | None = None
 
@@ -135,12 +135,12 @@ class Supervision:
 
     # --- Cancelling the handler ---------------------------------------------------------------------------------------
 
-    def open_scope(self) -> anyio.CancelScope:
+    def open_scope(self) -> StopScope:
         """A new scope for the code that the actor awaits. Stops and signals move its deadline."""
         deadline = self.stop_at
         if any(map(self._ends_instance, self.signals or ())):
             deadline = min(deadline, current_time() + self._runtime.settings.grace)
-        self._scope = anyio.CancelScope(deadline=deadline)
+        self._scope = StopScope(deadline)
         return self._scope
 
     def limit_stop(self, stop_at: float) -> None:

@@ -22,7 +22,7 @@ import msgspec
 from casty_trio.durable.event_reader import EventReader
 from casty_trio.durable.store_calls import BATCH, StoreCalls
 from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError
-from casty_trio.event_loop import Nursery, current_time, open_nursery
+from casty_trio.event_loop import Nursery, allow_clean_up, current_time, open_nursery
 from casty_trio.model.behavior import Behaviors
 from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.projection import Projection, ProjectionStatus
@@ -171,7 +171,8 @@ async def _call(function: Callable[[], object]) -> None:
     """Call a function or a coroutine function."""
     result = function()
     if inspect.isawaitable(result):
-        await result
+        with allow_clean_up():
+            await result
 
 
 async def list_projections(store: StateStore, now: float) -> tuple[ProjectionStatus, ...]:

@@ -10,14 +10,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from types import TracebackType
 from typing import Any, TypeVar
 
-import anyio
 import trio
 from trio.lowlevel import in_trio_run, in_trio_task
 
 from casty_trio.event_loop.asyncio_loop import AsyncioLoop, AsyncioNursery, postpone_cancel_if
+from casty_trio.event_loop.clean_up import StopScope, allow_clean_up, forbid_clean_up
 from casty_trio.event_loop.host_task import HostTask
 from casty_trio.event_loop.interface import EventLoop, NativeTask, Nursery, Parking, WrappedCoroutine
 from casty_trio.event_loop.isolated_task import IsolatedTask, new_isolated_task
@@ -32,9 +31,11 @@ __all__ = [
     "ParkingLot",
     "StopScope",
     "WrappedCoroutine",
+    "allow_clean_up",
     "allow_ctrl_c",
     "current_time",
     "delay_ctrl_c",
+    "forbid_clean_up",
     "in_own_task",
     "new_isolated_task",
     "open_nursery",
@@ -80,33 +81,6 @@ def delay_ctrl_c(function: F) -> F:
 def allow_ctrl_c(function: F) -> F:
     """Decorate a function that Ctrl-C may interrupt although its caller has `delay_ctrl_c`."""
     return trio.lowlevel.disable_ki_protection(function)
-
-
-class StopScope:
-    """A cancel scope that can be created and cancelled outside of a task, which those of anyio cannot."""
-
-    __slots__ = ("_is_cancelled", "_scope")
-
-    def __init__(self) -> None:
-        self._is_cancelled = False
-        self._scope: anyio.CancelScope | None = None
-
-    def __enter__(self) -> None:
-        self._scope = anyio.CancelScope().__enter__()
-        if self._is_cancelled:
-            self._scope.cancel()
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool:
-        assert self._scope is not None  # it was entered
-        return self._scope.__exit__(kind, error, traceback)
-
-    def cancel(self) -> None:
-        """Cancel the block, also if it has not begun."""
-        self._is_cancelled = True
-        if self._scope is not None:
-            self._scope.cancel()
 
 
 class ParkingLot:

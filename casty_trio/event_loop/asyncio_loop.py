@@ -11,7 +11,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager
 from contextvars import Context, copy_context
 from functools import partial
 from types import FrameType, TracebackType
-from typing import Any, Self, TypeVarTuple, cast
+from typing import Any, Protocol, Self, TypeVarTuple, cast
 
 import anyio
 from anyio.abc import TaskGroup
@@ -109,6 +109,12 @@ class DelayedWakeUp(asyncio.Future[None]):
         return False  # the task raises the cancellation when it continues
 
 
+class ThrowObserver(Protocol):
+    """An object that is called in a task before the task continues with an exception, such as a cancellation."""
+
+    def on_throw(self) -> None: ...
+
+
 class NurseryTask(WrappedCoroutine):
     """The coroutine of a task in an `AsyncioNursery`. It records what Trio knows about each task, and asyncio does not.
 
@@ -116,15 +122,19 @@ class NurseryTask(WrappedCoroutine):
         context: the context variables with which each step runs. ``Task.get_context`` needs Python 3.12.
         parent: the task that has opened the nursery.
         depth: the number of nurseries around the task.
+        throw_observer: the innermost block of `allow_clean_up` that the task is in.
+        may_clean_up: whether such blocks have an effect.
     """
 
-    __slots__ = ("_has_started", "context", "depth", "parent")
+    __slots__ = ("_has_started", "context", "depth", "may_clean_up", "parent", "throw_observer")
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], parent: asyncio.Task[Any], depth: int) -> None:
         super().__init__(coroutine)
         self.context: Context = copy_context()
         self.parent: asyncio.Task[Any] = parent
         self.depth: int = depth
+        self.throw_observer: ThrowObserver | None = None
+        self.may_clean_up: bool = True
         self._has_started = False
 
     def send(self, value: object, /) -> Any:
@@ -139,6 +149,8 @@ class NurseryTask(WrappedCoroutine):
             raise _keep_in_loop(error) from None
 
     def throw(self, *error: Any) -> Any:
+        if self.throw_observer is not None:
+            self.throw_observer.on_throw()
         try:
             return self.context.run(self._coroutine.throw, *error)
         except (KeyboardInterrupt, SystemExit) as raised:
@@ -157,6 +169,11 @@ _nursery_tasks: dict[object, NurseryTask] = {}
 
 awaited_tasks: dict[object, asyncio.Task[Any]] = {}
 """The task of each running `IsolatedTask`, by the task that waits for it."""
+
+
+def nursery_task_of(task: object) -> NurseryTask | None:
+    """The coroutine of a task; None unless the task runs in an `AsyncioNursery`."""
+    return _nursery_tasks.get(task)
 
 
 def task_context() -> Context:

@@ -18,9 +18,7 @@ import anyio
 import trio
 
 from casty_trio.event_loop.asyncio_loop import awaited_tasks
-
-CLEAN_UP_TIME: Final = 3.0
-"""Seconds. The caller of an entity waits five seconds longer than the time limit of the method, so it gets the error."""
+from casty_trio.event_loop.clean_up import CLEAN_UP_TIME
 
 CANCEL_INTERVAL: Final = 0.01
 """Seconds between two attempts to cancel a task of asyncio that is in a shielded scope."""

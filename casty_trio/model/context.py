@@ -532,6 +532,9 @@ class ActorContext(Asker, Generic[M]):
         It is a time of the scheduler's clock, such as `current_time()`, in seconds: the timeout of the ask, or the
         deadline of the caller's own cancel scopes if that is earlier. For a caller on another node, the timeout counts from
         the arrival of the message. Read it in the handler, and pass the value to background tasks.
+
+        asyncio does not reveal the time of an ``asyncio.timeout`` around the ask, so a caller passes ``timeout=`` instead.
+        On the same node, the deadline is over as soon as the caller is cancelled, for whatever reason.
         """
 
     @property

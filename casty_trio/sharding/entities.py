@@ -36,7 +36,7 @@ from casty_trio.actors.children import Children
 from casty_trio.actors.context import Context
 from casty_trio.actors.deferred_messages import Mode
 from casty_trio.actors.expected_instance import ExpectedInstance
-from casty_trio.actors.hosted_actor import DOWNED_GRACE, HostedActor
+from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, PipedResult, StopAfterQueue
 from casty_trio.actors.refs import ADAPTER, AdaptedMessage, ReplySlot, WatchableRef, bound_to
@@ -943,7 +943,10 @@ class EntityChildren(Children[ActorCell[Any]]):
         for entity in [each for entity_id in self.targets if (each := self.running(entity_id)) is not None]:
             if entity.paused is not None:
                 entity.paused.refusal = reason
-            entity.cell.stop(min(grace, DOWNED_GRACE) if at_once else grace)
+            if at_once:
+                entity.stop_before_successor()
+            else:
+                entity.cell.stop(grace)
 
     def stop_for_good(self) -> None:
         """Stop all entities for good, because this node is about to leave. Messages that still come are dead letters."""

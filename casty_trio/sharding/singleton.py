@@ -29,7 +29,7 @@ from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.context import Context, new_cell
 from casty_trio.actors.expected_instance import ExpectedInstance
-from casty_trio.actors.hosted_actor import DOWNED_GRACE, HostedActor
+from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.policy import ActorPolicy
 from casty_trio.actors.refs import AdaptedMessage, LastingRef, ReplySlot, WatchableRef, bound_to
@@ -770,7 +770,7 @@ class SingletonManager:
         """Let the actor finish its work, and keep the messages that it leaves. If this node was removed, stop it at once."""
         if self._state.me not in self._state.members:
             instance.keeps_messages = False
-            instance.cell.stop(min(DOWNED_GRACE, self._runtime.settings.grace))
+            instance.stop_before_successor()
         elif self._lacks_store:
             if not instance.cell.stopping:
                 self._node.cluster_log.warning("the singleton %r moves to a node that reaches the store", self.name)
@@ -857,7 +857,7 @@ class SingletonManager:
         if not self._instance.cell.has_to_stop:  # else it ends by itself, or the singleton moves already
             self._instance.keeps_messages = True
             self._perform(self._state.give_up(current_time()))
-        self._instance.cell.stop(min(DOWNED_GRACE, self._runtime.settings.grace))
+        self._instance.stop_before_successor()
 
 
 # --- All singletons of this node --------------------------------------------------------------------------------------

@@ -6,7 +6,6 @@ from functools import partial
 from itertools import count
 from typing import Any, cast
 
-import anyio
 from anyio.lowlevel import checkpoint_if_cancelled
 from msgspec.structs import replace
 
@@ -16,6 +15,7 @@ from casty_trio.entities.nested_calls import NestedCalls
 from casty_trio.entities.proxy import stored_calls
 from casty_trio.entities.running_method import RunningMethod, current_method
 from casty_trio.errors import StepFailedError, UsageError
+from casty_trio.event_loop import StopScope, allow_clean_up, current_time
 from casty_trio.failure_guards import catch_task_failures
 from casty_trio.model.failures import describe_error
 from casty_trio.workflows.journal import PauseReason, Request
@@ -90,7 +90,7 @@ class StepCall:
         except UsageError as error:
             return PauseReason(str(error), error)
         try:
-            with anyio.move_on_after(step.timeout) as limit:
+            with StopScope(current_time() + step.timeout) as limit, allow_clean_up():
                 result = await self._replay.type.run_step(partial(step.function, self._instance, **arguments))
         except (Interrupted, BaseExceptionGroup) as error:
             if (pause := _mistake_in(cast("BaseException", error))) is None:

@@ -238,7 +238,7 @@ async def test_handler_that_swallows_its_cancellation_still_stops() -> None:
         ref.tell(2)
         await wait_all_tasks_blocked()
         await system.stop(ref, grace=1)
-    assert (log, anyio.current_time()) == ([1, 1, 1], 1)
+    assert (log, anyio.current_time()) == ([1, 1, 1], 1 + 3)  # the grace period, and the clean-up
 
 
 async def cancel_own_task(ctx: Ctx) -> None:
@@ -293,3 +293,17 @@ async def test_callback_can_spawn_and_tell() -> None:
         asyncio.get_running_loop().call_soon(lambda: system.spawn(working(1, log)).tell(None))
         await asyncio.sleep(2)
         assert log == ["handled"]
+
+
+async def test_deadline_is_over_when_a_timeout_of_asyncio_has_cancelled_the_caller() -> None:
+    """L5."""
+    seconds_left: list[float] = []
+
+    async def work(ctx: Ctx) -> None:
+        await asyncio.sleep(2)
+        seconds_left.append(ctx.deadline - anyio.current_time())
+
+    async with ActorSystem() as system:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(system.ask(system.spawn(replying(work)), Get), 1)
+    assert seconds_left == [pytest.approx(-1)]

@@ -77,6 +77,18 @@ MUTANTS = [
         ("HostTask._wait_for_host", "self._scope.cancel()", "None"),
     ),
     _mutant(
+        "L19",
+        "each await of a clean-up on asyncio is cancelled",
+        "event_loop/test_clean_up.py::test_code_cleans_up_after_its_grace_period",
+        ("allow_clean_up", "task is None", "True"),
+    ),
+    _mutant(
+        "L19-deadline",
+        "a clean-up on asyncio takes longer than three seconds",
+        "event_loop/test_clean_up.py::test_clean_up_ends_after_three_seconds",
+        ("AsyncioCleanUp.start", "CLEAN_UP_TIME", "60"),
+    ),
+    _mutant(
         "L5-replies",
         "an ask does not fail when the connection has no room for its reply",
         "remote/test_unsent_replies.py::test_replies_beyond_the_queue_fail_at_once",
