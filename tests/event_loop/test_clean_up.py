@@ -160,7 +160,7 @@ async def test_code_cleans_up_when_a_scope_cancels_the_block(place: Place, secon
 @everywhere
 async def test_code_cleans_up_when_an_escalated_failure_ends_the_system(place: Place) -> None:
     async def escalate() -> None:
-        failing = Behaviors.receive(lambda ctx, number: print(1 / number))
+        failing: Behavior[int] = Behaviors.receive(lambda ctx, number: print(1 / number))
         async with running(place(job.run), job) as system:
             system.spawn(Behaviors.supervise(failing, OneForOneStrategy(decider=lambda _: Directive.escalate))).tell(0)
             await anyio.sleep_forever()
