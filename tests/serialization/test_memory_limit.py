@@ -30,6 +30,7 @@ from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.memory_limit import MIN_CONTAINER, MemoryLimit
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
+from tests.internals import message_counts
 
 LINK = LinkSettings(max_message=300_000)
 LIMIT = LINK.max_decoded
@@ -215,7 +216,7 @@ def test_messages_that_wait_encoded_have_the_same_limit(caplog: pytest.LogCaptur
         for _ in range(3):  # the first one arrives before the entity has started
             await client.entity_ref("importer", "a").send(Import(sets(3_000)))
         await trio.sleep(1)
-        assert node.statistics().dead_letters == 3
+        assert node.report().dead_letters == 3
 
     with_client(body)
     assert "raise Mailbox.max_bytes" in caplog.text
@@ -295,7 +296,7 @@ def run_planner(plan: Callable[[ActorRef[None]], Plan]) -> list[int]:
                         ctx.timers.once(str(number), 1, Import(sets(message.rows)))
                     message.reply_to.tell(None)
                 else:
-                    waiting.append(node.statistics().queued)
+                    waiting.append(message_counts(node).queued)
                 return state + 1
 
             return Behaviors.durable_state(initial_state=0, on_command=on_command)

@@ -524,6 +524,6 @@ def test_first_waiting_message_counts_towards_the_memory() -> None:
     async def body(sim: Simulation, node: ClusteredActorSystem, sink: Sink, hot: ActorRef[Item]) -> None:
         for number in range(5):
             hot.tell(Item(number, text=bytes(300_000)))
-        assert node.statistics().dead_letters == 3
+        assert node.report().dead_letters == 3
 
     on_one_node(body, mailbox=Mailbox(max_bytes=500_000))
