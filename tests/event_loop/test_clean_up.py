@@ -313,7 +313,7 @@ async def test_step_cleans_up_after_its_timeout() -> None:
     async with TestSystem() as system:
         system.serve(Report)
         await system.workflow(Report, "a").start(0)
-        with pytest.raises(match="took more than 1 s"):
+        with pytest.raises(StepFailedError, match="took more than 1 s"):
             await system.workflow(Report, "a").result()
     assert job.is_clean
 
