@@ -21,7 +21,7 @@ async def test_each_service_of_a_node_has_a_nursery_of_its_own() -> None:
     async with ClusteredActorSystem("shop", "127.0.0.1", seed_nodes=no_seeds, store=MemoryStore()):
         assert tasks_by_nursery() == [
             {"asks", "timers", "gate"},
-            {"store", "slow store", "stored messages", "failed messages", "old rows", "ended claims"},
+            {"store", "name of the store", "slow store", "stored messages", "failed messages", "old rows", "ended claims"},
             {"connections", "circular asks", "history"},
             {"membership"},
             {"discovery"},
