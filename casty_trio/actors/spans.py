@@ -279,7 +279,7 @@ class Tracer:
         may_link = present.slot is None  # the caller of an ask still waits, so its trace has not ended
         if not _is_traced(parent) or not (_is_sampled(parent) or (may_link and self._is_far(cause))):
             return self._opened(parent, _context_after(cause))
-        name, attributes = self._describe(present.ref._destination, present.message)
+        name, attributes = self._describe_current(present)
         processing = _with_operation(attributes, "process")
         now = self._wall_time()
         opened = self._begin(f"process {name}", SpanKind.CONSUMER, parent, processing, cause, may_link=may_link)
@@ -302,7 +302,7 @@ class Tracer:
         parent = trace.get_current_span()
         if not _is_sampled(parent):
             return None
-        name, attributes = self._describe(cell.present.ref._destination, cell.present.message)
+        name, attributes = self._describe_current(cell.present)
         return OpenSpan(self._start(f"commit {name}", SpanKind.INTERNAL, parent, attributes), Context(), self._wall_time)
 
     # --- Spans --------------------------------------------------------------------------------------------------------
@@ -349,6 +349,10 @@ class Tracer:
         self, name: str, parent: Span, attributes: dict[str, Any], base: Context, began: float, ended: float
     ) -> None:
         self._start(name, SpanKind.INTERNAL, parent, attributes, base, began).end(_nanoseconds(ended))
+
+    def _describe_current(self, present: PresentMessage) -> tuple[str, dict[str, Any]]:
+        destination = present.ref._destination  # pyright: ignore[reportPrivateUsage] # hidden from programs only
+        return self._describe(destination, present.message)
 
     def _describe(self, destination: Destination, message: Any) -> tuple[str, dict[str, Any]]:
         """The end of a span's name, and its attributes. The name contains no path, because a path may contain ids."""
