@@ -65,6 +65,21 @@ class ActorHandle:
         """Let the actor read its messages from the store before it handles another one."""
         self._cell.ref.put_next([MESSAGES_WAITING])
 
+    def drop_read_requests(self) -> None:
+        """Remove the requests to read stored messages from the mailbox, because the next read fulfils them all."""
+        self._cell.dispatcher.drop_requests()
+
+    def put_stored_messages(self, items: list[object]) -> None:
+        """Put items that were read from the store at the front of the mailbox."""
+        self._cell.ref.put_next(items)
+        self._cell.meter.backdate(len(items))
+
+    @property
+    def max_bytes(self) -> float:
+        """The limit of the mailbox for decoded messages."""
+        max_bytes: float = self._cell.ref.max_bytes
+        return max_bytes
+
     def queued_asks(self) -> Iterator[ReplySlot]:
         """The asks that wait in the mailbox."""
         return (item.slot for item in self._cell.mailbox.items if type(item) is AskedMessage)
@@ -100,6 +115,10 @@ class ActorHandle:
     def cancel_timers(self, names: Iterable[str]) -> None:
         for name in names:
             self._cell.extras.timers.cancel(name)
+
+    def restore_timer(self, name: str, delay: float) -> None:
+        """Let the actor read its stored messages when a stored timer is due."""
+        self._cell.extras.timers.restore(name, delay, MESSAGES_WAITING)
 
     def change_timers(self, calls: list[HeldCall]) -> list[HeldCall]:
         """Change the timers now, so that the next handler finds them changed. Returns the calls that wait for the commit.
@@ -139,11 +158,17 @@ class ActorHandle:
     def dead_letter(self, message: object, reason: str) -> None:
         self._cell.runtime.dead_letter(message, self._cell.ref, reason)
 
-    def log_set_aside(self, text: str, *, always: bool) -> None:
+    def log_set_aside(self, text: str, *, always: bool = False) -> None:
         """Log that a message is set aside. Unless ``always``, the number of such lines is limited for each type."""
         runtime = self._cell.runtime
         if always or runtime.repeat_log.allows(f"messages for {family_of(self.path)} that were set aside"):
             runtime.log.error("%s", text)
+
+    def log_retry(self, text: str) -> None:
+        """Log that a stored message will be tried again. The number of such lines is limited for each type."""
+        runtime = self._cell.runtime
+        if runtime.repeat_log.allows(f"messages for {family_of(self.path)} that are tried again"):
+            runtime.log.warning("%s", text)
 
     def log_failed_send(self, error: Exception) -> None:
         runtime = self._cell.runtime

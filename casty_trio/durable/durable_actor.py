@@ -94,14 +94,14 @@ class DurableActor:
         on_changed: Callable[[DurableActor], None],
     ) -> None:
         self.cell: ActorCell[Any] = cell
-        self.inbox: ActorInbox = ActorInbox(cell, self._decode_stored, self._read_messages, on_newer)
+        self._actor = ActorHandle(cell)
+        self.inbox: ActorInbox = ActorInbox(self._actor, self._decode_stored, self._read_messages, on_newer)
         self.key: Key = storage.key
         self.state: DurableState = storage.state
         self.changes: ChangeQueue = changes
         self.runner: Runner = runner
         self.attempts: Attempts = attempts
         self.running: Attempt | None = None
-        self._actor = ActorHandle(cell)
         self._storage = storage
         self._codec = storage.codec
         self._calls = calls
@@ -442,7 +442,7 @@ class DurableActor:
         self._loss = error
         for slot in self._actor.queued_asks():
             repeat_or_fail(slot, error)
-        self.inbox.timers.clear()
+        self.inbox.close()
         for outcome in self.changes.lose():
             if outcome.span is not None:
                 outcome.span.end(error)

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final
 
 from casty_trio.actors.mailbox import MESSAGES_WAITING, StoredItem
 from casty_trio.actors.message_size import MessageLoad
+from casty_trio.durable.actor_handle import ActorHandle
 from casty_trio.durable.outcome import Outcome
 from casty_trio.errors import (
     CastyError,
     StateVersionError,
     UnknownTypeNameError,
 )
-from casty_trio.logs import family_of
 from casty_trio.model.failures import describe_error, shortened
 from casty_trio.model.traced_message import split_context
 from casty_trio.stores.state_store import (
@@ -23,10 +23,7 @@ from casty_trio.stores.state_store import (
     StoredMessage,
 )
 
-if TYPE_CHECKING:
-    from casty_trio.actors.cell import ActorCell
-
-MOST_MESSAGES: Final = 100
+MAX_MESSAGES: Final = 100
 """The largest number of messages that an actor reads at once."""
 
 MAX_MEMORY: Final = 32 * 1024 * 1024
@@ -38,10 +35,6 @@ RETRY_DELAYS: Final = tuple(min(2.0**number, MAX_RETRY_DELAY) for number in rang
 RETRY_ADVICE: Final = "After a correction, send it again with 'python -m casty_trio state retry STORE %d'"
 
 WAITING_ADVICE: Final = "The dashboard and 'python -m casty_trio state messages STORE' show it with the number %d"
-
-
-def may_log_set_aside(cell: ActorCell[Any]) -> bool:
-    return cell.runtime.repeat_log.allows(f"messages for {family_of(cell.path)} that were set aside")
 
 
 def storable_error(error: str) -> str:
@@ -56,7 +49,7 @@ class ActorInbox:
     messages are already in the mailbox or the stash.
 
     Parameters:
-        cell: the actor.
+        actor: the actor.
         decode: decodes a message.
         read: reads the actor's messages, at most as many as its argument says; see `StateStore.messages`.
         on_newer: see `DurableActor`.
@@ -69,24 +62,30 @@ class ActorInbox:
 
     def __init__(
         self,
-        cell: ActorCell[Any],
+        actor: ActorHandle,
         decode: Callable[[bytes], Any],
         read: Callable[[int], Awaitable[list[StoredMessage]]],
         on_newer: Callable[[int, CastyError], None],
     ) -> None:
         self.current: StoredItem | None = None
         self.timers: dict[str, None] = {}
-        self._cell = cell
+        self._actor = actor
         self._decode_message = decode
         self._read = read
         self._on_newer = on_newer
+        self._is_closed = False
         self._unhandled: dict[int, StoredItem] = {}  # in the mailbox or the stash, or unreadable here; by position
         self._repeated: set[int] = set()  # positions of messages that may have been under way during a crash
-        self._repeats_left = 0  # how many more messages the former owner may have handled without a commit
+        self._repeats_left = 0  # how many more messages the previous owner may have handled without a commit
+
+    def close(self) -> None:
+        """The actor has lost its changes. The messages that it has read belong to the next owner."""
+        self._is_closed = True
+        self.timers.clear()
 
     def expect_repeats(self) -> None:
-        """The former owner has crashed. It may have begun to handle as many messages as an actor reads at once."""
-        self._repeats_left = MOST_MESSAGES
+        """The previous owner has crashed. It may have begun to handle as many messages as an actor reads at once."""
+        self._repeats_left = MAX_MESSAGES
 
     @property
     def has_repeats(self) -> bool:
@@ -103,8 +102,8 @@ class ActorInbox:
 
     async def read(self) -> None:
         """Put the waiting messages at the front of the mailbox, and set timers for those that are due later."""
-        self._cell.dispatcher.drop_requests()
-        limit = MOST_MESSAGES + len(self._unhandled)
+        self._actor.drop_read_requests()
+        limit = MAX_MESSAGES + len(self._unhandled)
         found = await self._read(limit)
         self._restore_timers(found, is_complete=len(found) < limit)
         ready: list[StoredMessage] = []
@@ -127,13 +126,12 @@ class ActorInbox:
         # If a failed message blocks the others, a search wakes the actor when it is due.
         if len(items) < len(ready) or (due >= limit and not is_blocked):
             items.append(MESSAGES_WAITING)
-        self._cell.ref.put_next(items)
-        self._cell.meter.backdate(len(items))
+        self._actor.put_stored_messages(items)
 
     def _decode_first(self, messages: list[StoredMessage]) -> list[object]:
         """Decode messages until they fill the memory of the mailbox. The next read returns the others again."""
         items: list[object] = []
-        load = MessageLoad(math.inf, min(self._cell.ref.max_bytes, MAX_MEMORY))
+        load = MessageLoad(math.inf, min(self._actor.max_bytes, MAX_MEMORY))
         for stored in messages:
             if load.is_full:
                 break
@@ -148,7 +146,7 @@ class ActorInbox:
             if stored.name and stored.position not in self._unhandled:
                 self.timers[stored.name] = None
             if stored.name and stored.delay:
-                self._cell.extras.timers.restore(stored.name, stored.delay, MESSAGES_WAITING)
+                self._actor.restore_timer(stored.name, stored.delay)
 
     def _decode(self, stored: StoredMessage) -> StoredItem:
         """A message that cannot be decoded fails when its turn comes."""
@@ -161,8 +159,8 @@ class ActorInbox:
 
     def _begin(self, item: StoredItem) -> bool:
         """The turn of a message has come. Returns False if it must not be handled."""
-        if cast("Any", self._cell.extras.durable).inbox is not self:
-            return False  # the actor has lost its changes, and has loaded its state and its messages again
+        if self._is_closed:
+            return False  # the actor has lost its changes, and may have loaded its state and its messages again
         if self._unhandled.get(item.stored.position) is not item:
             return False  # its timer was cancelled, or it is read again after a failure
         if isinstance(item.message, StateVersionError | UnknownTypeNameError):  # it stays until this node is updated
@@ -170,55 +168,54 @@ class ActorInbox:
             return False
         if item.stored.name:  # the timer has fired
             self.timers.pop(item.stored.name, None)
-            self._cell.extras.timers.cancel(item.stored.name)
+            self._actor.cancel_timers([item.stored.name])
         self.current = item
         return True
 
     # --- Results of the handler ---------------------------------------------------------------------------------------
 
-    def succeeded(self, item: StoredItem, change: Outcome) -> None:
+    def succeeded(self, item: StoredItem, outcome: Outcome) -> None:
         """The actor has handled a message. The change also deletes it from the store."""
         if self._unhandled.pop(item.stored.position, None) is None:
             return  # the handler has cancelled the timer of this message, or has set it again
-        change.handled.append(item.stored.position)
+        outcome.handled.append(item.stored.position)
         self._repeated.discard(item.stored.position)
         self._repeats_left = max(0, self._repeats_left - 1)
 
     def skip(self, item: StoredItem) -> None:
-        """The present message was set aside instead of being handled."""
+        """The current message was set aside instead of being handled."""
         self.current = None
         self._unhandled.pop(item.stored.position, None)
         self._repeated.discard(item.stored.position)
 
     def forget_unhandled(self) -> None:
-        """The next read returns the present message and all later ones again."""
+        """The next read returns the current message and all later ones again."""
         self.current = None
         self._unhandled.clear()
 
-    def failed(self, item: StoredItem, change: Outcome, failure: BaseException) -> None:
+    def failed(self, item: StoredItem, outcome: Outcome, failure: BaseException) -> None:
         """The handler has failed. The change postpones the message or sets it aside, and all later ones are read again."""
         stored: StoredMessage = item.stored
-        cell, runtime = self._cell, self._cell.runtime
         retry_in = RETRY_DELAYS[stored.failures] if stored.failures < len(RETRY_DELAYS) else None
         self.forget_unhandled()
-        change.failed.append(FailedMessage(stored.position, retry_in, storable_error(describe_error(failure))))
+        outcome.failed.append(FailedMessage(stored.position, retry_in, storable_error(describe_error(failure))))
         name = f"the timer {stored.name!r}" if stored.name else "a stored message"
+        path, failures = self._actor.path, stored.failures + 1
         if retry_in is None:
-            if may_log_set_aside(cell):
-                text = "%s has failed %d times on %s, which is set aside. " + RETRY_ADVICE
-                runtime.log.error(text, cell.path, stored.failures + 1, name, stored.position)
-            runtime.dead_letter(item.message, cell.ref, f"set aside after {stored.failures + 1} failures")
-        elif not stored.failures and runtime.repeat_log.allows(f"messages for {family_of(cell.path)} that are tried again"):
-            text = "%s has failed on %s, and tries it again for about an hour%s. " + WAITING_ADVICE
-            waiting = "" if stored.name else ", while later messages of its sender wait"
-            runtime.log.warning(text, cell.path, name, waiting, stored.position)
+            advice = RETRY_ADVICE % stored.position
+            self._actor.log_set_aside(f"{path} has failed {failures} times on {name}, which is set aside. {advice}")
+            self._actor.dead_letter(item.message, f"set aside after {failures} failures")
+        elif failures == 1:
+            waiting, advice = "" if stored.name else ", while later messages of its sender wait", WAITING_ADVICE
+            text = f"{path} has failed on {name}, and tries it again for about an hour{waiting}. {advice % stored.position}"
+            self._actor.log_retry(text)
 
-    def update_timers(self, change: Outcome) -> None:
+    def update_timers(self, outcome: Outcome) -> None:
         """Timers were cancelled or set again, or messages were erased. Those in the mailbox are not handled any more."""
-        cancelled = [item for item in self._unhandled.values() if change.removes(item.stored)]
+        cancelled = [item for item in self._unhandled.values() if outcome.removes(item.stored)]
         for item in cancelled:
-            self.succeeded(item, change)
-        for name, stored in change.timers.items():
+            self.succeeded(item, outcome)
+        for name, stored in outcome.timers.items():
             if stored is None:
                 self.timers.pop(name, None)
             else:

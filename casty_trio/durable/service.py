@@ -35,7 +35,7 @@ from casty_trio.durable.durable_actor import UNCLEAR, DurableActor
 from casty_trio.durable.event_reader import EventReader, check_tag
 from casty_trio.durable.event_retention import EventRetention
 from casty_trio.durable.histories import Histories
-from casty_trio.durable.inbox import MOST_MESSAGES
+from casty_trio.durable.inbox import MAX_MESSAGES
 from casty_trio.durable.index_filling import IndexFiller
 from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.poison_messages import Attempts
@@ -470,8 +470,9 @@ class PersistenceService:
 
     async def _take(self, cell: ActorCell[Any], key: Key) -> None:
         """Take the messages of an entity that is not durable, and put them before its other messages."""
-        cell.dispatcher.drop_requests()
-        take = partial(checked_list, self._store.take_messages, *key, MOST_MESSAGES, of=StoredMessage)
+        actor = ActorHandle(cell)
+        actor.drop_read_requests()
+        take = partial(checked_list, self._store.take_messages, *key, MAX_MESSAGES, of=StoredMessage)
         stored = await self.calls.retry(take)
         self._woken.discard(key)
         messages: list[Any] = []
@@ -481,10 +482,9 @@ class PersistenceService:
             except CastyError as error:
                 self._runtime.log.error("a stored message for %s cannot be read: %s", cell.path, error)
                 self._runtime.dead_letter(error, cell.ref, "a stored message that cannot be read")
-        if len(stored) >= MOST_MESSAGES:
+        if len(stored) >= MAX_MESSAGES:
             messages.append(MESSAGES_WAITING)
-        cell.ref.put_next(messages)
-        cell.meter.backdate(len(messages))
+        actor.put_stored_messages(messages)
 
     def _on_newer(self, position: int, error: CastyError) -> None:
         """An actor cannot read a message of a newer version or an unknown class. Do not wake actors for it."""
