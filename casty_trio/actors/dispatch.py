@@ -260,7 +260,7 @@ class Dispatcher:
         self._meter.outcome = "refused"
         if not isinstance(present.message, events.Event):  # otherwise, each `UnhandledMessage` could cause the next
             self._runtime.publish(events.UnhandledMessage, present.message, self._ref)
-        if slot is not None and slot.held_by is present and self._extras.durable is None:  # `DurableActor` fails it itself
+        if slot is not None and slot.held_by is present and self._extras.durable is None:  # a durable one fails it later
             slot.fail(unhandled_error(self._ref.path))
 
     def report_cancelled(self, why: str) -> None:

@@ -1,6 +1,6 @@
 """Asks with an idempotency key: their ids, and the fingerprint of their arguments.
 
-The asker sends a `KeyedMessage`. `Dispatcher` opens it, and leaves the key in `ReplySlot.key`. `DurableActor` stores the
+The asker sends a `KeyedMessage`. `Dispatcher` opens it, and leaves the key in `ReplySlot.key`. A durable actor stores the
 reply under the key, and answers later asks with this key from the store.
 """
 

@@ -48,7 +48,7 @@ class BehaviorRunner(Runner):
                 self._change_state(transaction, result)
             outcome.is_stashed = self._actor.was_stashed(transaction.slot, transaction.item)
             return transaction.finish()
-        except BaseException as failure:  # noqa: BLE001 - `DurableActor` raises it again
+        except BaseException as failure:  # noqa: BLE001 - `MessageHandler` raises it again
             return transaction.roll_back(failure)
         finally:
             stop_holding()

@@ -71,7 +71,7 @@ class Outcome(msgspec.Struct, eq=False):
     verdict: str = "ok"
     then: Behavior[object] = SAME
     is_stashed: bool = False
-    # `DurableActor` adds the rest.
+    # `MessageHandler` adds the rest.
     handled: list[int] = []
     failed: list[FailedMessage] = []
     asks: list[ReplySlot] = []

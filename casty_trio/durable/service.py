@@ -37,6 +37,7 @@ from casty_trio.durable.event_retention import EventRetention
 from casty_trio.durable.histories import Histories
 from casty_trio.durable.inbox import MAX_MESSAGES
 from casty_trio.durable.index_filling import IndexFiller
+from casty_trio.durable.message_handler import MessageHandler
 from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.poison_messages import Attempts
 from casty_trio.durable.projections import list_projections, problem_of_reset, projection_actor, reset_projection
@@ -273,7 +274,7 @@ class PersistenceService:
             actor.state.restart(behavior)
             actor.runner = self._runner_for(cell, behavior)
             cell.ref.accept(MESSAGES_WAITING)  # the restart has ended the timers: set them again, after unstashed messages
-            return Behaviors.receive(actor.handle)
+            return Behaviors.receive(MessageHandler(actor, self.calls).handle)
         self._loading[cell] = key
         member = self._runtime.uid if cell.policy.is_hosted else 0
         claim = StateClaim(*key, self.calls.new_number(), cluster, token, member=member)
@@ -302,7 +303,7 @@ class PersistenceService:
         self._runtime.publish(StateRecovered, cell.ref, current_time() - began, events)
         if stored.has_messages:
             await actor.inbox.read()
-        return Behaviors.receive(actor.handle)
+        return Behaviors.receive(MessageHandler(actor, self.calls).handle)
 
     def _runner_for(self, cell: ActorCell[Any], behavior: Durable[Any]) -> Runner:
         if isinstance(behavior, DurableMethods):

@@ -127,7 +127,7 @@ class EntityHost(Runner):
             except InvalidCallError as error:
                 return self._refuse_arguments(transaction, call, str(error))
             self._object.before_method(state.value, state.loads)
-        except Exception as failure:  # noqa: BLE001 - `DurableActor` raises it again
+        except Exception as failure:  # noqa: BLE001 - `MessageHandler` raises it again
             return transaction.roll_back(failure)
         run = RunningMethod(self._context, state.value, transaction.outcome.held, self._nested_calls(transaction, call))
         invocation = Invocation(transaction, call, method, arguments, run)
@@ -186,7 +186,7 @@ class EntityHost(Runner):
         gate, limit = self._runtime.gate, self._runtime.call_later(self.time_limit, time_out)
         try:
             await task.run(function if gate is None else partial(gate.guard, function), title)
-        except BaseException as cancellation:  # noqa: BLE001 - the actor has to stop, and `DurableActor` raises it again
+        except BaseException as cancellation:  # noqa: BLE001 - the actor has to stop, and `MessageHandler` raises it again
             return self._roll_back(invocation, cancellation)
         finally:
             limit.close()

@@ -400,4 +400,4 @@ class EntityPrograms(RuleBasedStateMachine):
 def test_generated_programs_agree_with_the_model() -> None:
     """E2, E6, E7."""
     without_shrinking = settings(stateful_step_count=20, phases=[Phase.generate])  # it would take minutes
-    run_state_machine_as_test(EntityPrograms, settings=without_shrinking)  # type: ignore[no-untyped-call] # Hypothesis
+    run_state_machine_as_test(EntityPrograms, settings=without_shrinking)

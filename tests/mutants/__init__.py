@@ -356,7 +356,7 @@ MUTANTS = [
         "D5-unclear",
         "the new owner handles a told message again whose commit has taken effect",
         "durable/test_lost_store.py::test_durable_singleton_continues_elsewhere_with_all_told_messages",
-        ("DurableActor._handle_unclear", "self.changes.loaded_commit == unclear.commit_before", "True"),
+        ("MessageHandler._handle_unclear", "self._actor.changes.loaded_commit == unclear.commit_before", "True"),
     ),
     _mutant(
         "D9-crash",
@@ -464,7 +464,7 @@ MUTANTS = [
         "D15-running",
         "a running actor does not claim its removed row again",
         "durable/test_cleanup.py::test_running_entity_continues_after_its_row_was_removed",
-        ("DurableActor.handle", "self.has_expired_claim", "False"),
+        ("MessageHandler.handle", "self._actor.has_expired_claim", "False"),
     ),
     _mutant(
         "D15-revisions",
@@ -997,7 +997,7 @@ MUTANTS = [
         "E3-concurrent",
         "an ask looks for its answer before earlier changes are stored",
         "durable/test_idempotency_keys.py::test_concurrent_asks_with_one_key_take_effect_once",
-        ("DurableActor._answer_again", "await self.wait_stored()", "None"),
+        ("MessageHandler._answer_again", "await self._actor.wait_stored()", "None"),
     ),
     _mutant(
         "E3-stash",

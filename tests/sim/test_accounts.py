@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from casty_trio.actors.mailbox import StoredItem
 from casty_trio.durable import behavior_runner
-from casty_trio.durable.changes import Change, ChangeQueue
+from casty_trio.durable.changes import ChangeQueue
 from casty_trio.durable.inbox import ActorInbox
+from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.held_calls import holding_threads
 from casty_trio.stores import StateCommit
@@ -47,10 +48,10 @@ async def _delete_read_messages(self: MemoryStore, keys: Sequence[tuple[str, str
     return found
 
 
-def _keep_timer(self: ActorInbox, item: StoredItem, change: Change) -> None:
-    _succeeded(self, item, change)
+def _keep_timer(self: ActorInbox, item: StoredItem, outcome: Outcome) -> None:
+    _succeeded(self, item, outcome)
     if item.stored.name:
-        change.handled.clear()
+        outcome.handled.clear()
 
 
 _commit = MemoryStore.commit

@@ -1,0 +1,339 @@
+"""Takes each message of a durable actor from the mailbox to the queue of its commits.
+
+1. `MessageHandler.handle` makes sure that the message has had no effect so far. A repeated ask gets its stored reply
+   instead. A message that may have been under way during a crash passes through `Attempts`, because it may be the reason.
+2. The `Runner` gets a `Transaction` with the state and the message, and returns an `Outcome`.
+3. `MessageHandler._accept` queues the outcome in the `DurableActor`, which sends the reply after the commit. Meanwhile, the
+   actor handles further messages. If an outcome changes nothing, its reply waits only for the earlier changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from casty_trio.actors.keyed_asks import keyed_ask_id
+from casty_trio.actors.mailbox import MessagesWaiting, StoredItem, UnclearMessage
+from casty_trio.actors.refs import AskId, ReplySlot, format_ask_id, repeat_or_fail
+from casty_trio.actors.signals import StoredMessageFailure
+from casty_trio.durable.answers import encode_reply, repeat_reply
+from casty_trio.durable.durable_actor import HARMED_NODE, UNCLEAR, DurableActor
+from casty_trio.durable.outcome import Outcome
+from casty_trio.durable.poison_messages import Attempt, current_attempt
+from casty_trio.durable.store_calls import StoreCalls
+from casty_trio.durable.transaction import Transaction
+from casty_trio.errors import AskError, CastyError, PoisonMessageError
+from casty_trio.failure_guards import as_failure
+from casty_trio.held_calls import HeldCall, drop_calls, held_reply
+from casty_trio.model.behavior import SAME, UNHANDLED
+from casty_trio.model.context import Behavior
+from casty_trio.model.failures import unhandled_error
+from casty_trio.stores.state_store import StoredAnswer
+
+MAX_CHANGES: Final = 256
+"""Unstored changes at which an actor waits for the store. Replies of messages that change nothing have a similar limit."""
+
+Result: TypeAlias = Behavior[Any] | Awaitable[Any] | None
+"""The result of a handler for the cell."""
+
+
+class MessageHandler:
+    """The handler of a durable actor, as its cell sees it.
+
+    Parameters:
+        actor: the durable actor.
+        calls: calls the store.
+    """
+
+    __slots__ = ("_actor", "_calls", "_cell", "_inbox", "_storage")
+
+    def __init__(self, actor: DurableActor, calls: StoreCalls) -> None:
+        self._actor = actor
+        self._calls = calls
+        self._cell = actor.cell_handle
+        self._inbox = actor.inbox
+        self._storage = actor.storage
+
+    # --- 1. Has the message had an effect already? --------------------------------------------------------------------
+
+    def handle(self, ctx: object, message: object) -> Result:
+        """Handle one message. `ActorCell` calls this method in place of the program's handler."""
+        if type(message) is MessagesWaiting:  # from a timer of the actor; `Dispatcher` handles the requests of others
+            return self._inbox.read()
+        if self._actor.has_expired_claim:
+            return self._claim_again(message)
+        if type(message) is UnclearMessage:
+            return self._handle_unclear(message)
+        item = self._inbox.current
+        if item is not None and self._inbox.is_repeated(item):
+            return self._repeat_stored(item)
+        slot = self._cell.current_ask
+        ask_id = None if slot is None else slot.ask_id if slot.key is None else keyed_ask_id(self._actor.key, slot.key)
+        if slot is not None and ask_id is not None:
+            if slot.repeated:
+                self._cell.drop_stashed_copy(slot)
+            answering = self._actor.answering
+            if slot.repeated or slot.key is not None or (answering and format_ask_id(ask_id) in answering):
+                return self._answer_again(message, slot, ask_id)
+        return self._run(message, slot, ask_id)
+
+    async def _claim_again(self, message: object) -> Result:
+        """Claim an empty row again, because it may have been removed or deleted. Then handle the message."""
+        is_stored = self._inbox.current is not None
+        self._inbox.forget_unhandled()  # another owner may have handled them meanwhile
+        self._cell.read_stored_messages_next()
+        await self._actor.wait_stored()
+        if self._actor.loss is not None:
+            if self._cell.current_ask is not None:
+                repeat_or_fail(self._cell.current_ask, self._actor.loss)
+            return None
+        await self._actor.renew_claim()
+        return None if is_stored else self.handle(None, message)
+
+    def _handle_unclear(self, unclear: UnclearMessage) -> Result:
+        """Handle a message of the previous owner, unless its commit has taken effect."""
+        try:
+            message = self._storage.codec.decode(unclear.message)
+        except CastyError as error:
+            self._cell.dead_letter(unclear, f"{UNCLEAR}: {error}")
+            return None
+        if self._actor.changes.loaded_commit == unclear.commit_before:
+            return self._run(message, None, None)
+        if self._actor.changes.loaded_commit != unclear.commit:  # a further owner has changed the row
+            self._cell.dead_letter(message, UNCLEAR)
+        return None
+
+    async def _answer_again(self, message: object, slot: ReplySlot, ask_id: AskId) -> Result:
+        """Repeat the reply to an ask that was handled before, or handle it now."""
+        await self._actor.wait_stored()
+        stored = await self._storage.read_answer(format_ask_id(ask_id))
+        if slot.closed:  # the asker has given up, or repeats the message once more
+            return None
+        if self._actor.loss is not None:
+            repeat_or_fail(slot, self._actor.loss)
+            return None
+        if stored is not None and repeat_reply(self._cell.path, slot, stored, self._storage.codec):
+            return None
+        if slot.key is not None and not slot.repeated:
+            return self._run(message, slot, ask_id)
+        return await self._repeat_ask(message, slot, ask_id)
+
+    async def _repeat_ask(self, message: object, slot: ReplySlot, ask_id: AskId) -> Result:
+        """Handle an ask whose previous attempts have had no effect, or set it aside."""
+
+        def is_open() -> bool:
+            return not slot.closed and not self._cell.is_in_stash(slot)  # nothing works for a message in the stash
+
+        async with self._actor.attempts.repeat(self._actor, ask_id, is_open) as may_run:
+            if may_run:
+                return None if slot.closed else self._run(message, slot, ask_id)
+        name, advice = f"the ask {format_ask_id(ask_id)}", "Correct the handler before you ask again"
+        slot.fail(PoisonMessageError(self._actor.report_set_aside(message, name, advice, HARMED_NODE)))
+        return None
+
+    async def _repeat_stored(self, item: StoredItem) -> Result:
+        """Handle a stored message that may have been under way during a crash, or set it aside."""
+        actor, position = self._actor, item.stored.position
+        try:
+            async with actor.attempts.repeat(actor, position, lambda: self._inbox.current is item) as may_run:
+                if may_run:
+                    return self._run(item.message, None, None)
+        except BaseException:
+            if self._inbox.current is item:  # the actor was cancelled before the handler, and may restart
+                self._inbox.forget_unhandled()
+            raise
+        self._inbox.skip(item)
+        self._actor.report_stored(item, HARMED_NODE)
+        return None
+
+    # --- 2. The runner ------------------------------------------------------------------------------------------------
+
+    def _run(self, message: object, slot: ReplySlot | None, ask_id: AskId | None) -> Result:
+        """Handle a message that has had no effect so far."""
+        item = self._inbox.current
+        if self._actor.runner.waits_for_commits:
+            if self._actor.changes:
+                return self._run_after_commits(message, slot, ask_id)
+            if slot is not None and slot.closed:  # the caller has gone before the method has started
+                self._cell.count_as(None)
+                return None
+            if self._actor.loss is not None:
+                self._give_up(slot, self._actor.loss)
+                return None
+        transaction = Transaction(self._storage, self._actor.changes.revision, message, slot, ask_id, item)
+        if item is not None and isinstance(item.message, CastyError):  # it cannot be decoded
+            return self._accept(transaction, transaction.roll_back(item.message))
+        token = current_attempt.set(self._attempt(ask_id))  # for the watchdog
+        try:
+            result = self._actor.runner.run(transaction)
+        finally:
+            current_attempt.reset(token)
+        if isinstance(result, Outcome):
+            return self._accept(transaction, result)
+        return self._await_outcome(transaction, result)
+
+    async def _run_after_commits(self, message: object, slot: ReplySlot | None, ask_id: AskId | None) -> Result:
+        self._actor.running = self._attempt(ask_id)
+        try:
+            await self._actor.wait_stored()
+        except BaseException:
+            self._read_again()
+            raise
+        finally:
+            self._actor.running = None
+        self._cell.measure_from_now()
+        return self._run(message, slot, ask_id)
+
+    async def _await_outcome(self, transaction: Transaction, running: Coroutine[Any, Any, Outcome]) -> Result:
+        self._actor.running = self._attempt(transaction.ask_id)
+        token = current_attempt.set(self._actor.running)
+        try:
+            outcome = await running
+        finally:
+            self._actor.running = None
+            current_attempt.reset(token)
+        if self._actor.loss is None:
+            return self._accept(transaction, outcome)
+        drop_calls(outcome.held)
+        self._give_up(transaction.slot, self._actor.loss)
+        if outcome.failure is not None and as_failure(outcome.failure) is None:
+            raise outcome.failure
+        return None
+
+    def _attempt(self, ask_id: AskId | None) -> Attempt | None:
+        """The attempt to handle the current message; None if the message cannot come again."""
+        item = self._inbox.current
+        message_id: int | AskId | None = ask_id if item is None else item.stored.position
+        return None if message_id is None else (self._actor, message_id)
+
+    def _give_up(self, slot: ReplySlot | None, loss: AskError) -> None:
+        """Leave the current message to the next owner."""
+        self._inbox.forget_unhandled()
+        if slot is not None:
+            repeat_or_fail(slot, loss)
+
+    def _read_again(self) -> None:
+        """The actor was cancelled, and may continue. If its message comes from the store, it has to read it again."""
+        if self._inbox.current is not None:
+            self._inbox.forget_unhandled()
+            self._cell.read_stored_messages_next()
+
+    # --- 3. The outcome -----------------------------------------------------------------------------------------------
+
+    def _accept(self, transaction: Transaction, outcome: Outcome) -> Result:
+        """Queue an outcome for the store, and keep its calls until all changes that it has seen are stored."""
+        slot, item = transaction.slot, transaction.item
+        if outcome.failure is not None:
+            return self._fail(outcome, item)
+        if outcome.verdict != "ok":
+            self._cell.count_as(outcome.verdict)
+        if outcome.refusal:
+            return self._refuse(outcome, transaction.message, item)
+        if outcome.timers or outcome.deletes_state:
+            self._remove_messages(outcome, None if outcome.is_stashed else item)
+        if item is not None:
+            self._inbox.current, outcome.cause = None, item
+            if not outcome.is_stashed:
+                self._inbox.succeeded(item, outcome)
+        is_change = outcome.needs_commit
+        if slot is not None:
+            self._add_answer(outcome, slot, transaction.ask_id if is_change else None)
+        if is_change:
+            self._actor.queue(outcome)
+        elif not self._actor.changes:  # the handler has seen nothing that is not stored
+            self._actor.make_calls(outcome.held)
+            return outcome.then
+        else:
+            self._actor.changes[-1].held += outcome.held
+        return self._wait_with_newest(transaction, outcome)
+
+    def _remove_messages(self, outcome: Outcome, cause: StoredItem | None) -> None:
+        """Apply the timers and the deletion of an outcome to the timers and stored messages in memory."""
+        if outcome.deletes_state:  # this cancels the earlier timers, but not those of this handler
+            self._cell.cancel_timers(self._inbox.timers)
+            outcome.timers = dict.fromkeys(self._inbox.timers) | outcome.timers
+        if outcome.erases_until:
+            if cause is not None:
+                outcome.erases_until = min(outcome.erases_until, cause.stored.position)
+            on_erased: Callable[[], object] = self._on_erased
+            outcome.held.append(HeldCall(on_erased))
+        self._inbox.update_timers(outcome)
+        if outcome.timers:
+            outcome.held = self._cell.change_timers(outcome.held)
+
+    def _on_erased(self) -> None:
+        if self._actor.changes.is_empty:  # otherwise, a later message has already created a new state
+            self._cell.on_erased()
+
+    def _add_answer(self, outcome: Outcome, slot: ReplySlot, ask_id: AskId | None) -> None:
+        """Store the reply to an ask under ``ask_id``, if there is one. An ask in the stash gets its reply later."""
+        if outcome.is_stashed:
+            if held_reply(slot, outcome.held) is None:
+                return
+            self._cell.detach_from_stash(slot)
+        if ask_id is not None and slot.key is None:  # `Transaction` has stored the reply to a key
+            stored_id = format_ask_id(ask_id)
+            self._actor.answering.add(stored_id)
+            reply = encode_reply(held_reply(slot, outcome.held), self._storage.codec)
+            outcome.answers.append(StoredAnswer(stored_id, reply))
+        if outcome.then is UNHANDLED:
+            fail: Callable[[AskError], object] = slot.fail
+            outcome.held.append(HeldCall(fail, unhandled_error(self._cell.path)))
+
+    def _wait_with_newest(self, transaction: Transaction, outcome: Outcome) -> Result:
+        """Tie a message to the newest change, on which its reply depends. The actor waits if too much is not stored."""
+        newest = self._actor.changes[-1]
+        if transaction.slot is not None:
+            newest.asks.append(transaction.slot)
+        elif transaction.item is None and not (outcome.is_stashed or self._cell.has_to_stop):
+            # A stashed message moves with the stash, and a stop message stays here.
+            newest.told += [transaction.message] if outcome is newest or outcome.held else []
+        is_full = len(self._actor.changes) >= MAX_CHANGES or (outcome is not newest and len(newest.held) >= MAX_CHANGES)
+        if outcome.then is SAME and is_full:
+            self._cell.end_message()  # if the actor is cancelled while it waits, the change is stored nevertheless
+            return self._actor.wait_stored(min(len(self._actor.changes), MAX_CHANGES) - 1)
+        return outcome.then
+
+    def _fail(self, outcome: Outcome, item: StoredItem | None) -> Result:
+        """Store what has to be known about a failed attempt, and raise its failure in the cell."""
+        error, outcome.failure = outcome.failure, None
+        assert error is not None
+        failure = as_failure(error)
+        if failure is None:  # the actor is cancelled
+            self._read_again()
+        elif item is not None:
+            outcome.cause, error = item, StoredMessageFailure(failure)
+            self._inbox.failed(item, outcome, failure)  # if it is in the stash, it is skipped there
+            self._cell.read_stored_messages_next()
+        if outcome.needs_commit:
+            self._actor.queue(outcome)
+            if failure is not None and item is None:
+                return self._raise_when_stored(failure)
+        try:
+            raise error
+        finally:
+            del error, failure  # their traceback refers to this frame: leave no cycle
+
+    async def _raise_when_stored(self, failure: Exception) -> None:
+        """The caller may try again as soon as it has the error. Then any owner has to find the record of this attempt."""
+        await self._actor.wait_stored()
+        raise failure
+
+    async def _refuse(self, outcome: Outcome, message: object, item: StoredItem | None) -> None:
+        """Set a message aside whose method has refused it, because no caller would see that."""
+        if outcome.needs_commit:
+            self._actor.queue(outcome)
+        if item is None:
+            self._cell.dead_letter(message, outcome.refusal)
+            return
+        try:
+            await self._actor.wait_stored()
+            await self._calls.retry(
+                partial(self._actor.attempts.set_aside, self._actor, item.stored.position, outcome.refusal)
+            )
+        except BaseException:
+            self._read_again()
+            raise
+        self._inbox.skip(item)
+        self._actor.report_stored(item, outcome.refusal)
