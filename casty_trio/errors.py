@@ -211,10 +211,10 @@ class HandlerTimeoutError(CastyError, TimeoutError):
 
 
 class UnsafeRetryError(CastyError):
-    """A method runs again after a failure, and the failed attempt may have undone one of its nested calls.
+    """A method runs again after a failure, and its nested calls may double or contradict those of the failed attempt.
 
-    Repeating that call could double its effect, and skipping it could lose the effect. So the method fails: a caller gets
-    `ActorFailedError`, and a tell or a timer is set aside. `EntityContext.forget_calls` prevents this.
+    That attempt may have undone a call, or has had an effect that this one leaves out. So the method fails: a caller gets
+    `ActorFailedError`, and a tell or a timer is set aside. `EntityContext.undo_on_rollback` makes a retry safe.
     """
 
 

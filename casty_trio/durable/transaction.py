@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from casty_trio.actors.keyed_asks import AskKey
@@ -106,25 +106,30 @@ class Transaction:
             if reply is not None or not outcome.is_stashed:
                 storage = self.storage
                 outcome.answers.append(keyed_answer(storage.key, slot.key, reply, storage.codec, is_final=is_final))
-        for place, call in enumerate(outcome.held):
-            if type(call) is HeldMessage:
-                outcome.held[place] = self._store_message(call)
-            elif type(call) is HeldTimer:
-                outcome.held[place] = self._store_timer(call)
+        self._store_sends()
         if self._new_state is not None:
             self.storage.state.advance(self._new_state, outcome)
         return outcome
 
-    def roll_back(self, failure: BaseException | None = None) -> Outcome:
-        """Undo all changes and sends, and return the new, empty `outcome`.
+    def roll_back(self, failure: BaseException | None = None, sends: Sequence[HeldCall] = ()) -> Outcome:
+        """Undo all changes and sends, and return the new `outcome`. It contains only these ``sends``.
 
         Without a failure, the runner may still add a reply, and `finish`.
         """
         drop_calls(self.outcome.held)
-        self.outcome, self._new_state = Outcome(self._revision, failure=failure), None
+        self.outcome, self._new_state = Outcome(self._revision, held=list(sends), failure=failure), None
+        self._store_sends()
         if failure is not None or self.storage.state.was_changed():
             self.storage.state.restore()
         return self.outcome
+
+    def _store_sends(self) -> None:
+        held = self.outcome.held
+        for place, call in enumerate(held):
+            if type(call) is HeldMessage:
+                held[place] = self._store_message(call)
+            elif type(call) is HeldTimer:
+                held[place] = self._store_timer(call)
 
     def _store_message(self, call: HeldMessage) -> HeldCall:
         """Store a message for an entity. Returns the call that tells the entity to read it, after the commit."""

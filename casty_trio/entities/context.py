@@ -20,7 +20,7 @@ from casty_trio.entities.proxy import ProxyWrapper, RemoteMethod, new_proxy, tar
 from casty_trio.entities.running_method import RunningMethod, current_method, running_method
 from casty_trio.env import Env
 from casty_trio.errors import InvalidCallError, UsageError
-from casty_trio.held_calls import HeldTimer, start_holding, stop_holding
+from casty_trio.held_calls import HeldCall, HeldTimer, start_holding, stop_holding
 from casty_trio.model.context import ActorContext, System
 from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
 from casty_trio.validation import check_seconds, refuse
@@ -86,43 +86,13 @@ class EntityContext:
         """Return a proxy for another entity; see `ClusteredActorSystem.entity`.
 
         An awaited call is a transaction of its own, which stays if this method raises afterwards. If this method runs again,
-        the call does not take effect twice; see `forget_calls`.
+        the call does not take effect twice; see `undo_on_rollback`.
 
         Examples:
             >>> await self.ctx.entity(Stock, "tea").reserve(3)
         """
         proxy: E = new_proxy(self._gateway, cls, id, timeout, idempotency_key)
         return proxy
-
-    def forget_calls(self, *methods: Callable[..., Awaitable[object]]) -> None:
-        """Let a retry of the running method make its calls of these methods again, instead of getting their first results.
-
-        Use this after you have undone a call. Without it, a retry cannot know whether the call still counts, and fails
-        with `UnsafeRetryError`. It affects the calls made so far, and has no effect if the running method returns.
-
-        Parameters:
-            methods: methods of proxies from `entity`.
-
-        Raises:
-            SettingsError: an argument is no such method.
-
-        Examples:
-            >>> await show.reserve()
-            >>> try:
-            ...     await self.payments.charge(price, key=self.ctx.call_id)
-            ... except ConnectionError:
-            ...     await show.release()
-            ...     self.ctx.forget_calls(show.reserve, show.release)
-            ...     raise
-        """
-        targets: list[CalledMethod] = []
-        for method in methods:
-            if not isinstance(method, RemoteMethod):
-                refuse("each argument of self.ctx.forget_calls", method, "a method of self.ctx.entity(...), without a call")
-            if method.target.key is not None:
-                raise UsageError(f"{method!r} has an idempotency_key=, so it cannot be called again: leave the key out")
-            targets.append(CalledMethod(method.target.type.name, method.target.id, method.method.name))
-        self._running("self.ctx.forget_calls").nested.forget(targets)
 
     def workflow(self, cls: type[WorkflowShape[T, S]], id: str, /) -> WorkflowHandle[T, S]:  # noqa: A002 - the usual name
         """Return the handle of a workflow; see `ClusteredActorSystem.workflow`.
@@ -155,15 +125,71 @@ class EntityContext:
         Examples:
             >>> self.ctx.tell(self.ctx.entity(Account, "bob").deposit, 30)
         """
+        self._tell("tell", self._running("self.ctx.tell").held, method, args, kwargs)
+
+    def tell_on_rollback(self, method: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Like `tell`, but the method is called only if the running method raises or is cancelled.
+
+        The tell is stored with the rollback, once for each attempt that fails. Use `undo_on_rollback` if it undoes a call.
+
+        Examples:
+            >>> self.ctx.tell_on_rollback(self.ctx.entity(Audit, "orders").note, f"{self.ctx.id} has failed")
+        """
+        self._tell_on_rollback("tell_on_rollback", method, args, kwargs)
+
+    def undo_on_rollback(
+        self,
+        called: Callable[..., Awaitable[object]],
+        undo: Callable[P, Awaitable[object]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> None:
+        """Undo an awaited call if the running method raises or is cancelled. A retry then makes the call again.
+
+        ``undo`` is told with the rollback, exactly once. Several calls are undone in reverse order. After a crash, nothing
+        is undone, and the next attempt gets the first result of the call.
+
+        Parameters:
+            called: a method of a proxy. Its latest call that has returned is the one to undo.
+            undo: the method that undoes it, as for `tell`. The further arguments are for this method.
+
+        Raises:
+            UsageError: no call of ``called`` is left to undo, or it has an idempotency key.
+            InvalidCallError: the arguments do not fit ``undo``.
+
+        Examples:
+            >>> seat = await show.reserve()
+            >>> self.ctx.undo_on_rollback(show.reserve, show.release, seat)
+            >>> await self.payments.charge(price, key=self.ctx.call_id)
+        """
+        if not isinstance(called, RemoteMethod):
+            refuse("the first argument of self.ctx.undo_on_rollback", called, "a method of self.ctx.entity(...)")
+        if called.target.key is not None:
+            raise UsageError(f"{called!r} has an idempotency_key=, so a retry could not call it again: leave the key out")
+        running, target = self._tell_on_rollback("undo_on_rollback", undo, args, kwargs), called.target
+        if not running.nested.undo_latest(CalledMethod(target.type.name, target.id, called.method.name)):
+            del running.held_for_rollback[0]
+            raise UsageError(f"no call of {called!r} is left to undo: use self.ctx.undo_on_rollback right after the call")
+
+    def _tell_on_rollback(self, member: str, method: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> RunningMethod:
+        running, calls = self._running(f"self.ctx.{member}"), list[HeldCall]()
+        self._tell(member, calls, method, args, kwargs)
+        running.held_for_rollback[:0] = calls
+        return running
+
+    def _tell(
+        self, member: str, calls: list[HeldCall], method: object, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
         if inspect.ismethod(method) and isinstance(method.__self__, ProxyWrapper):
             wrapped, values = method.__self__.as_tell(method.__name__, args, kwargs)
-            remote = self._remote_method("tell", wrapped)
+            remote = self._remote_method(member, wrapped)
             call = self._new_call(remote, (), values)
         else:
-            remote = self._remote_method("tell", method)
+            remote = self._remote_method(member, method)
             call = self._new_call(remote, args, kwargs)
         ref = remote.target.ref()
-        with self._holding("self.ctx.tell"):
+        with _holding(calls):
             ref.tell(call)
 
     def schedule(
@@ -194,12 +220,12 @@ class EntityContext:
         if (remote.target.type.name, remote.target.id) != (self._actor.entity.shard_type, self.id):
             raise UsageError(f"a timer calls a method of its own entity, not {remote!r}: schedule one that uses ctx.tell")
         call, delay = self._new_call(remote, args, kwargs), seconds_until("when", when, self._env.wall_time())
-        with self._holding("self.ctx.schedule"):
+        with _holding(self._running("self.ctx.schedule").held):
             self._actor.timers.once(name, delay, call)
 
     def unschedule(self, name: str) -> None:
         """Cancel a timer, if there is one with this name."""
-        with self._holding("self.ctx.unschedule"):
+        with _holding(self._running("self.ctx.unschedule").held):
             self._actor.timers.cancel(name)
 
     def emit(self, event: object) -> None:
@@ -239,7 +265,7 @@ class EntityContext:
 
     def _remote_method(self, member: str, method: object) -> RemoteMethod:
         """Check the method that `tell` or `schedule` has got."""
-        if inspect.ismethod(method) and isinstance(method.__self__, EntityBase) and vars(method.__self__).get("ctx") is self:
+        if inspect.ismethod(method) and getattr(method.__self__, "__dict__", {}).get("ctx") is self:
             own = new_proxy(self._gateway, self._cls, self.id, None, None)
             if method.__name__.startswith("_"):
                 raise InvalidCallError(f"self.ctx.{member} needs a public method: remove the _ from {method.__name__}")
@@ -259,14 +285,15 @@ class EntityContext:
         arguments = remote.method.encode_arguments(remote.method.bind(args, kwargs), check=True)
         return Call(remote.method.name, arguments, id=self._env.token(16).hex())
 
-    @contextmanager
-    def _holding(self, member: str) -> Generator[None]:
-        """Add the sends of the block to the transaction, from whichever task of the method they come."""
-        start_holding(self._running(member).held)
-        try:
-            yield
-        finally:
-            stop_holding()
+
+@contextmanager
+def _holding(calls: list[HeldCall]) -> Generator[None]:
+    """Add the sends of the block to a list, from whichever task of the method they come."""
+    start_holding(calls)
+    try:
+        yield
+    finally:
+        stop_holding()
 
 
 def seconds_until(what: str, when: float | timedelta | datetime, now: float) -> float:

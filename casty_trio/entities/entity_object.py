@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import gc
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import date, timedelta
 from enum import Enum
+from functools import lru_cache
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
-from casty_trio.serialization.generated_defaults import field_values
+from casty_trio.serialization.type_inspection import is_data
 
 PLAIN: Final = (type(None), str, bytes, int, float, date, timedelta, Enum)
 """Values that cannot refer to a state."""
@@ -40,7 +41,7 @@ class ObjectClass(NamedTuple):
         shared: the ids of the arguments of the constructor. They belong to all entities, so they are no part of one.
         slots: the names of the attributes in ``__slots__``.
         has_caches: whether a member is decorated with `functools.cache`, which keeps values outside the object.
-        kept: the attributes that a new object takes over: ``ctx`` and the resources.
+        kept: the attributes that do not belong to the program's methods: ``ctx`` and the resources.
         manages_itself: whether the class keeps its attributes right by itself. Neither of the two rules applies then.
     """
 
@@ -83,26 +84,30 @@ class EntityObject:
         self._is_outdated = False
         self._loads = 1
         self._before: Attributes = {}
-        self._state_parts: list[object] = []
+        self._state_parts: dict[int, object] = {}  # after the last method, by id
         object_class.construct(self.instance)
 
-    def before_method(self, state: object, loads: int) -> None:
-        """Construct the object again if it is out of date. ``loads`` is `DurableState.loads`."""
+    def before_method(self, loads: int, of_resources: Mapping[str, object]) -> None:
+        """Construct the object again if it is out of date.
+
+        Parameters:
+            loads: `DurableState.loads`.
+            of_resources: the attributes that open resources have set. A new object takes them over.
+        """
         if self._class.manages_itself:
             return
         if self._is_outdated or loads != self._loads:
-            self._construct_again()
+            self._construct_again(of_resources)
             self._is_outdated, self._loads = False, loads
         self._before = self._attributes()
-        self._state_parts = list(_mutable_parts(state)) if self.may_refer_to_state() else []
 
     def after_commit(self, state: object) -> None:
         """A method has returned, and the entity continues with this state."""
-        if self._state_parts:
-            current = set(map(id, _mutable_parts(state)))
-            replaced = {id(part) for part in self._state_parts} - current
+        self._before = {}
+        if not self._class.manages_itself and (self._class.has_caches or self._keeps_objects()):
+            previous, self._state_parts = self._state_parts, _mutable_parts(state)
+            replaced = previous.keys() - self._state_parts.keys()
             self._is_outdated = bool(replaced) and (self._class.has_caches or self._refers_to(replaced))
-        self._before, self._state_parts = {}, []
 
     def after_rollback(self) -> None:
         """A method has raised. If it has changed the state or has failed, the state was loaded again, too."""
@@ -112,7 +117,7 @@ class EntityObject:
                 value is after[name][0] and length == after[name][1] for name, (value, length) in before.items()
             )
             self._is_outdated = self._is_outdated or not is_same
-        self._before, self._state_parts = {}, []
+        self._before = {}
 
     def may_refer_to_state(self) -> bool:
         """Whether the object keeps anything through which a method could change the state."""
@@ -120,14 +125,16 @@ class EntityObject:
             return False
         return self._class.has_caches or any(not isinstance(value, PLAIN) for value in self._own_values())
 
-    def _construct_again(self) -> None:
+    def _construct_again(self, of_resources: Mapping[str, object]) -> None:
         """Both objects share their attributes, because the open resources refer to the old one."""
         attributes, cls = vars(self.instance), self._class.cls
-        for name in attributes.keys() - self._class.kept:
+        for name in attributes.keys() - {"ctx", *of_resources}:
             del attributes[name]
         self.instance = cls.__new__(cls)
         self.instance.__dict__ = attributes
+        self._state_parts = {}
         self._class.construct(self.instance)
+        attributes.update(of_resources)
 
     def _items(self) -> dict[str, object]:
         slots = {name: getattr(self.instance, name, None) for name in self._class.slots}
@@ -147,6 +154,9 @@ class EntityObject:
             if name not in self._class.kept and id(value) not in self._class.shared
         }
 
+    def _keeps_objects(self) -> bool:
+        return any(not isinstance(value, PLAIN) for value, _ in self._attributes().values())
+
     def _refers_to(self, ids: Collection[int]) -> bool:
         """Whether one of the attributes leads to an object with one of these ids."""
         remaining = deque(value for value, _ in self._attributes().values())
@@ -162,10 +172,16 @@ class EntityObject:
         return False
 
 
-def _mutable_parts(state: object) -> Iterator[object]:
-    """The state, and the objects and containers in its fields, at any depth. The items of containers are left out."""
-    fields = list(field_values(state))
-    if fields or issubclass(type(state), CONTAINERS):
-        yield state
-    for _, value, _ in fields:
-        yield from _mutable_parts(value)
+def _mutable_parts(state: object) -> dict[int, object]:
+    """The state, and all objects and containers in it, by their ids."""
+    found: dict[int, object] = {}
+    level: list[Any] = [state]
+    while level := [each for each in level if _has_parts(each.__class__) and id(each) not in found]:
+        found.update({id(each): each for each in level if type(each) is not tuple})  # Python shares equal tuples
+        level = gc.get_referents(*level)  # it reads fields, slots and items alike, in C
+    return found
+
+
+@lru_cache(maxsize=1024)
+def _has_parts(cls: Any) -> bool:
+    return issubclass(cls, (*CONTAINERS, tuple)) or is_data(cls)

@@ -14,7 +14,14 @@ import msgspec
 from casty_trio.entities.index import EntityIndex
 from casty_trio.entities.options import EntityBase, EntityOptions, options_of
 from casty_trio.entities.resources import resource, resources_of
-from casty_trio.errors import DecodeError, EncodeError, InvalidCallError, UnsupportedTypeError, UsageError
+from casty_trio.errors import (
+    DecodeError,
+    EncodeError,
+    InvalidCallError,
+    UnknownTypeNameError,
+    UnsupportedTypeError,
+    UsageError,
+)
 from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.message_types import resolved_annotation, signature_of, union_members
 from casty_trio.serialization.annotation_codec import AnnotationCodec
@@ -58,6 +65,7 @@ class Method:
         if any(parameter.kind in VARIADIC for parameter in parameters):
             raise UsageError(f"{self.title}: arguments travel by name, so a method cannot have *args, **kwargs or /")
         self._positional = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
+        self._defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
         self._required = frozenset(each.name for each in parameters if each.default is each.empty)
         self.parameters: dict[str, AnnotationCodec] = {
             each.name: self._codec_of(cls, function, each.name, codec) for each in parameters
@@ -89,6 +97,10 @@ class Method:
             raise InvalidCallError(f"{self} has got too many arguments, or one of them twice")
         self._check_names(values)
         return values
+
+    def without_defaults(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Leave out the arguments that equal their defaults, because passing one makes no other request."""
+        return {name: value for name, value in values.items() if name not in self._defaults or value != self._defaults[name]}
 
     def encode_arguments(self, values: Mapping[str, Any], *, check: bool = False) -> dict[str, bytes]:
         """Encode the result of `bind`. With ``check``, also check the types, which otherwise the entity does.
@@ -141,6 +153,12 @@ class Method:
     def knows(self, names: Mapping[str, object]) -> bool:
         """Whether the method has a parameter for each name."""
         return names.keys() <= self.parameters.keys()
+
+    def check_fields(self, arguments: Mapping[str, bytes]) -> None:
+        """Raise an `UnknownTypeNameError` if a stored argument has a field that this release would drop."""
+        for name, encoded in arguments.items():
+            if problem := self.parameters[name].describe_unknown_field(encoded):
+                raise UnknownTypeNameError(f"a tell or a timer for {self} needs another release: {problem}")
 
     def _check_names(self, given: Mapping[str, object]) -> None:
         if not self.knows(given):

@@ -48,6 +48,7 @@ from casty_trio.model.behavior import Behaviors, Sharded
 from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.restart_strategies import Directive, OneForOneStrategy
+from casty_trio.serialization.generated_defaults import check_private_attributes
 from casty_trio.stores.state_store import NO_MESSAGES, StoredAnswer
 
 CONTINUE: Final = OneForOneStrategy(decider=lambda failure: Directive.resume)
@@ -110,6 +111,7 @@ class EntityHost(Runner):
                     f"{self._type.name} has no method {message.method}({', '.join(message.arguments)}) on this node: update "
                     "the node, or keep the method and its parameters as long as tells and timers for it are stored"
                 )
+            method.check_fields(message.arguments)
 
     def method_of(self, message: object) -> str:
         return f"{self._type.name}.{escaped(message.method)}" if isinstance(message, Call) else ""
@@ -126,7 +128,7 @@ class EntityHost(Runner):
                 arguments = method.decode_arguments(call.arguments, stored=transaction.item is not None)
             except InvalidCallError as error:
                 return self._refuse_arguments(transaction, call, str(error))
-            self._object.before_method(state.value, state.loads)
+            self._object.before_method(state.loads, {} if self._resources is None else self._resources.attributes)
         except Exception as failure:  # noqa: BLE001 - `MessageHandler` raises it again
             return transaction.roll_back(failure)
         run = RunningMethod(self._context, state.value, transaction.outcome.held, self._nested_calls(transaction, call))
@@ -161,6 +163,7 @@ class EntityHost(Runner):
     async def _await_method(self, invocation: Invocation) -> None:
         """Await a method in its own context, and hold back what it sends. Its result or error is left in ``run``."""
         run, task = invocation.run, running_task()
+        run.nested.task = self._runtime.loop.current_task()
         current_method.set(run)
         method_calls.set(HeldMethodCalls(run.held, lambda: run.is_open and running_task() is task))
         try:
@@ -179,10 +182,12 @@ class EntityHost(Runner):
 
         def time_out() -> None:
             nonlocal place
-            place = "" if actor_task is None else waiting_place(actor_task)
+            place = "at an unknown line" if actor_task is None else waiting_place(actor_task)
             task.cancel()
 
         function = partial(self._await_method, invocation)
+        if self._resources is not None:
+            self._resources.user = task
         gate, limit = self._runtime.gate, self._runtime.call_later(self.time_limit, time_out)
         try:
             await task.run(function if gate is None else partial(gate.guard, function), title)
@@ -191,6 +196,8 @@ class EntityHost(Runner):
         finally:
             limit.close()
         if task.is_cancelled:  # also if the method has swallowed the cancellation, and has returned
+            if self._resources is not None and not place:
+                return self._end(invocation, self._resources.failure_of_user())
             return self._end(invocation, _timeout_error(title, self.time_limit, place, invocation.run.error))
         if task.has_left_scope_open:
             return self._end(invocation, _open_scope_error(title, invocation.run.error))
@@ -255,7 +262,7 @@ class EntityHost(Runner):
     def _refuse(self, invocation: Invocation, error: ApplicationError) -> Outcome:
         """The method has raised an `ApplicationError`, which is its reply."""
         transaction, call, _, _, run = invocation
-        state, outcome = transaction.storage.state, transaction.roll_back()
+        state, outcome = transaction.storage.state, transaction.roll_back(None, run.held_for_rollback)
         self._object.after_rollback()
         self._record_failure(invocation)
         outcome.verdict = "application_error"
@@ -272,7 +279,7 @@ class EntityHost(Runner):
         """The method has failed, or was cancelled."""
         transaction, run = invocation.transaction, invocation.run
         unsafe = run.nested.refusal if isinstance(failure, Exception) else None
-        outcome = transaction.roll_back(unsafe or failure)
+        outcome = transaction.roll_back(unsafe or failure, run.held_for_rollback)
         self._object.after_rollback()
         self._record_failure(invocation)
         if unsafe is not None and transaction.item is not None:  # a later attempt would fail in the same way
@@ -382,6 +389,7 @@ def sharded_behavior(
     options = entity_type.options
     gateway.codec.declare(entity_type.state_type)
     gateway.codec.encode(entity_type.initial_state())
+    check_private_attributes(entity_type.initial_state())
 
     def start(actor: ActorContext[Call]) -> Behavior[Call]:
         host = EntityHost(entity_type, object_class, actor, gateway, runtime)

@@ -11,18 +11,18 @@ After a failure, that is not enough: time has passed, and the method may have cl
 | had an effect | gets the first reply |
 | was a read or a refusal, and an effect has followed | gets the first reply, because the effect depends on it |
 | was a read or a refusal, and no effect has followed | asks again, in a higher `AskKey.round` |
-| was named in ``ctx.forget_calls`` | makes a new call, with another key |
+| was undone by ``ctx.undo_on_rollback`` | makes a new call, with another key |
 | had an effect during the clean-up of the failure, after an earlier effect | fails: the earlier one may be undone |
-| had an effect after one that the next attempt repeats, and is not repeated | fails at its end, for the same reason |
+| had an effect, and is left out or replaced | fails if it has effects itself: they may double or contradict it |
 """
 
 from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, NoReturn, cast
 
 import msgspec
 
@@ -38,20 +38,19 @@ from casty_trio.errors import (
     UnsafeRetryError,
     UsageError,
 )
+from casty_trio.event_loop import running_loop
 
-NOT_HANDLED: Final = (
-    ActorFailedError,
-    CircularAskError,
-    KeyReusedError,
-    MailboxFullError,
-    OverloadedError,
-    UnknownActorError,
-)
+NOT_HANDLED: Final = (ActorFailedError, CircularAskError, MailboxFullError, OverloadedError, UnknownActorError)
 """The errors of a call that has changed nothing. After any other error, the call may have taken effect."""
 
-ADVICE: Final = (
-    "A new call starts from the beginning. To make retries safe, name the calls that a retry has to make again in "
-    "self.ctx.forget_calls(...) before the method raises"
+UNDO_ADVICE: Final = (
+    "Check these entities, and make a new call. To make retries safe, leave the clean-up to self.ctx.undo_on_rollback(...), "
+    "or to self.ctx.tell_on_rollback(...) if it undoes nothing"
+)
+
+LEFT_OUT_ADVICE: Final = (
+    "Check that entity, and make a new call. To make retries safe, pass what decides about the calls as an argument, or let "
+    "self.ctx.undo_on_rollback(...) undo the earlier call"
 )
 
 
@@ -66,31 +65,43 @@ class CalledMethod(NamedTuple):
         return f"{self.type_name}/{self.entity_id}.{self.method}"
 
 
-class EarlierCall(msgspec.Struct, frozen=True, array_like=True):
-    """A call of a failed attempt that matters for the next one.
+class CallName(NamedTuple):
+    """Identifies a nested call in all attempts.
 
     Attributes:
-        has_effect: whether it has, or may have, taken effect.
-        round: the round whose reply the next attempt has to get; None if it asks again.
+        number: counts the calls of this method; the idempotency key, if the call has one of the program.
     """
 
-    has_effect: bool
-    round: int | None
+    target: CalledMethod
+    number: int | str
+
+
+class EarlierCall(msgspec.Struct, frozen=True, array_like=True):
+    """A call of a failed attempt.
+
+    Attributes:
+        fingerprint: that of its arguments.
+        has_effect: whether it has, or may have, an effect that the next attempt has to take over.
+        round: the round whose reply the next attempt has to get; None if it asks again.
+        undone: how often it was undone.
+    """
+
+    fingerprint: bytes = b""
+    has_effect: bool = False
+    round: int | None = None
+    undone: int = 0
 
 
 class FailureRecord(msgspec.Struct):
-    """The nested calls of the failed attempts of one call. A call is named by its method and its count.
+    """The nested calls of the failed attempts of one call.
 
     Attributes:
         attempts: the number of failed attempts.
-        calls: the calls that matter for the next attempt, in the order of their starts.
-        forgotten: how often each call was forgotten.
         doubt: the reason why no further attempt is safe; usually empty.
     """
 
     attempts: int = 0
-    calls: dict[str, EarlierCall] = {}
-    forgotten: dict[str, int] = {}
+    calls: dict[CallName, EarlierCall] = {}
     doubt: str = ""
 
 
@@ -99,26 +110,24 @@ class NestedCall:
     """One call in the current attempt.
 
     Attributes:
-        count: the number of calls of this method so far, including this one; the idempotency key, if the call has one.
         handling: the exception that the caller was handling when it made the call.
         started: the position of its start among the starts and ends of all calls; 0 before it is sent.
         ended: the position of its end; 0 while it has no reply.
         has_effect: whether it has, or may have, taken effect.
+        has_returned: whether its reply is a result, and no refusal.
+        is_undone: whether a rollback undoes it.
     """
 
-    target: CalledMethod
-    count: int | str
+    name: CallName
+    fingerprint: bytes
     handling: BaseException | None
     coroutine: Any = None
     round: int = 0
     started: int = 0
     ended: int = 0
     has_effect: bool = False
-    is_forgotten: bool = False
-
-    @property
-    def name(self) -> str:
-        return f"{self.target}#{self.count!r}"
+    has_returned: bool = False
+    is_undone: bool = False
 
 
 class NestedCalls:
@@ -129,26 +138,19 @@ class NestedCalls:
         keep: see `AskKey`.
         position: the position of the stored message that has caused the outer call, directly or not; 0 for none.
         outer_round: the `AskKey.round` of the outer call. If that is asked again, so are its nested reads.
-        read_record: reads the encoded `FailureRecord`; None if no attempt can have failed before.
+        read_record: reads the encoded `FailureRecord` for a ``call_id``; None if no attempt can have failed before.
 
     Attributes:
+        task: the task of the method, once it runs.
         waiting: the number of calls that were created, and have not ended.
         refusal: the error that a call has raised because this attempt is not safe; None if there is none.
     """
 
-    __slots__ = (
-        "_calls",
-        "_counts",
-        "_outer_round",
-        "_read_record",
-        "_record",
-        "_steps",
-        "call_id",
-        "keep",
-        "position",
-        "refusal",
-        "waiting",
-    )
+    task: object = None
+    waiting: int = 0
+    refusal: UnsafeRetryError | None = None
+    _record: FailureRecord | None = None
+    _steps = 0
 
     def __init__(
         self,
@@ -161,76 +163,113 @@ class NestedCalls:
         self.call_id: str = call_id
         self.keep: int = keep
         self.position: int = position
-        self.waiting: int = 0
-        self.refusal: UnsafeRetryError | None = None
         self._outer_round = outer_round
         self._read_record = read_record
-        self._record: FailureRecord | None = None
         self._calls: list[NestedCall] = []
         self._counts: dict[CalledMethod, int] = {}
-        self._steps = 0
+        self._sent: set[CallName] = set()
+        self._unmatched: dict[tuple[CalledMethod, bytes], list[CallName]] = {}  # earlier calls, by their arguments
 
     @property
     def has_effects(self) -> bool:
         """Whether a call has, or may have, taken effect."""
         return bool(self._calls) and any(call.has_effect for call in self._calls)
 
-    def add(self, target: CalledMethod, idempotency_key: str | None) -> NestedCall:
+    # --- During the attempt -------------------------------------------------------------------------------------------
+
+    def add(self, target: CalledMethod, fingerprint: bytes, idempotency_key: str | None) -> NestedCall:
         """Count a new call. Each method of each entity has its own count, so different calls may start in any order."""
         if idempotency_key is None:
             self._counts[target] = self._counts.get(target, 0) + 1
-        call = NestedCall(target, idempotency_key or self._counts[target], sys.exception())
+        call = NestedCall(CallName(target, idempotency_key or self._counts[target]), fingerprint, sys.exception())
         self._calls.append(call)
         self.waiting += 1
         return call
 
-    async def send(self, call: NestedCall, fingerprint: bytes, ask: Callable[[AskKey], Awaitable[object]]) -> object:
+    async def send(self, call: NestedCall, ask: Callable[[AskKey], Awaitable[object]]) -> object:
         """Ask with the key of a call, and note its reply.
 
         Raises:
-            UnsafeRetryError: a failed attempt may have undone a call whose first reply this attempt would get.
+            UnsafeRetryError: the call might double or contradict what a failed attempt has done.
         """
         try:
-            key = self._key_of(call, fingerprint, await self._load_record())
+            key = self._key_of(call, await self._load_record())
             self._steps += 1
             call.started, call.round, call.has_effect = self._steps, key.round, True
             reply = await ask(key)
         except NOT_HANDLED:
             call.has_effect = False
             raise
+        except KeyReusedError:  # its name belongs to the call of an earlier attempt
+            call.started, call.has_effect = 0, False
+            raise
         finally:
             self.waiting -= 1
         self._steps += 1
-        call.ended, call.has_effect = self._steps, isinstance(reply, Returned | Raised) and reply.has_effect
+        call.ended, call.has_returned = self._steps, isinstance(reply, Returned)
+        call.has_effect = isinstance(reply, Returned | Raised) and reply.has_effect
         return reply
 
     async def _load_record(self) -> FailureRecord:
-        if self._record is None:
-            stored = None if self._read_record is None else await self._read_record(self.call_id)
+        stored = None if self._record is not None or self._read_record is None else await self._read_record(self.call_id)
+        if self._record is None:  # a concurrent call may have read it meanwhile
             self._record = FailureRecord() if stored is None else msgspec.msgpack.decode(stored, type=FailureRecord)
+            for name, earlier in self._record.calls.items():
+                self._unmatched.setdefault((name.target, earlier.fingerprint), []).append(name)
         if self._record.doubt:
-            self.refusal = UnsafeRetryError(f"{self._record.doubt}. {ADVICE}")
-            raise self.refusal
+            self._refuse(self._record.doubt, UNDO_ADVICE)
         return self._record
 
-    def _key_of(self, call: NestedCall, fingerprint: bytes, record: FailureRecord) -> AskKey:
-        name = call.name
-        earlier = record.calls.get(name)
-        number = record.attempts + self._outer_round if earlier is None or earlier.round is None else earlier.round
-        text = f"{call.target.method}#{call.count}#{self.call_id}" + "#" * record.forgotten.get(name, 0)
-        return AskKey(text, fingerprint, self.keep, self.position, number)
+    def _key_of(self, call: NestedCall, record: FailureRecord) -> AskKey:
+        if isinstance(call.name.number, int):
+            call.name = self._match(call.name.target, call.name.number, call.fingerprint)
+        if record.calls and call.name not in record.calls:
+            self._check_new_call(call.name.target, record)
+        self._sent.add(call.name)
+        earlier = record.calls.get(call.name, EarlierCall())
+        number = record.attempts + self._outer_round if earlier.round is None else earlier.round
+        text = f"{call.name.target.method}#{call.name.number}#{self.call_id}#{earlier.undone}"
+        return AskKey(text, call.fingerprint, self.keep, self.position, number)
 
-    def forget(self, targets: Collection[CalledMethod]) -> None:
-        """See `EntityContext.forget_calls`."""
-        for call in self._calls:
-            call.is_forgotten = call.is_forgotten or call.target in targets
+    def _match(self, target: CalledMethod, number: int, fingerprint: bytes) -> CallName:
+        """The name of an earlier call with the same arguments, because concurrent calls may start in another order."""
+        if equal := self._unmatched.get((target, fingerprint)):
+            return equal.pop(0)
+        while CallName(target, number) in self._sent:
+            number += 1
+        return CallName(target, number)
+
+    def _check_new_call(self, target: CalledMethod, record: FailureRecord) -> None:
+        """Refuse a call that takes the place of an earlier effect on another entity, such as the charge of another card."""
+        if running_loop().current_task() is not self.task:
+            return  # a concurrent task may still repeat the earlier call; `check_end` finds out
+        for earlier in self._left_out(record):
+            if (earlier.type_name, earlier.method) == (target.type_name, target.method) and earlier != target:
+                self._refuse(f"a failed attempt of this call has called {earlier}, and this one would call {target} instead")
+
+    def _left_out(self, record: FailureRecord) -> list[CalledMethod]:
+        """The effects of failed attempts that this attempt has not taken over so far."""
+        return [name.target for name, earlier in record.calls.items() if earlier.has_effect and name not in self._sent]
+
+    def _refuse(self, reason: str, advice: str = LEFT_OUT_ADVICE) -> NoReturn:
+        self.refusal = self.refusal or UnsafeRetryError(f"{reason}. {advice}")
+        raise self.refusal
+
+    def undo_latest(self, target: CalledMethod) -> bool:
+        """Note that a rollback undoes the latest call of a method that has returned. Returns False if there is none."""
+        calls = [call for call in self._calls if call.name.target == target and call.has_returned and not call.is_undone]
+        if calls:
+            max(calls, key=lambda call: call.ended).is_undone = True
+        return bool(calls)
+
+    # --- At its end ---------------------------------------------------------------------------------------------------
 
     def check_end(self) -> None:
         """Check that the result of a method that has returned may be committed.
 
         Raises:
             UsageError: the method has created a call, and has not awaited it.
-            UnsafeRetryError: the method has relied on an effect that a failed attempt may have undone.
+            UnsafeRetryError: its effects may double or contradict those of a failed attempt.
         """
         if not self._calls:
             return
@@ -242,69 +281,63 @@ class NestedCalls:
                 f"{unused[0].__qualname__}(...) was never awaited: await the call, or pass the method and its arguments "
                 "to self.ctx.tell"
             )
-        if self.refusal is None and self._record is not None and (doubt := self._left_out_effect(self._record)):
-            self.refusal = UnsafeRetryError(f"{doubt}. {ADVICE}")
-        if self.refusal is not None:
+        if self.refusal is not None:  # the method has caught it
             raise self.refusal
-
-    def _left_out_effect(self, record: FailureRecord) -> str:
-        """Describe an earlier effect that this attempt has left out after it has repeated another one; usually empty."""
-        made, repeated = {call.name for call in self._calls if call.started}, ""
-        for name, earlier in record.calls.items():
-            if earlier.has_effect and name in made:
-                repeated = name
-            elif earlier.has_effect and repeated:
-                return (
-                    f"a failed attempt of this call has called {_method_in(name)} after {_method_in(repeated)}, and this "
-                    "attempt has not, so the earlier call may have been undone"
-                )
-        return ""
+        if self._record is not None and self.has_effects and (left_out := self._left_out(self._record)):
+            made = next(call.name.target for call in self._calls if call.has_effect)
+            self._refuse(
+                f"a failed attempt of this call has called {left_out[0]}, and this one has called {made} without it"
+            )
 
     def record_failure(self, failure: BaseException | None) -> bytes | None:
         """The encoded `FailureRecord` after a rollback; None if the attempt has sent no call.
 
         ``failure`` is the exception that has left the method, if there is one.
         """
-        record, sent = self._record, sorted((call for call in self._calls if call.started), key=lambda call: call.started)
+        record, sent = self._record, [call for call in self._calls if call.started]
         if record is None or not sent:
             return None
-        forgotten = record.forgotten | {
-            call.name: record.forgotten.get(call.name, 0) + 1 for call in sent if call.is_forgotten
-        }
         causes = _ids_of_causes(failure)
-        kept = [call for call in sent if not call.is_forgotten]
-        work = [call for call in kept if id(call.handling) not in causes]
-        clean_up = [call for call in kept if id(call.handling) in causes and call.has_effect]
-        calls = _calls_that_matter(record, sent, work)
-        return msgspec.msgpack.encode(FailureRecord(record.attempts + 1, calls, forgotten, _find_doubt(work, clean_up)))
+        work = [call for call in sent if id(call.handling) not in causes]
+        clean_up = [call for call in sent if id(call.handling) in causes]
+        last_effect = max((call.started for call in work if call.has_effect and not call.is_undone), default=0)
+        calls, was_further = dict(record.calls), bool(self._left_out(record))
+        for call in sent:
+            earlier = calls.get(call.name, EarlierCall())
+            calls[call.name] = _update(earlier, call, last_effect, was_further, is_clean_up=id(call.handling) in causes)
+        return msgspec.msgpack.encode(FailureRecord(record.attempts + 1, calls, _find_doubt(work, clean_up)))
 
 
-def _calls_that_matter(record: FailureRecord, sent: list[NestedCall], work: list[NestedCall]) -> dict[str, EarlierCall]:
-    """The effects of all failed attempts, and the reads and refusals on which they depend."""
-    made, calls = {call.name for call in sent}, dict[str, EarlierCall]()
-    if any(earlier.has_effect and name not in made for name, earlier in record.calls.items()):
-        forgotten = {call.name for call in sent if call.is_forgotten}  # an earlier attempt has come further than this one
-        calls = {name: earlier for name, earlier in record.calls.items() if name not in forgotten}
-    last_effect = max((call.started for call in work if call.has_effect), default=0)
-    for call in work:
-        is_followed = 0 < call.ended < last_effect
-        if call.has_effect or is_followed:
-            calls.setdefault(call.name, EarlierCall(call.has_effect, call.round if is_followed else None))
-    return calls
+def _update(
+    earlier: EarlierCall, call: NestedCall, last_effect: int, was_further: bool, *, is_clean_up: bool
+) -> EarlierCall:
+    """Combine a call of a failed attempt with the same call of the attempts before it.
+
+    Parameters:
+        last_effect: the start of the last effect in this attempt.
+        was_further: whether an earlier attempt has had effects that this one has not reached.
+        is_clean_up: whether the call was made during the clean-up, which an attempt that succeeds leaves out.
+    """
+    if call.is_undone:
+        return EarlierCall(call.fingerprint, undone=earlier.undone + 1)
+    has_effect = (call.has_effect and not is_clean_up) or (earlier.has_effect and not call.ended)
+    if 0 < call.ended < last_effect:
+        return EarlierCall(call.fingerprint, has_effect, call.round, earlier.undone)
+    return EarlierCall(call.fingerprint, has_effect, earlier.round if was_further else None, earlier.undone)
 
 
 def _find_doubt(work: list[NestedCall], clean_up: list[NestedCall]) -> str:
     """Describe a call of the clean-up that may have undone an earlier one; empty if there is none."""
     for late in clean_up:
-        earlier = [call for call in work if call.started < late.started]
+        earlier = [call for call in work if late.has_effect and call.started < late.started and not call.is_undone]
         # A call that has failed may have had nested effects, which a later call of its entity can undo.
-        same_entity = [call for call in earlier if call.target[:2] == late.target[:2]]
+        same_entity = [call for call in earlier if call.name.target[:2] == late.name.target[:2]]
         suspects = [call for call in same_entity if call.has_effect or not call.ended]
         suspects += [call for call in earlier if call.has_effect]
         if suspects:
             return (
-                f"a failed attempt of this call has called {late.target} while it cleaned up, which may have undone its "
-                f"call of {suspects[0].target}"
+                f"a failed attempt of this call has called {late.name.target} while it cleaned up, which may have undone "
+                f"its call of {suspects[0].name.target}"
             )
     return ""
 
@@ -320,7 +353,3 @@ def _ids_of_causes(failure: BaseException | None) -> set[int]:
             if isinstance(error, BaseExceptionGroup):
                 remaining += cast("BaseExceptionGroup[BaseException]", error).exceptions
     return found
-
-
-def _method_in(name: str) -> str:
-    return name.rpartition("#")[0]

@@ -28,8 +28,8 @@ WAITING_TIME: Final = 5.0
 
 OTHER_ARGUMENTS: Final = (
     "was called with other arguments when the calling method ran before, and that call has taken effect: compute the "
-    "arguments from those of the method, its state and self.ctx.call_id, and not from the time or random numbers. If it is "
-    "another call, name the earlier one in self.ctx.forget_calls(...)"
+    "arguments from those of the method, its state and self.ctx.call_id, and not from the time or random numbers. Start "
+    "concurrent calls of one method of one entity in a fixed order, or give each an idempotency_key="
 )
 
 
@@ -91,9 +91,8 @@ class RemoteMethod:
         nested = None if outer is None or not outer.is_open else outer.nested
         own_key = None
         if target.key is not None:
-            own_key = user_key(
-                method.name, target.key, request_fingerprint(identity), 0 if nested is None else nested.position
-            )
+            request = request_fingerprint(method.without_defaults(values) if identity is values else identity)
+            own_key = user_key(method.name, target.key, request, 0 if nested is None else nested.position)
         call: Any
         if nested is None:
             call = self._call(partial(self._ask, arguments, own_key))
@@ -102,8 +101,8 @@ class RemoteMethod:
             def ask(key: AskKey) -> Awaitable[object]:
                 return self._ask(arguments, own_key or key)
 
-            entry = nested.add(CalledMethod(target.type.name, target.id, method.name), target.key)
-            call = entry.coroutine = self._call(partial(nested.send, entry, fingerprint(identity), ask))
+            entry = nested.add(CalledMethod(target.type.name, target.id, method.name), fingerprint(identity), target.key)
+            call = entry.coroutine = self._call(partial(nested.send, entry, ask))
         call.__qualname__ = method.title  # for Python's warning about a call that was never awaited
         return cast("Coroutine[Any, Any, Any]", call)
 

@@ -31,7 +31,7 @@ class resource(Generic[T]):  # noqa: N801 - a decorator, like `property`
 
     Resources open in the order of their definition, so one can use an earlier one. They can use ``self.ctx.id`` and call
     entities, but cannot use ``self.state``. If opening fails, the call fails. If a resource fails later, the failure is
-    logged, and all resources of the entity open again for its next call.
+    logged, a running method is cancelled, and all resources of the entity open again for its next call.
 
     Raises:
         UsageError: the function is no async generator.
@@ -94,11 +94,17 @@ class OpenResources:
         resources: the resources of its class.
         log: the log of the entity.
         grace: the seconds for which they may close.
+
+    Attributes:
+        attributes: the attributes of the entity that the open resources have set, including their own values.
+        user: the task of the latest method that awaits. It is cancelled if a resource fails, because it may wait for it.
     """
 
     def __init__(
         self, resources: Mapping[str, resource[Any]], log: logging.LoggerAdapter[logging.Logger], grace: float
     ) -> None:
+        self.attributes: dict[str, object] = {}
+        self.user: IsolatedTask | None = None
         self._resources = resources
         self._log = log
         self._grace = grace
@@ -121,6 +127,12 @@ class OpenResources:
             raise
         if not opening.is_open:
             raise opening.failure or UsageError("a resource has ended immediately after its 'yield'")
+
+    def failure_of_user(self) -> Exception:
+        """The error for a method that was cancelled because a resource has failed."""
+        error = ConnectionError("a resource of the entity has failed while the method ran; the log has the reason")
+        error.__cause__ = None if self._opening is None else self._opening.failure
+        return error
 
     async def run(self) -> None:
         """The background task of the entity. It is cancelled when the entity stops."""
@@ -151,17 +163,21 @@ class OpenResources:
 
     async def _enter_and_leave(self, opening: Opening) -> None:
         attributes = vars(opening.instance)
+        before = dict(attributes)
         try:
             async with AsyncExitStack() as blocks:
                 for name, each in self._resources.items():
                     blocks.callback(attributes.pop, name, None)
                     attributes[name] = await blocks.enter_async_context(each.open(opening.instance))
+                self.attributes = {name: each for name, each in attributes.items() if each is not before.get(name)}
                 opening.is_open = not opening.task.is_cancelled
                 opening.decided.set()
                 try:
                     await opening.leave.wait()
                 finally:
-                    opening.is_open = False
+                    opening.is_open, self.attributes = False, {}
+                    if self.user is not None and self._opening is opening:
+                        self.user.cancel()
         except BaseException as error:  # noqa: BLE001 - an `IsolatedTask` raises nothing
             opening.failure = split_failure(error)[0]
             if opening.failure is not None and opening.decided.is_set():

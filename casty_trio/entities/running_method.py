@@ -17,6 +17,7 @@ class RunningMethod:
         owner: the ``ctx`` of the entity.
         state: the state, which the method changes or replaces.
         held: the sends and timers, which wait for the commit.
+        held_for_rollback: the tells that are stored with a rollback, the newest first.
         nested: the awaited calls of other entities.
         events: the emitted events, encoded.
         has_used_state: whether the method has read or assigned ``self.state``.
@@ -36,6 +37,7 @@ class RunningMethod:
         "has_assigned_state",
         "has_used_state",
         "held",
+        "held_for_rollback",
         "is_open",
         "may_have_outside_effect",
         "nested",
@@ -48,6 +50,7 @@ class RunningMethod:
         self.owner: object = owner
         self.state: Any = state
         self.held: list[HeldCall] = held
+        self.held_for_rollback: list[HeldCall] = []
         self.nested: NestedCalls = nested
         self.events: list[bytes] = []
         self.has_used_state: bool = False

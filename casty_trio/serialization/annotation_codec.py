@@ -11,6 +11,7 @@ from casty_trio.errors import DecodeError, EncodeError
 from casty_trio.serialization.memory_limit import MemoryLimit
 from casty_trio.serialization.state_codec import StateCodec, encode
 from casty_trio.serialization.type_names import set_wire_name
+from casty_trio.serialization.unknown_fields import describe_unknown_field
 
 _numbers: Final = count()
 
@@ -58,6 +59,17 @@ class AnnotationCodec:
                 raise EncodeError(str(error)) from error
             codec.codec.check_copy(held, self._name, copy)
         return encoded
+
+    def describe_unknown_field(self, encoded: bytes) -> str:
+        """Name a field in an encoded value that decoding would drop, and the remedy; usually empty."""
+        if self.annotation in (bytes, str, int, float, bool):
+            return ""
+        try:
+            if self.encode(self.decode(encoded, stored=True)) == encoded:
+                return ""
+        except (DecodeError, EncodeError):  # whoever decodes it reports that
+            return ""
+        return describe_unknown_field(self._codec, self._name, self._prefix + encoded)
 
     def decode(self, encoded: bytes, *, stored: bool = False, limit: MemoryLimit | None = None) -> Any:
         """Decode a value. ``stored`` and ``limit`` are those of `Codec.decode`.

@@ -6,31 +6,42 @@ Such a value would be another one after the next start. So an entity stores it, 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, cast
 
 import attrs
 import msgspec
 
+from casty_trio.errors import UsageError
+from casty_trio.serialization.field_defaults import defaults_of
 from casty_trio.serialization.pydantic_models import is_model
 
 
-def field_values(value: object) -> Iterator[tuple[str, object, bool]]:
-    """The name and value of each field of an object, and whether it has a default factory. Nothing for other values."""
-    cls: Any = type(value)
-    if isinstance(value, msgspec.Struct):
-        defaults = dict(zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False))
-        fields = {name: hasattr(defaults.get(name), "factory") for name in cls.__struct_fields__}
-    elif dataclasses.is_dataclass(cls):
-        fields = {field.name: field.default_factory is not dataclasses.MISSING for field in dataclasses.fields(cls)}
-    elif attrs.has(cls):
-        fields = {field.name: hasattr(field.default, "factory") for field in attrs.fields(cls)}
-    elif is_model(cls):
-        fields = {name: field.default_factory is not None for name, field in cls.model_fields.items()}
-    else:
-        return
-    for name, has_factory in fields.items():
-        yield name, getattr(value, name, None), has_factory
+def check_private_attributes(state: object) -> None:
+    """Raise a `UsageError` if a private attribute of a pydantic model generates a value. Such attributes are not stored."""
+    private: Mapping[str, Any] = getattr(type(state), "__private_attributes__", {})
+    for name, attribute in private.items():
+        value = getattr(state, name, None)
+        if attribute.default_factory is not None and value and _is_generated_kind(value):
+            raise UsageError(
+                f"{type(state).__name__}.{name} is a private attribute, which is not stored, so its default_factory would "
+                "give it another value in each call: make it a field"
+            )
+
+
+def _is_generated_kind(value: object) -> bool:
+    """Whether a value is like a token, an id or a time, and not like a cache or a lock."""
+    return isinstance(value, str | bytes | int | float) or type(value).__module__ in ("uuid", "datetime")
+
+
+def _field_names(cls: Any) -> list[str]:
+    if issubclass(cls, msgspec.Struct):
+        return list(cls.__struct_fields__)
+    if dataclasses.is_dataclass(cls):
+        return [field.name for field in dataclasses.fields(cls)]
+    if attrs.has(cls):
+        return [field.name for field in attrs.fields(cls)]
+    return list(cls.model_fields) if is_model(cls) else []
 
 
 def generated_values(state: object, second: object, stored: bytes | None = None) -> list[object]:
@@ -49,15 +60,21 @@ def generated_values(state: object, second: object, stored: bytes | None = None)
 
 
 def _generated(value: object, second: object, stored_names: Collection[object]) -> Iterator[object]:
-    fields = list(field_values(value))
-    for name, part, has_factory in fields:
-        is_single = not any(field_values(part)) and (isinstance(part, str | bytes) or not isinstance(part, Collection))
-        if has_factory and is_single and name not in stored_names and part:
+    cls: Any = type(value)
+    fields = _field_names(cls)
+    for name in fields:
+        part, default = getattr(value, name, None), defaults_of(cls).get(name)
+        has_factory = default is not None and default.factory is not None
+        if has_factory and name not in stored_names and part and _is_single(part):
             yield part
         else:
             yield from _generated(part, getattr(second, name, None), stored_names)
     if not fields and value != second and repr(value) != repr(second):  # NaN is not equal to itself
         yield value
+
+
+def _is_single(value: object) -> bool:
+    return isinstance(value, str | bytes) or not (_field_names(type(value)) or isinstance(value, Collection))
 
 
 def _names_in(plain: object) -> Iterator[object]:

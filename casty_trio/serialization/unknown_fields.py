@@ -97,6 +97,12 @@ def find_unknown_fields(codec: StateCodec, stored: bytes, expected: Any = None) 
     return UnknownFields(codec, _ObjectFinder(codec, ignored).find(name, plain) if ignored else objects, ignored)
 
 
+def describe_unknown_field(codec: StateCodec, name: str, body: bytes) -> str:
+    """Name one unknown field in the body of a value with a wire name, and the remedy; empty if there is none."""
+    objects = _ObjectFinder(codec, frozenset()).find(name, decode_plain(body))
+    return next((f"{_describe(each)}. {_remedy(each)}" for each in objects if each.unknown), "")
+
+
 class _ObjectFinder:
     """Lists the objects in one plain value, guided by its type.
 

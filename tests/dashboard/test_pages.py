@@ -153,8 +153,8 @@ async def test_message_that_is_tried_again_is_shown_with_its_error_until_it_is_d
         await anyio.sleep(6)
         assert "Retrying MemoryStore keeps 1 failed message for another attempt" in words(await http.get(""))
         for page in ("entity?type=Note&id=bob", "messages"):
-            shown = words(await http.get(page))
-            assert re.search("ValueError: no tea Waiting after 10 failures next attempt in 3.* Retry now", shown)
+            waiting = words(await http.get(page))
+            assert re.search("ValueError: no tea Waiting after 10 failures next attempt in 3.* Retry now", waiting)
         [address] = (each for each in addresses(await http.get("messages"), "action") if each.startswith("discard"))
         assert "Nothing waits for another attempt" in words(await http.post(address))
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import types
 from dataclasses import dataclass, field, make_dataclass
 from functools import cached_property
 from typing import Any
 
+import anyio
 import pytest
 
 from casty_trio import ActorFailedError, Entity
@@ -85,3 +87,34 @@ async def test_attribute_that_is_no_field_of_the_state_fails_the_call(name: str)
         with pytest.raises(ActorFailedError, match=f"self.state.{name}, which would not be stored"):
             await system.entity(Counter, "a").assign(name)
         assert await system.entity(Counter, "a").add() == 2
+
+
+def mailer_class(field_name: str) -> Any:
+    """A release whose timer has an argument with one field."""
+    bill: Any = make_dataclass("Bill", [(field_name, int, 0)])
+
+    async def send(self: Any, content: Any) -> None:
+        self.state = getattr(content, field_name)
+
+    async def plan(self: Any) -> None:
+        self.ctx.schedule("bill", 60, self.send, bill(500))
+
+    send.__annotations__["content"] = bill
+    return types.new_class("Mailer", (Entity[int],), None, lambda members: members.update(send=send, plan=plan))
+
+
+async def test_timer_waits_for_a_release_that_knows_the_fields_of_its_argument(caplog: pytest.LogCaptureFixture) -> None:
+    """W12."""
+    old, renamed = mailer_class("cents"), mailer_class("amount")
+    async with TestSystem() as first:
+        first.serve(old)
+        await first.entity(old, "a").plan()
+    async with TestSystem(store=first.store) as second:
+        second.serve(renamed)
+        with anyio.move_on_after(5):  # the timer stays due
+            await second.advance(61)
+    assert "stored messages wait: a tell or a timer for Mailer.send(content) needs another release" in caplog.text
+    async with TestSystem(store=first.store) as third:
+        third.serve(old)
+        await third.advance(1)
+        assert [state async for _, state in third.find(old)] == [500]

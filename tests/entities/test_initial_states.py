@@ -13,6 +13,7 @@ import pydantic
 import pytest
 
 from casty_trio import ApplicationError, Entity, MemoryStore
+from casty_trio.errors import UsageError
 from casty_trio.testing import TestSystem
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
@@ -149,6 +150,15 @@ async def test_generated_value_of_a_new_field_survives_a_restart() -> None:
     store, newer = MemoryStore(), reader_class(("name", str, ""), ("token", UUID, field(default_factory=uuid4)))
     await call(store, reader_class(("name", str, "")), "create")
     assert await call(store, newer, "read", "token") == await call(store, newer, "read", "token")
+
+
+async def test_generated_private_attribute_is_refused_because_it_would_not_be_stored() -> None:
+    class WithPrivateAttribute(pydantic.BaseModel):
+        _token: UUID = pydantic.PrivateAttr(default_factory=uuid4)
+
+    async with TestSystem() as system:
+        with pytest.raises(UsageError, match="_token is a private attribute"):
+            system.serve(login_class(WithPrivateAttribute))
 
 
 async def test_assigned_state_is_stored_although_it_equals_the_defaults() -> None:

@@ -82,6 +82,23 @@ class InCache(Cart):
         return Basket(self.state.items)
 
 
+@dataclass
+class Shelf:
+    baskets: dict[str, Basket] = field(default_factory=lambda: {"main": Basket([])})
+
+
+class Shop(Entity[Shelf]):
+    @cached_property
+    def _main(self) -> Basket:
+        return self.state.baskets["main"]
+
+    async def add(self, item: str) -> None:
+        self._main.items.append(item)
+
+    async def replace_basket(self) -> None:
+        self.state.baskets["main"] = Basket([])
+
+
 class Room(Entity[Contents]):
     def __init__(self, defaults: list[str]) -> None:
         self.defaults = defaults
@@ -147,6 +164,15 @@ async def test_kept_object_follows_a_state_that_was_replaced(system: TestSystem,
     cart = await cart_with_tea(system, cls)
     await cart.clear(how)
     assert [await cart.add("milk")] == await stored_items(system, cls) == [["milk"]]
+
+
+async def test_kept_item_of_a_dict_follows_the_item_that_has_replaced_it(system: TestSystem) -> None:
+    system.serve(Shop)
+    shop = system.entity(Shop, "a")
+    await shop.add("tea")
+    await shop.replace_basket()
+    await shop.add("milk")
+    assert [state.baskets async for _, state in system.find(Shop)] == [{"main": Basket(["milk"])}]
 
 
 @pytest.mark.parametrize("ending", ["refused", "bug"])

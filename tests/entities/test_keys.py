@@ -155,6 +155,11 @@ async def test_repeated_request_gets_the_first_result_although_its_model_fills_i
         await buyer.place(Purchase(item="tea", id=uuid4()))
 
 
+async def test_argument_that_equals_its_default_is_the_same_request(system: TestSystem) -> None:
+    order = system.entity(Order, "1", idempotency_key="a")
+    assert await order.place("tea", 5) == await order.place("tea", 5, key=None)
+
+
 async def test_key_with_other_arguments_raises(system: TestSystem) -> None:
     """E3."""
     tea = system.entity(Stock, "tea", idempotency_key="a")

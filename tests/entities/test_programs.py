@@ -50,8 +50,8 @@ HELPER_PROGRAMS: dict[str, Program] = {
 SERVICES = st.sampled_from(["bank", "mail"])
 CLERKS = st.sampled_from(["ann", "bob"])
 OUTAGES = st.frozensets(SERVICES)
-CALLS = st.sampled_from([Instruction("look"), Instruction("reserve"), Instruction("charge")])
-FAILING = st.builds(Instruction, st.sampled_from(["use", "use or give back", "use or give back and forget"]), SERVICES)
+CALLS = st.sampled_from([Instruction("look"), Instruction("reserve"), Instruction("reserve", "undo"), Instruction("charge")])
+FAILING = st.builds(Instruction, st.sampled_from(["use", "use or give back"]), SERVICES)
 INSTRUCTIONS = st.one_of(
     CALLS,
     FAILING,
@@ -113,7 +113,7 @@ class Clerk(Entity[S], passivation=Passivation(1)):
                 await self._use(verb, argument, reserved)
             elif verb in ("look", "reserve", "charge", "pass on"):
                 results.append(await self._call(verb, argument))
-                reserved += verb == "reserve" and results[-1] != SOLD_OUT
+                reserved += (verb, argument) == ("reserve", "") and results[-1] != SOLD_OUT
             else:
                 results.append(self._use_state(verb, argument))
         return list(map(str, results))
@@ -138,9 +138,12 @@ class Clerk(Entity[S], passivation=Passivation(1)):
             return await self.ctx.entity(Counter, "card").add(1)
         seats = self.ctx.entity(Counter, "seats")
         try:
-            return await (seats.value() if verb == "look" else seats.take())
+            result = await (seats.value() if verb == "look" else seats.take())
         except ApplicationError:
             return SOLD_OUT
+        if argument == "undo":
+            self.ctx.undo_on_rollback(seats.take, seats.add, 1)
+        return result
 
     async def _use(self, verb: str, service: str, reserved: int) -> None:
         seats = self.ctx.entity(Counter, "seats")
@@ -150,8 +153,6 @@ class Clerk(Entity[S], passivation=Passivation(1)):
         except ConnectionError:
             if "give back" in verb and reserved:
                 await seats.add(reserved)
-                if "forget" in verb:
-                    self.ctx.forget_calls(seats.take, seats.add)
             raise
 
 
@@ -181,7 +182,7 @@ class Request:
         done: the results of the instructions that the next attempt does not make again, by their places.
         effects: the places among them whose instructions have changed something.
         helpers: the requests that were passed on, by their places.
-        is_blocked: whether an attempt has given seats back without saying so.
+        is_blocked: whether an attempt has given seats back with an awaited call.
         reply: the result or "refused", once there is one.
     """
 
@@ -215,21 +216,22 @@ class Model:
     def _run(self, request: Request, outage: frozenset[str]) -> tuple[list[str], bool]:
         """Returns the result, and whether the request has changed something."""
         before = self.desks.setdefault(request.clerk, {"notes": [], "colour": 0, "size": 0})
-        desk, results = deepcopy(before), []
+        desk, results, reached = deepcopy(before), [], []
         try:
             for place, (verb, argument) in enumerate(request.program):
                 if request.is_blocked or (verb.startswith("use") and argument in outage):
                     self._give_back(request, place, verb)
                     raise FailedError
+                reached.append(place)
                 if verb in ("look", "reserve", "charge", "pass on"):
                     if place not in request.done:
                         request.done[place] = self._call(request, place, outage)
                     results.append(str(request.done[place]))
                 elif not verb.startswith("use"):
                     results.append(str(self._use_state(desk, verb, argument)))
-        finally:  # what no effect has followed is asked again
-            last_effect = max(request.effects, default=-1)
-            request.done = {place: result for place, result in request.done.items() if place <= last_effect}
+        except (FailedError, ApplicationError):
+            self._roll_back(request, len(reached))
+            raise
         self.desks[request.clerk] = desk
         return results, bool(request.effects) or desk != before
 
@@ -260,15 +262,17 @@ class Model:
         return result
 
     def _give_back(self, request: Request, end: int, verb: str) -> None:
-        reservations = {place for place in range(end) if request.program[place].verb == "reserve"}
-        if request.is_blocked or "give back" not in verb or not reservations & request.effects:
-            return
-        self.seats += len(reservations & request.effects)
-        if "forget" in verb:
-            request.effects -= reservations
-            request.done = {place: result for place, result in request.done.items() if place not in reservations}
-        else:
+        reserved = [place for place in request.effects if place < end and request.program[place] == ("reserve", "")]
+        if "give back" in verb and reserved and not request.is_blocked:
+            self.seats += len(reserved)
             request.is_blocked = True
+
+    def _roll_back(self, request: Request, end: int) -> None:
+        undone = {place for place in request.effects if place < end and request.program[place] == ("reserve", "undo")}
+        self.seats += len(undone)
+        request.effects -= undone
+        last_effect = max(request.effects, default=-1)  # what no effect has followed is asked again
+        request.done = {place: each for place, each in request.done.items() if place <= last_effect and place not in undone}
 
 
 # --- The comparison ---------------------------------------------------------------------------------------------------

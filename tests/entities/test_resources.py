@@ -49,6 +49,7 @@ class Agent(Entity[int], passivation=Passivation(12), timeout=10):
 
     @resource
     async def channel(self) -> AsyncIterator[str]:
+        self.label = "set by a resource"
         yield f"channel in the {self.session}"
 
     async def _read(self, problem: str) -> None:
@@ -65,6 +66,12 @@ class Agent(Entity[int], passivation=Passivation(12), timeout=10):
     async def count(self) -> int:
         self.state += 1
         return self.state
+
+    async def wait_for_news(self) -> None:
+        await anyio.sleep_forever()
+
+    async def read_label(self) -> str:
+        return self.label
 
     async def fail(self) -> None:
         raise KeyError
@@ -136,6 +143,19 @@ async def test_resource_that_has_failed_is_logged_and_opens_again(
     await agent.chat()
     assert server.log == ["opened", "opened"]
     assert "a resource has failed and opens again for the next call" in caplog.text
+
+
+async def test_method_is_cancelled_when_a_resource_fails(agent: Agent, server: Server) -> None:
+    server.problems = ["lost"]
+    with pytest.raises(ActorFailedError, match="a resource of the entity has failed"):
+        await agent.wait_for_news()
+    assert await agent.count() == 1
+
+
+async def test_attribute_that_a_resource_has_set_stays_after_a_failed_method(agent: Agent) -> None:
+    with pytest.raises(ActorFailedError):
+        await agent.fail()
+    assert await agent.read_label() == "set by a resource"
 
 
 async def test_clean_up_of_a_resource_has_a_deadline(server: Server, caplog: pytest.LogCaptureFixture) -> None:

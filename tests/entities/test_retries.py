@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
@@ -10,7 +11,6 @@ import anyio
 import pytest
 
 from casty_trio import ActorFailedError, ApplicationError, Entity
-from casty_trio.errors import SettingsError
 from casty_trio.testing import TestSystem
 from tests.event_loops import only_on_asyncio
 
@@ -196,43 +196,67 @@ async def test_method_that_may_have_called_another_service_is_no_read(shop: Shop
 # --- Clean-up ---------------------------------------------------------------------------------------------------------
 
 
-def take_and_give_back(*, forgets: bool) -> Script:
-    async def script(self: Order) -> None:
-        await charge(self)
-        tea = self._stock("tea")
-        await tea.take()
-        try:
-            self._use_service()
-        except ConnectionError:
-            await tea.add(1)
-            if forgets:
-                self.ctx.forget_calls(tea.take, tea.add)
-            raise
-
-    return script
+async def take_and_give_back(self: Order) -> None:
+    await take(self)
+    try:
+        self._use_service()
+    except ConnectionError:
+        await self._stock("tea").add(1)
+        raise
 
 
-async def test_forgotten_calls_are_made_again_and_others_are_not(shop: Shop) -> None:
+async def take_with_undo(self: Order) -> None:
+    tea = self._stock("tea")
+    await tea.take()
+    self.ctx.undo_on_rollback(tea.take, tea.add, 1)
+
+
+async def test_undone_call_is_made_again_and_others_are_not(shop: Shop) -> None:
     """E2."""
-    await shop.tea.add(1)
+    await shop.tea.add(2)
     for _ in range(3):
-        await shop.fail(take_and_give_back(forgets=True))
+        await shop.fail(then_service(charge, take, take_with_undo))
         assert await shop.tea.count() == 1
     await shop.order.run()
     assert (await shop.tea.count(), await shop.card.count()) == (0, 1)
 
 
+@pytest.mark.parametrize("ending", ["refusal", "time limit"])
+@pytest.mark.parametrize("how", ["run", "run_later"])
+async def test_call_is_undone_however_its_method_is_rolled_back(shop: Shop, ending: str, how: str) -> None:
+    async def script(self: Order) -> None:
+        await take_with_undo(self)
+        await anyio.sleep(60 if ending == "time limit" else 0)
+        raise ApplicationError
+
+    await shop.tea.add(1)
+    shop.world.script = script
+    with suppress(ApplicationError, ActorFailedError):
+        await getattr(shop.system.entity(Order, "1"), how)()
+    await anyio.sleep(5.5)
+    assert await shop.tea.count() == 1
+
+
+async def test_tell_on_rollback_is_sent_only_for_the_attempt_that_fails(shop: Shop) -> None:
+    async def note_failure(self: Order) -> None:
+        self.ctx.tell_on_rollback(self._stock("failures").add, 1)
+
+    await shop.fail(then_service(charge, note_failure))
+    await shop.order.run()
+    assert (await shop.card.count(), await shop.system.entity(Stock, "failures").count()) == (1, 1)
+
+
 async def test_retry_fails_with_the_remedy_if_the_clean_up_may_have_undone_a_call(shop: Shop) -> None:
     """E2."""
     await shop.tea.add(1)
-    await shop.fail(take_and_give_back(forgets=False))
-    with pytest.raises(ActorFailedError, match=r"Stock/tea\.add while it cleaned up.*Stock/tea\.take.*forget_calls"):
+    await shop.fail(take_and_give_back)
+    with pytest.raises(ActorFailedError, match=r"Stock/tea\.add while it cleaned up.*Stock/tea\.take.*undo_on_rollback"):
         await shop.order.run()
 
 
 async def test_tell_whose_retry_is_unsafe_is_set_aside_without_further_attempts(shop: Shop) -> None:
     await shop.tea.add(1)
-    shop.world.script = take_and_give_back(forgets=False)
+    shop.world.script = take_and_give_back
     await shop.order.run_later()
     await shop.system.advance(10)
     assert len(await shop.system.store.set_aside(0, 10)) == 1
@@ -241,12 +265,12 @@ async def test_tell_whose_retry_is_unsafe_is_set_aside_without_further_attempts(
 async def test_method_cannot_swallow_the_error_of_an_unsafe_retry(shop: Shop) -> None:
     async def swallow(self: Order) -> None:
         try:
-            await charge(self)
+            await take(self)
         except Exception as error:
             raise ApplicationError from error
 
     await shop.tea.add(1)
-    await shop.fail(take_and_give_back(forgets=False))
+    await shop.fail(take_and_give_back)
     shop.world.script = swallow
     with pytest.raises(ActorFailedError, match="UnsafeRetryError"):
         await shop.order.run()
@@ -263,7 +287,7 @@ async def test_retry_fails_if_it_leaves_out_a_call_that_has_followed_a_replayed_
 
     await shop.tea.add(1)
     await shop.fail(give_back_without_an_exception)
-    with pytest.raises(ActorFailedError, match=r"Stock/returns\.add after Stock/tea\.take, and this attempt has not"):
+    with pytest.raises(ActorFailedError, match=r"Stock/returns\.add, and this one has called Stock/tea\.take without it"):
         await shop.order.run()
 
 
@@ -308,12 +332,12 @@ async def test_clean_up_after_the_time_limit_counts_too(shop: Shop) -> None:
 
 
 async def test_record_of_a_failed_attempt_survives_a_restart(autojump_clock: object) -> None:
-    world = World(take_and_give_back(forgets=True))
+    world = World()
     async with TestSystem() as first:
         first.serve(Stock, world)
         first.serve(Order, world)
         await Shop(first, world).tea.add(1)
-        await Shop(first, world).fail(take_and_give_back(forgets=True))
+        await Shop(first, world).fail(then_service(take_with_undo))
     async with TestSystem(store=first.store) as second:
         second.serve(Stock, world)
         second.serve(Order, world)
@@ -321,10 +345,32 @@ async def test_record_of_a_failed_attempt_survives_a_restart(autojump_clock: obj
         assert await Shop(second, world).tea.count() == 0
 
 
-async def test_forget_calls_refuses_a_proxy_instead_of_its_method(shop: Shop) -> None:
-    async def forget_the_proxy(self: Any) -> None:
-        with pytest.raises(SettingsError, match=r"a method of self\.ctx\.entity"):
-            self.ctx.forget_calls(self._stock("tea"))
+async def test_undo_needs_a_call_that_has_returned(shop: Shop) -> None:
+    async def undo_too_early(self: Order) -> None:
+        self.ctx.undo_on_rollback(self._stock("tea").take, self._stock("tea").add, 1)
 
-    shop.world.script = forget_the_proxy
-    await shop.order.run()
+    shop.world.script = undo_too_early
+    with pytest.raises(ActorFailedError, match="is left to undo"):
+        await shop.order.run()
+    assert await shop.tea.count() == 0
+
+
+# --- Other calls than before ------------------------------------------------------------------------------------------
+
+
+async def test_retry_does_not_charge_a_second_card(shop: Shop) -> None:
+    """E2."""
+    await shop.fail(then_service(charge))
+    shop.world.script = lambda self: self._stock("new card").add(1)
+    with pytest.raises(ActorFailedError, match=r"Stock/card\.add, and this one would call Stock/new card\.add instead"):
+        await shop.order.run()
+    assert await shop.system.entity(Stock, "new card").count() == 0
+
+
+async def test_calls_of_one_method_may_come_in_another_order(shop: Shop) -> None:
+    def add(amount: int) -> Script:
+        return lambda self: self._stock("tea").add(amount)
+
+    await shop.fail(then_service(add(1), add(10), add(1)))
+    shop.world.script = then_service(add(10), add(1), add(1), add(100))
+    assert await shop.order.run() == [11, 1, 12, 112]

@@ -921,13 +921,13 @@ MUTANTS = [
         "E2-followed",
         "a read is asked again although an effect depends on it",
         "entities/test_retries.py::test_read_or_refusal_that_an_effect_has_followed_is_replayed",
-        ("_calls_that_matter", "0 < call.ended < last_effect", "False"),
+        ("_update", "0 < call.ended < last_effect", "False"),
     ),
     _mutant(
         "E2-left-out",
         "a retry may leave out an effect of the failed attempt",
         "entities/test_retries.py::test_retry_fails_if_it_leaves_out_a_call_that_has_followed_a_replayed_one",
-        ("NestedCalls._left_out_effect", "earlier.has_effect and repeated", "False"),
+        ("NestedCalls.check_end", "self.has_effects", "False"),
     ),
     _mutant(
         "E6",
@@ -961,7 +961,7 @@ MUTANTS = [
         "E7-rollback",
         "attributes keep the changes of a method that was rolled back",
         "entities/test_kept_attributes.py::test_kept_object_is_rolled_back_with_the_state",
-        ("EntityObject.before_method", "self._construct_again()", "pass"),
+        ("EntityObject.before_method", "self._construct_again(of_resources)", "pass"),
     ),
     _mutant(
         "E8",

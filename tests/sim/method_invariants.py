@@ -157,7 +157,8 @@ class NestedCalls(Invariant):
 
     def took(self, label: str, answer: object) -> None:
         self._repeats += label in self._answers
-        if self._answers.setdefault(label, answer) != answer:
+        # A refusal is asked again after a failure, and may then show a later state.
+        if self._answers.setdefault(label, answer) != answer and not is_sold_out(label):
             self.fail(f"the call {label!r} has got {self._answers[label]}, and then {answer}")
         if not is_sold_out(label) and self._ledger.results.get(("Stock", label)) != answer:
             self.fail(f"the call {label!r} has got {answer}, which is not stored")
