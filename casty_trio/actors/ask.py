@@ -181,8 +181,10 @@ class AskSlot(ReplySlot):
 
     @property
     def waits_until(self) -> float:
-        is_in_caller = self.callee is not None and self._parking is None  # the handler runs in the task of the asker
-        return min(self.deadline, self._runtime.loop.effective_deadline() if is_in_caller else self._caller_deadline)
+        if self.callee is None or self._parking is not None:
+            return min(self.deadline, self._caller_deadline, math.inf if self._parking is None else self._parking.timeout)
+        loop = self._runtime.loop  # the handler runs in the task of the asker
+        return min(self.deadline, loop.effective_deadline(), loop.find_timeout())
 
     @property
     def is_nested(self) -> bool:

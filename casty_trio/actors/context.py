@@ -123,6 +123,8 @@ class Context(ActorContext[M]):
     @property
     def deadline(self) -> float:
         slot = self._cell.present.slot
+        if self._cell.runtime.loop.name == "asyncio":
+            self._cell.meter.type.needs_waiting_askers = True
         return math.inf if slot is None else slot.waits_until
 
     @property

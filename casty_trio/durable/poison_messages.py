@@ -33,7 +33,7 @@ from casty_trio.model.failures import describe_error
 from casty_trio.stores.state_store import MOST_ATTEMPTS, MessageId, StateClaim, StateStore
 
 if TYPE_CHECKING:
-    from casty_trio.actors.interfaces import RuntimeView
+    from casty_trio.actors.base_runtime import BaseRuntime
     from casty_trio.actors.service_nursery import ServiceNursery
     from casty_trio.durable.store_calls import StoreCalls
 
@@ -75,7 +75,7 @@ class Attempts:
         poison_messages: the number of messages that were set aside here.
     """
 
-    def __init__(self, runtime: RuntimeView, nursery: ServiceNursery, calls: StoreCalls) -> None:
+    def __init__(self, runtime: BaseRuntime, nursery: ServiceNursery, calls: StoreCalls) -> None:
         self.poison_messages: int = 0
         self._runtime = runtime
         self._nursery = nursery

@@ -16,14 +16,14 @@ import msgspec
 from anyio.lowlevel import checkpoint
 from msgspec.structs import replace
 
-from casty_trio.actors.interfaces import PersistenceView
 from casty_trio.durable.index_filling import describe_unreadable
+from casty_trio.durable.service import PersistenceService
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.errors import AskTimeoutError, DecodeError, IndexNotReadyError, RequestRefusedError, StateVersionError
 from casty_trio.model.failures import UnstorableIdError
 from casty_trio.serialization.state_codec import encode
 from casty_trio.serialization.type_names import message
-from casty_trio.stores.state_index import IndexValues, StatePage, StateQuery, UnindexedState
+from casty_trio.stores.state_index import IndexValues, StatePage, StateQuery
 from casty_trio.stores.state_store import MOST_KEY_BYTES, is_storable
 from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
 
@@ -60,7 +60,7 @@ class FoundStates(msgspec.Struct, frozen=True):
     is_ready: bool = True
 
 
-async def read_page(persistence: PersistenceView, kind: str, query: FindQuery) -> FoundStates:
+async def read_page(persistence: PersistenceService, kind: str, query: FindQuery) -> FoundStates:
     """Answer a query from the store.
 
     Raises:
@@ -69,9 +69,7 @@ async def read_page(persistence: PersistenceView, kind: str, query: FindQuery) -
     fields = [field for field, _ in query.values]
     if len(fields) > MOST_FIELDS or not all(map(is_storable, (query.prefix, query.after, *fields))):
         raise RequestRefusedError(f"a search may have {MOST_FIELDS} fields, and only texts that an id may contain")
-    found: StatePage | list[UnindexedState] = await persistence.find(
-        StateQuery(kind, query.values, query.prefix, query.after)
-    )
+    found = await persistence.find(StateQuery(kind, query.values, query.prefix, query.after))
     if isinstance(found, StatePage):
         return FoundStates(found.states, found.after)
     return FoundStates(tuple((row.entity_id, row.state) for row in found), is_ready=False)

@@ -8,6 +8,7 @@ from typing import Any
 
 from casty_trio.actors.meters import OTHER, MethodMeter, TypeMeter
 from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.durable.service import PersistenceService
 from casty_trio.entities.entity_object import describe_class
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.find import FindQuery, FoundStates, read_page
@@ -58,6 +59,12 @@ class EntityService:
         for reply, outcome in ((Raised, "application_error"), (Refused, "refused")):
             runtime.meters.reply_outcomes |= {reply: outcome, wire_name(reply): outcome}
 
+    @property
+    def _persistence(self) -> PersistenceService:
+        persistence = self._runtime.require_persistence()
+        assert isinstance(persistence, PersistenceService)  # `actors` cannot name the class
+        return persistence
+
     def serve(self, cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, manages_itself: bool = False) -> None:
         """See `ClusteredActorSystem.serve`, and `ObjectClass` for ``manages_itself``."""
         entity_type = self.gateway.type_of(cls)
@@ -77,7 +84,7 @@ class EntityService:
         self._serve_find(name, entity_type.index)
 
     def _serve_find(self, name: str, index: EntityIndex) -> None:
-        persistence = self._runtime.require_persistence()
+        persistence = self._persistence
         self.gateway.codec.declare(FindQuery, FoundStates)
         self.answer(name, FindQuery, lambda _, query: read_page(persistence, name, query))
         if fields := list(index.stored_names.values()):
@@ -91,7 +98,7 @@ class EntityService:
     async def _read_events(self, name: str, entity_id: str, query: ReadEvents) -> object:
         if not is_storable(entity_id) or not 0 <= query.after < 2**63:  # the store would fail, and all actors would wait
             raise RequestRefusedError("the id or the number of an event cannot be stored")
-        return await self._runtime.require_persistence().read_history(name, entity_id, query.after, query.seen)
+        return await self._persistence.read_history(name, entity_id, query.after, query.seen)
 
 
 def constructor_of(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[object], None]:

@@ -17,6 +17,7 @@ import anyio
 from anyio.abc import TaskGroup
 from sniffio import current_async_library_cvar
 
+from casty_trio.event_loop.asyncio_timeouts import timeout_of_running_task, timeout_of_waiting_task
 from casty_trio.event_loop.interface import EventLoop, LoopName, Parking, WrappedCoroutine, module_of
 
 Ts = TypeVarTuple("Ts")
@@ -34,6 +35,11 @@ class ParkedFuture(asyncio.Future[None]):
 
     def add_done_callback(self, callback: Callable[[Self], object], /, *, context: Context | None = None) -> None:
         self._waiter = callback, context
+
+    @property
+    def task(self) -> asyncio.Task[Any] | None:
+        """The task that waits for this future."""
+        return None if self._waiter is None else getattr(self._waiter[0], "__self__", None)
 
     def schedule_task(self) -> None:
         if self._waiter is not None:
@@ -57,6 +63,11 @@ class AsyncioParking(Parking):
     @property
     def is_parked(self) -> bool:
         return self._future is not None
+
+    @property
+    def timeout(self) -> float:
+        task = None if self._future is None else self._future.task
+        return math.inf if task is None else timeout_of_waiting_task(task)
 
     def park(self, on_cancel: Callable[[], object] | None = None) -> Awaitable[object]:
         self._future = future = ParkedFuture()
@@ -167,8 +178,8 @@ def _keep_in_loop(error: BaseException) -> BaseException:
 _nursery_tasks: dict[object, NurseryTask] = {}
 """The running tasks of all nurseries."""
 
-awaited_tasks: dict[object, asyncio.Task[Any]] = {}
-"""The task of each running `IsolatedTask`, by the task that waits for it."""
+awaited_tasks: dict[object, tuple[asyncio.Task[Any], Callable[[], None]]] = {}
+"""The task of each running `IsolatedTask`, and the function that ends its clean-up, by the task that waits for it."""
 
 
 def nursery_task_of(task: object) -> NurseryTask | None:
@@ -270,6 +281,9 @@ class AsyncioLoop(EventLoop):
     def effective_deadline(self) -> float:
         return anyio.current_effective_deadline()
 
+    def find_timeout(self) -> float:
+        return timeout_of_running_task()
+
     def is_cancelled(self) -> bool:
         task = asyncio.current_task()
         return task is not None and (task.cancelling() > 0 or self.effective_deadline() == -math.inf)
@@ -303,7 +317,7 @@ class AsyncioLoop(EventLoop):
             yield frame, frame.f_lineno
             awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "gi_yieldfrom", None)
         if task in awaited_tasks:
-            yield from self.waiting_frames(awaited_tasks[task])
+            yield from self.waiting_frames(awaited_tasks[task][0])
 
     def task_of_stack(self, frame: FrameType) -> asyncio.Task[Any] | None:
         return asyncio.current_task(self._loop)

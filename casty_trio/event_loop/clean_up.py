@@ -22,7 +22,7 @@ from typing import Any, Final, Self
 import anyio
 from trio.lowlevel import in_trio_task
 
-from casty_trio.event_loop.asyncio_loop import NurseryTask, nursery_task_of
+from casty_trio.event_loop.asyncio_loop import NurseryTask, awaited_tasks, nursery_task_of
 from casty_trio.event_loop.interface import NativeTask
 
 CLEAN_UP_TIME: Final = 3.0
@@ -116,6 +116,9 @@ def allow_clean_up() -> CleanUp:
 
 def forbid_clean_up(native: NativeTask) -> None:
     """End the clean-up of a task, and allow no later one."""
+    if native in awaited_tasks:
+        _, end_clean_up = awaited_tasks[native]
+        end_clean_up()
     task = nursery_task_of(native)
     if task is not None:
         task.may_clean_up = False

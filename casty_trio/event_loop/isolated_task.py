@@ -91,7 +91,8 @@ class AsyncioIsolatedTask(IsolatedTask):
 
     async def run(self, function: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
         waiting = asyncio.current_task()
-        self._task = awaited_tasks[waiting] = asyncio.create_task(self._run_function(function), name=name)
+        self._task = asyncio.create_task(self._run_function(function), name=name)
+        awaited_tasks[waiting] = self._task, self._end_clean_up
         try:
             await asyncio.shield(self._task)
         except asyncio.CancelledError:
@@ -113,8 +114,12 @@ class AsyncioIsolatedTask(IsolatedTask):
                 with anyio.CancelScope(shield=True):  # after `CLEAN_UP_TIME`, the task cannot wait any more
                     await asyncio.wait([self._task])
             except asyncio.CancelledError:  # ``Task.cancel``, for example after a second Ctrl-C
-                if self._scope is not None:
-                    self._scope.cancel()
+                self._end_clean_up()
+
+    def _end_clean_up(self) -> None:
+        self.cancel()
+        if self._scope is not None:
+            self._scope.cancel()
 
     def _cancel(self) -> None:
         if self._scope is not None:

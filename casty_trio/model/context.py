@@ -533,8 +533,8 @@ class ActorContext(Asker, Generic[M]):
         deadline of the caller's own cancel scopes if that is earlier. For a caller on another node, the timeout counts from
         the arrival of the message. Read it in the handler, and pass the value to background tasks.
 
-        asyncio does not reveal the time of an ``asyncio.timeout`` around the ask, so a caller passes ``timeout=`` instead.
-        On the same node, the deadline is over as soon as the caller is cancelled, for whatever reason.
+        An ``asyncio.timeout`` around the ask counts as a cancel scope. On the same node, the deadline is over as soon as the
+        caller is cancelled, for whatever reason.
         """
 
     @property

@@ -1,5 +1,6 @@
 """Asks that end at their time-out, or because their caller is cancelled (L5)."""
 
+import asyncio
 import math
 from typing import Any
 
@@ -12,7 +13,7 @@ from casty_trio import ActorSystem, AskTimeoutError, Behaviors, UsageError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Gated, Get, Ref, ask_into, assert_no_message_lost, counter, recorder, silent
-from tests.event_loops import run
+from tests.event_loops import only_on_asyncio, run
 from tests.internals import message_counts
 
 pytestmark = pytest.mark.anyio
@@ -152,3 +153,23 @@ async def test_shielded_asks_time_out_in_a_cancelled_system(autojump_clock: Mock
             await anyio.sleep_forever()
     assert len(results) == 2
     assert anyio.current_time() <= 1.5
+
+
+@only_on_asyncio
+@pytest.mark.usefixtures("autojump_clock")
+@pytest.mark.parametrize("is_idle", [False, True], ids=["through the mailbox", "in the task of the asker"])
+async def test_deadline_includes_the_open_timeouts_of_asyncio(is_idle: bool) -> None:
+    """L5."""
+
+    def seconds_left(ctx: Ctx, message: Any) -> None:
+        message.reply_to.tell(ctx.deadline - anyio.current_time())
+
+    async with ActorSystem() as system:
+        ref = system.spawn(Behaviors.receive(seconds_left))
+        if is_idle:
+            await wait_all_tasks_blocked()
+        async with asyncio.timeout(0.5) as ended:
+            pass
+        async with asyncio.timeout(2), asyncio.timeout(3):
+            assert [await system.ask(ref, Get), await system.ask(ref, Get)] == [2, 2]
+        assert (await system.ask(ref, Get), ended.expired()) == (5, False)
