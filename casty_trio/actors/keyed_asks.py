@@ -178,11 +178,15 @@ def _fields_of(value: Any) -> Mapping[Any, Any] | None:
 def _was_given(value: object, name: str, default: FieldDefault) -> bool:
     """Whether the program may have given the value of a field that has a default factory.
 
-    A pydantic model records which fields it was given. Other classes do not. To ignore their field could confirm a request
-    that was never handled, so it counts, unless the class itself leaves it out of ``==``.
+    A pydantic model records which fields it was given. Other classes do not. Their field counts as filled in if its factory
+    generates ids or times: two requests with one key that differ in nothing else are the same request.
     """
     given: Set[str] | None = getattr(value, "__pydantic_fields_set__", None)
-    return default.is_compared if given is None else name in given
+    if given is not None:
+        return name in given
+    if not _is_immutable(field := getattr(value, name)):
+        return False  # it is compared with a new default
+    return default.is_compared and not isinstance(field, datetime) and default.make() == default.make()
 
 
 def _is_immutable(value: object) -> bool:

@@ -17,9 +17,7 @@ if TYPE_CHECKING:
     from casty_trio.serialization.state_codec import StateCodec
 
 REUSED: Final = (
-    "the idempotency key was used before with other arguments, and that call was handled: use a new key for each new "
-    "request. If a default_factory gives a repeated request another value, use a pydantic model, or mark the field of the "
-    "dataclass with compare=False"
+    "the idempotency key was used before with other arguments, and that call was handled: use a new key for each new request"
 )
 
 

@@ -169,7 +169,7 @@ async def test_deadline_includes_the_open_timeouts_of_asyncio(is_idle: bool) -> 
         if is_idle:
             await wait_all_tasks_blocked()
         async with asyncio.timeout(0.5) as ended:
-            pass
+            await anyio.lowlevel.checkpoint()
         async with asyncio.timeout(2), asyncio.timeout(3):
             assert [await system.ask(ref, Get), await system.ask(ref, Get)] == [2, 2]
         assert (await system.ask(ref, Get), ended.expired()) == (5, False)

@@ -150,18 +150,23 @@ def test_filled_in_fields_count_for_nested_calls_and_steps() -> None:
 
 
 @pytest.mark.parametrize(
-    ("cls", "is_ignored"),
+    "cls",
     [
-        (make_dataclass("Order", [("id", UUID, field(default_factory=uuid4))]), False),
-        (attrs.make_class("Order", {"id": attrs.field(factory=uuid4)}), False),
-        (msgspec.defstruct("Order", [("id", UUID, msgspec.field(default_factory=uuid4))]), False),
-        (make_dataclass("Order", [("id", UUID, field(default_factory=uuid4, compare=False))]), True),
-        (attrs.make_class("Order", {"id": attrs.field(factory=uuid4, eq=False)}), True),
+        make_dataclass("Order", [("id", UUID, field(default_factory=uuid4))]),
+        attrs.make_class("Order", {"id": attrs.field(factory=uuid4)}),
+        msgspec.defstruct("Order", [("id", UUID, msgspec.field(default_factory=uuid4))]),
+        make_dataclass("Order", [("inner", Order, field(default_factory=Order))]),
     ],
-    ids=["dataclass", "attrs", "msgspec", "compare=False", "eq=False"],
+    ids=["dataclass", "attrs", "msgspec", "nested"],
 )
-def test_field_that_may_have_been_given_counts_unless_its_class_ignores_it(cls: type, is_ignored: bool) -> None:
-    assert is_repeated(cls(), cls()) == is_ignored
+def test_generated_field_of_a_class_without_a_record_of_given_fields_does_not_count(cls: type) -> None:
+    assert is_repeated(cls(), cls())
+
+
+@pytest.mark.parametrize(("factory", "given"), [(int, 5), (lambda: "EUR", "USD"), (list, ["urgent"])])
+def test_field_of_a_dataclass_counts_if_its_factory_generates_nothing(factory: Callable[[], object], given: object) -> None:
+    cls = make_dataclass("Order", [("value", object, field(default_factory=factory))])
+    assert not is_repeated(cls(), cls(given))
 
 
 def test_fingerprint_does_not_depend_on_the_process() -> None:
