@@ -827,4 +827,4 @@ async def test_actor_does_not_keep_the_ids_of_answered_asks() -> None:
         await system.ask(ref, deposit_with_id)
         assert isinstance(ref, LocalRef)
         durable: Any = ref.cell.extras.durable
-        assert not durable._answering
+        assert not durable.answering

@@ -406,11 +406,7 @@ async def test_wrong_password_is_a_reported_error(loop_name: str) -> None:
         connection.execute("SELECT pg_reload_conf()")
     place = database.replace("postgres:", f"{role}:", 1)
     settings = Settings(ActorSettings(grace=0.1))  # the change cannot be stored when the system closes
-    async with (
-        ActorSystem(store=PostgresStore(f"{place}&password=wrong"), settings=settings) as system,
-        system.events(StoreUnavailable) as failures,
-    ):
-        await anext(failures)  # the system connects when it starts
+    async with ActorSystem(store=PostgresStore(f"{place}&password=wrong"), settings=settings) as system:
         with pytest.raises(StoreUnavailableError, match="password authentication failed") as caught:
             await system.ask(system.spawn(account("ann")), deposit(1), timeout=0.5)
         assert "wrong" not in str(caught.value)

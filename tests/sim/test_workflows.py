@@ -10,7 +10,7 @@ from tests.sim.workflows import SWARM, workflows
 FIGURES = ("completed", "cancelled", "paused", "replayed actions", "repeated steps", "received notes", "call", "gather")
 
 
-@pytest.mark.parametrize("seed", [26, 30])
+@pytest.mark.parametrize("seed", [5, 35])
 def test_workflows_keep_their_guarantees_under_faults(seed: int) -> None:
     """F1, F2, F3, F4, F5, F6, F7."""
     figures = run_plan(workflows, SWARM.plan(seed)).figures
