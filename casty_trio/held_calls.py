@@ -16,7 +16,9 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias, cast
+from typing import Any, Final, TypeAlias, cast
+
+import msgspec
 
 from casty_trio.env import running_thread
 
@@ -60,7 +62,7 @@ holding_threads: Final[dict[int, list[HeldCall]]] = {}
 """The held calls of each thread in which the handler of a durable actor runs now."""
 
 
-class HeldMethodCalls(NamedTuple):
+class HeldMethodCalls(msgspec.Struct, frozen=True):
     """The held calls of the method of an entity.
 
     Attributes:

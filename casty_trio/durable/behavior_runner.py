@@ -59,10 +59,7 @@ class BehaviorRunner(Runner):
             transaction.store_state(DELETED_STATE)
             transaction.outcome.erases_until = LAST_POSITION if result is ERASED else 0
             return
-        is_instruction = type(result) is not type(state.value) and (
-            isinstance(result, Behavior) or inspect.isawaitable(result)
-        )
-        if state.is_event_sourced or result is None or is_instruction:
+        if state.is_event_sourced or result is None or (type(result) is not type(state.value) and _is_instruction(result)):
             raise self._wrong_result(result)
         new_state = state.encode(result)
         if not state.is_stored or state.generated or state.differs(new_state.encoded):
@@ -113,3 +110,7 @@ class BehaviorRunner(Runner):
                 "Behaviors.same()"
             )
         return UsageError(f"{self._path}: a durable handler returned {result!r}: return the new state, or Behaviors.same()")
+
+
+def _is_instruction(result: object) -> bool:
+    return isinstance(result, Behavior) or inspect.isawaitable(result)

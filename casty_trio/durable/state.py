@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
+
+import msgspec
 
 from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.snapshot_cache import encode_snapshot, is_outdated, origin_of
@@ -26,7 +28,7 @@ KEPT_EVENTS: Final = 64 * 1024
 """Bytes of events that are kept in memory beside an encoded state; more if the state is larger."""
 
 
-class NewState(NamedTuple):
+class NewState(msgspec.Struct, frozen=True):
     """The state after a message.
 
     Attributes:

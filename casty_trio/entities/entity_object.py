@@ -41,7 +41,7 @@ class ObjectClass(NamedTuple):
         shared: the ids of the arguments of the constructor. They belong to all entities, so they are no part of one.
         slots: the names of the attributes in ``__slots__``.
         has_caches: whether a member is decorated with `functools.cache`, which keeps values outside the object.
-        kept: the attributes that do not belong to the program's methods: ``ctx`` and the resources.
+        resources: the names of the resources.
         manages_itself: whether the class keeps its attributes right by itself. Neither of the two rules applies then.
     """
 
@@ -50,7 +50,7 @@ class ObjectClass(NamedTuple):
     shared: frozenset[int]
     slots: tuple[str, ...]
     has_caches: bool
-    kept: tuple[str, ...]
+    resources: tuple[str, ...]
     manages_itself: bool
 
 
@@ -62,10 +62,11 @@ def describe_class(
     *,
     manages_itself: bool,
 ) -> ObjectClass:
-    members = [each for base in cls.__mro__ for each in vars(base).items()]
+    bases: tuple[type, ...] = cls.__mro__
+    members: list[tuple[str, object]] = [each for base in bases for each in vars(base).items()]
     slots = tuple(name for name, member in members if isinstance(member, MemberDescriptorType))
     has_caches = any(hasattr(getattr(member, "fget", member), "cache_clear") for _, member in members)
-    return ObjectClass(cls, construct, frozenset(map(id, arguments)), slots, has_caches, ("ctx", *resources), manages_itself)
+    return ObjectClass(cls, construct, frozenset(map(id, arguments)), slots, has_caches, tuple(resources), manages_itself)
 
 
 class EntityObject:
@@ -75,14 +76,17 @@ class EntityObject:
         instance: the object of the program.
     """
 
-    __slots__ = ("_before", "_class", "_is_outdated", "_loads", "_state_parts", "instance")
+    __slots__ = ("_bare_size", "_before", "_class", "_is_outdated", "_loads", "_state_parts", "_vars", "instance")
 
     def __init__(self, object_class: ObjectClass, ctx: object) -> None:
         self._class = object_class
         self.instance: Any = object_class.cls.__new__(object_class.cls)
         self.instance.ctx = ctx
+        self._vars: dict[str, object] = vars(self.instance)
+        # Most objects have nothing but ``ctx``, which the size of their dict shows.
+        self._bare_size = 0 if object_class.slots or object_class.has_caches else 1
         self._is_outdated = False
-        self._loads = 1
+        self._loads: int = 1
         self._before: Attributes = {}
         self._state_parts: dict[int, object] = {}  # after the last method, by id
         object_class.construct(self.instance)
@@ -99,12 +103,18 @@ class EntityObject:
         if self._is_outdated or loads != self._loads:
             self._construct_again(of_resources)
             self._is_outdated, self._loads = False, loads
-        self._before = self._attributes()
+        self._before = {} if len(self._vars) == self._bare_size else self._attributes()
+
+    def may_refer_to_state(self) -> bool:
+        """Whether the object keeps anything through which a method could change the state."""
+        if len(self._vars) == self._bare_size or self._class.manages_itself:
+            return False
+        has_resources = bool(self._class.resources)
+        return has_resources or self._class.has_caches or not all(isinstance(each, PLAIN) for each in self._own().values())
 
     def after_commit(self, state: object) -> None:
-        """A method has returned, and the entity continues with this state."""
-        self._before = {}
-        if not self._class.manages_itself and (self._class.has_caches or self._keeps_objects()):
+        """A method has returned while `may_refer_to_state`, and the entity continues with this state."""
+        if self._class.has_caches or not all(isinstance(each, PLAIN) for each in self._own().values()):
             previous, self._state_parts = self._state_parts, _mutable_parts(state)
             replaced = previous.keys() - self._state_parts.keys()
             self._is_outdated = bool(replaced) and (self._class.has_caches or self._refers_to(replaced))
@@ -117,50 +127,33 @@ class EntityObject:
                 value is after[name][0] and length == after[name][1] for name, (value, length) in before.items()
             )
             self._is_outdated = self._is_outdated or not is_same
-        self._before = {}
-
-    def may_refer_to_state(self) -> bool:
-        """Whether the object keeps anything through which a method could change the state."""
-        if self._class.manages_itself:
-            return False
-        return self._class.has_caches or any(not isinstance(value, PLAIN) for value in self._own_values())
 
     def _construct_again(self, of_resources: Mapping[str, object]) -> None:
         """Both objects share their attributes, because the open resources refer to the old one."""
-        attributes, cls = vars(self.instance), self._class.cls
-        for name in attributes.keys() - {"ctx", *of_resources}:
-            del attributes[name]
-        self.instance = cls.__new__(cls)
-        self.instance.__dict__ = attributes
+        for name in self._vars.keys() - {"ctx", *of_resources}:
+            del self._vars[name]
+        self.instance = self._class.cls.__new__(self._class.cls)
+        self.instance.__dict__ = self._vars
         self._state_parts = {}
         self._class.construct(self.instance)
-        attributes.update(of_resources)
+        self._vars.update(of_resources)
 
-    def _items(self) -> dict[str, object]:
-        slots = {name: getattr(self.instance, name, None) for name in self._class.slots}
-        return {**vars(self.instance), **slots}
-
-    def _own_values(self) -> list[object]:
-        if len(vars(self.instance)) == 1 and not self._class.slots:  # only ``ctx``, as in most entities
-            return []
-        return [value for name, value in self._items().items() if name != "ctx" and id(value) not in self._class.shared]
+    def _own(self) -> dict[str, object]:
+        """The attributes, except ``ctx``, the resources, and the arguments of the constructor."""
+        items = self._vars | {name: getattr(self.instance, name, None) for name in self._class.slots}
+        others, shared = ("ctx", *self._class.resources), self._class.shared
+        return {name: value for name, value in items.items() if name not in others and id(value) not in shared}
 
     def _attributes(self) -> Attributes:
-        if len(vars(self.instance)) == 1 and not self._class.slots:
-            return {}
         return {
             name: (value, len(cast("Collection[object]", value)) if isinstance(value, CONTAINERS) else 0)
-            for name, value in self._items().items()
-            if name not in self._class.kept and id(value) not in self._class.shared
+            for name, value in self._own().items()
         }
-
-    def _keeps_objects(self) -> bool:
-        return any(not isinstance(value, PLAIN) for value, _ in self._attributes().values())
 
     def _refers_to(self, ids: Collection[int]) -> bool:
         """Whether one of the attributes leads to an object with one of these ids."""
-        remaining = deque(value for value, _ in self._attributes().values())
-        seen = {id(self.instance), id(self.instance.ctx), id(vars(self.instance)), *self._class.shared}
+        remaining = deque(self._own().values())
+        seen = {id(self.instance), id(self.instance.ctx), id(self._vars), *self._class.shared}
         while remaining and len(seen) < MAX_SEARCHED:
             value = remaining.popleft()
             if id(value) in ids:

@@ -8,11 +8,11 @@ In both cases, the method has its own copy of the context variables.
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from casty_trio.actors.actor_task import running_task
@@ -55,7 +55,7 @@ CONTINUE: Final = OneForOneStrategy(decider=lambda failure: Directive.resume)
 """A method that fails has changed nothing, so its entity continues."""
 
 
-class Invocation(NamedTuple):
+class Invocation(msgspec.Struct):
     """A call whose arguments fit its method, with the transaction and the attempt that belong to it."""
 
     transaction: Transaction
@@ -63,6 +63,7 @@ class Invocation(NamedTuple):
     method: Method
     arguments: dict[str, Any]
     run: RunningMethod
+    has_key: bool
 
 
 class EntityHost(Runner):
@@ -131,12 +132,13 @@ class EntityHost(Runner):
             self._object.before_method(state.loads, {} if self._resources is None else self._resources.attributes)
         except Exception as failure:  # noqa: BLE001 - `MessageHandler` raises it again
             return transaction.roll_back(failure)
-        run = RunningMethod(self._context, state.value, transaction.outcome.held, self._nested_calls(transaction, call))
-        invocation = Invocation(transaction, call, method, arguments, run)
+        run = RunningMethod(
+            self._context, state.value, transaction.outcome.held, partial(self._nested_calls, transaction, call)
+        )
+        invocation = Invocation(transaction, call, method, arguments, run, transaction.key is not None)
         if may_suspend(self._object.instance, method.name) or not (self._resources is None or self._resources.is_open):
             return self._run_in_task(invocation)
-        with suppress(StopIteration):
-            copy_context().run(self._await_method(invocation).send, None)
+        copy_context().run(next, self._await_method(invocation).__await__(), None)  # it ends in its first step
         return self._end(invocation, run.error)
 
     def _refuse_arguments(self, transaction: Transaction, call: Call, reason: str) -> Outcome:
@@ -163,14 +165,13 @@ class EntityHost(Runner):
     async def _await_method(self, invocation: Invocation) -> None:
         """Await a method in its own context, and hold back what it sends. Its result or error is left in ``run``."""
         run, task = invocation.run, running_task()
-        run.nested.task = self._runtime.loop.current_task()
         current_method.set(run)
         method_calls.set(HeldMethodCalls(run.held, lambda: run.is_open and running_task() is task))
         try:
             if self._resources is not None and not self._resources.is_open:
                 await self._resources.open(self._object.instance)
             running = getattr(self._object.instance, invocation.method.name)(**invocation.arguments)
-            run.result = await (running if invocation.transaction.key is None else WatchedMethod(running, run))
+            run.result = await (WatchedMethod(running, run) if invocation.has_key else running)
         except BaseException as error:  # noqa: BLE001 - it becomes a part of the outcome
             run.error = error
         finally:
@@ -185,7 +186,10 @@ class EntityHost(Runner):
             place = "at an unknown line" if actor_task is None else waiting_place(actor_task)
             task.cancel()
 
-        function = partial(self._await_method, invocation)
+        def function() -> Coroutine[Any, Any, None]:
+            invocation.run.nested.task_id = id(self._runtime.loop.current_task())
+            return self._await_method(invocation)
+
         if self._resources is not None:
             self._resources.user = task
         gate, limit = self._runtime.gate, self._runtime.call_later(self.time_limit, time_out)
@@ -218,17 +222,22 @@ class EntityHost(Runner):
 
     def _finish(self, invocation: Invocation) -> Outcome:
         """The method has returned."""
-        transaction, call, method, _, run = invocation
-        run.nested.check_end()
+        transaction, method, run = invocation.transaction, invocation.method, invocation.run
+        if run.has_nested_calls:
+            run.nested.check_end()
         result = _encode_result(method, run.result)
-        has_changed = self._store_changes(transaction, method, run)
-        has_effect = has_changed or bool(run.held) or run.may_have_outside_effect or run.nested.has_effects
-        self._reply(transaction, call, Returned(result, has_effect and transaction.key is not None))
+        is_referred_to = self._object.may_refer_to_state()
+        has_changed = self._store_changes(transaction, method, run, is_referred_to=is_referred_to)
+        has_effect = (
+            has_changed or bool(run.held) or run.may_have_outside_effect or (run.has_nested_calls and run.nested.has_effects)
+        )
+        self._reply(transaction, invocation.call, Returned(result, has_effect and invocation.has_key))
         outcome = transaction.finish(is_final=has_effect)
-        self._object.after_commit(transaction.storage.state.value)
+        if is_referred_to:
+            self._object.after_commit(transaction.storage.state.value)
         return outcome
 
-    def _store_changes(self, transaction: Transaction, method: Method, run: RunningMethod) -> bool:
+    def _store_changes(self, transaction: Transaction, method: Method, run: RunningMethod, *, is_referred_to: bool) -> bool:
         """Add the state and the events of a method to its transaction. Returns whether it has changed anything."""
         state, outcome = transaction.storage.state, transaction.outcome
         if run.deletes:
@@ -237,7 +246,6 @@ class EntityHost(Runner):
             transaction.store_state(DELETED_STATE)
             outcome.erases_until = NO_MESSAGES
             return True
-        is_referred_to = self._object.may_refer_to_state()
         if not (run.has_used_state or run.events or is_referred_to):
             return False
         self._type.check_state(run.state)
@@ -257,11 +265,11 @@ class EntityHost(Runner):
         transaction.store_state(new_state, max(1, len(events)))
         outcome = transaction.outcome
         outcome.events, outcome.tags = tuple(events), ((),) * len(events)
-        outcome.index = self._type.index.values_of(new_state.value)
+        outcome.index = self._type.index.values_of(new_state.value) if self._type.options.index else ()
 
     def _refuse(self, invocation: Invocation, error: ApplicationError) -> Outcome:
         """The method has raised an `ApplicationError`, which is its reply."""
-        transaction, call, _, _, run = invocation
+        transaction, call, run = invocation.transaction, invocation.call, invocation.run
         state, outcome = transaction.storage.state, transaction.roll_back(None, run.held_for_rollback)
         self._object.after_rollback()
         self._record_failure(invocation)
@@ -271,7 +279,7 @@ class EntityHost(Runner):
             return outcome
         if state.generated and _mentions(error, state.generated):
             self._store_state(transaction, NewState(state.value, state.encoded()), [])
-        has_effect = run.nested.has_effects and transaction.key is not None
+        has_effect = run.nested.has_effects and invocation.has_key
         self._reply(transaction, call, replace(self._gateway.errors.encode(error), has_effect=has_effect))
         return transaction.finish(is_final=False)
 

@@ -141,12 +141,12 @@ class NestedCalls:
         read_record: reads the encoded `FailureRecord` for a ``call_id``; None if no attempt can have failed before.
 
     Attributes:
-        task: the task of the method, once it runs.
+        task_id: the `id` of the task of the method. The task itself would make a cycle through its context.
         waiting: the number of calls that were created, and have not ended.
         refusal: the error that a call has raised because this attempt is not safe; None if there is none.
     """
 
-    task: object = None
+    task_id: int = 0
     waiting: int = 0
     refusal: UnsafeRetryError | None = None
     _record: FailureRecord | None = None
@@ -241,7 +241,7 @@ class NestedCalls:
 
     def _check_new_call(self, target: CalledMethod, record: FailureRecord) -> None:
         """Refuse a call that takes the place of an earlier effect on another entity, such as the charge of another card."""
-        if running_loop().current_task() is not self.task:
+        if id(running_loop().current_task()) != self.task_id:
             return  # a concurrent task may still repeat the earlier call; `check_end` finds out
         for earlier in self._left_out(record):
             if (earlier.type_name, earlier.method) == (target.type_name, target.method) and earlier != target:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -18,7 +19,6 @@ class RunningMethod:
         state: the state, which the method changes or replaces.
         held: the sends and timers, which wait for the commit.
         held_for_rollback: the tells that are stored with a rollback, the newest first.
-        nested: the awaited calls of other entities.
         events: the emitted events, encoded.
         has_used_state: whether the method has read or assigned ``self.state``.
         has_assigned_state: whether it has assigned ``self.state``.
@@ -31,6 +31,8 @@ class RunningMethod:
     """
 
     __slots__ = (
+        "_nested",
+        "_new_nested",
         "deletes",
         "error",
         "events",
@@ -40,18 +42,18 @@ class RunningMethod:
         "held_for_rollback",
         "is_open",
         "may_have_outside_effect",
-        "nested",
         "owner",
         "result",
         "state",
     )
 
-    def __init__(self, owner: object, state: Any, held: list[HeldCall], nested: NestedCalls) -> None:
+    def __init__(self, owner: object, state: Any, held: list[HeldCall], new_nested: Callable[[], NestedCalls]) -> None:
         self.owner: object = owner
         self.state: Any = state
         self.held: list[HeldCall] = held
         self.held_for_rollback: list[HeldCall] = []
-        self.nested: NestedCalls = nested
+        self._new_nested = new_nested
+        self._nested: NestedCalls | None = None
         self.events: list[bytes] = []
         self.has_used_state: bool = False
         self.has_assigned_state: bool = False
@@ -60,6 +62,18 @@ class RunningMethod:
         self.is_open: bool = True
         self.result: object = None
         self.error: BaseException | None = None
+
+    @property
+    def nested(self) -> NestedCalls:
+        """The awaited calls of other entities, and the id of this call. Most methods need neither."""
+        if self._nested is None:
+            self._nested = self._new_nested()
+        return self._nested
+
+    @property
+    def has_nested_calls(self) -> bool:
+        """Whether `nested` was used."""
+        return self._nested is not None
 
 
 current_method: Final[ContextVar[RunningMethod | None]] = ContextVar("casty_trio.method", default=None)

@@ -12,13 +12,15 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import anyio
 import trio
 
 from casty_trio.event_loop.asyncio_loop import awaited_tasks
 from casty_trio.event_loop.clean_up import CLEAN_UP_TIME
+
+CancelScope: TypeAlias = anyio.CancelScope | trio.CancelScope
 
 CANCEL_INTERVAL: Final = 0.01
 """Seconds between two attempts to cancel a task of asyncio that is in a shielded scope."""
@@ -36,7 +38,7 @@ class IsolatedTask(ABC):
         self.is_cancelled: bool = False
         self.has_left_scope_open: bool = False
         self._has_ended = False
-        self._scope: anyio.CancelScope | None = None
+        self._scope: CancelScope | None = None
 
     @abstractmethod
     async def run(self, function: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
@@ -51,8 +53,8 @@ class IsolatedTask(ABC):
     @abstractmethod
     def _cancel(self) -> None: ...
 
-    async def _run_in_scope(self, function: Callable[[], Coroutine[Any, Any, None]], *, shield: bool) -> None:
-        scope = self._scope = anyio.CancelScope(shield=shield).__enter__()
+    async def _run_in_scope(self, function: Callable[[], Coroutine[Any, Any, None]], scope: CancelScope) -> None:
+        self._scope = scope.__enter__()
         try:
             if not self.is_cancelled:
                 await function()
@@ -67,12 +69,9 @@ class IsolatedTask(ABC):
 
 class TrioIsolatedTask(IsolatedTask):
     async def run(self, function: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
-        async def run_function() -> None:
-            await self._run_in_scope(function, shield=False)
-
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(run_function, name=name)
+                nursery.start_soon(self._run_in_scope, function, trio.CancelScope(), name=name)
         except BaseExceptionGroup as group:
             others = group.split(RuntimeError)[1]  # Trio raises one for a task that ends inside a nursery
             if not self.has_left_scope_open:
@@ -104,7 +103,7 @@ class AsyncioIsolatedTask(IsolatedTask):
 
     async def _run_function(self, function: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._outer_scope = anyio.CancelScope().__enter__()
-        await self._run_in_scope(function, shield=True)
+        await self._run_in_scope(function, anyio.CancelScope(shield=True))
         if not self.has_left_scope_open:
             self._outer_scope.__exit__(None, None, None)
 
@@ -128,7 +127,7 @@ class AsyncioIsolatedTask(IsolatedTask):
             self._task.add_done_callback(lambda _: limit.cancel())
             self._cancel_once(self._scope)
 
-    def _cancel_once(self, scope: anyio.CancelScope) -> None:
+    def _cancel_once(self, scope: CancelScope) -> None:
         if self._has_ended or scope.cancel_called:
             return
         requests = self._task.cancelling()

@@ -55,7 +55,7 @@ def generated_values(state: object, second: object, stored: bytes | None = None)
         second: a second state of the same origin.
         stored: the encoding from which both were decoded; None for initial states.
     """
-    stored_names = set() if stored is None else set(_names_in(msgspec.msgpack.decode(stored)))
+    stored_names = set[object]() if stored is None else set(_names_in(msgspec.msgpack.decode(stored)))
     return list(_generated(state, second, stored_names))
 
 

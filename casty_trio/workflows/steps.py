@@ -80,7 +80,9 @@ class StepCall:
     async def _run_method(self, call_id: str) -> bytes | PauseReason:
         """Return the encoded result, or the mistake in the step. Raises its failure."""
         method, step = self._method, self._step
-        running = RunningMethod(self, None, [], NestedCalls(call_id, KEY_LIFETIME))  # gives its calls of entities their keys
+        running = RunningMethod(
+            self, None, [], partial(NestedCalls, call_id, KEY_LIFETIME)
+        )  # gives its calls of entities their keys
         current_step.set((method.title, call_id))
         current_method.set(running)
         current_branch.set(None)

@@ -955,7 +955,7 @@ MUTANTS = [
         "E7",
         "the entity continues with a copy of a state to which an attribute refers",
         "entities/test_programs.py::test_generated_programs_agree_with_the_model",
-        ("EntityHost._store_changes", "self._object.may_refer_to_state()", "False"),
+        ("EntityHost._finish", "self._object.may_refer_to_state()", "False"),
     ),
     _mutant(
         "E7-rollback",
