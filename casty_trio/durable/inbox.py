@@ -24,7 +24,7 @@ from casty_trio.stores.state_store import (
 )
 
 MAX_MESSAGES: Final = 100
-"""The largest number of messages that an actor reads at once."""
+"""The largest number of messages that an actor reads in one query."""
 
 MAX_MEMORY: Final = 32 * 1024 * 1024
 """The bytes of decoded messages at which a read ends, unless the mailbox has a lower limit."""
@@ -84,7 +84,7 @@ class ActorInbox:
         self.timers.clear()
 
     def expect_repeats(self) -> None:
-        """The previous owner has crashed. It may have begun to handle as many messages as an actor reads at once."""
+        """The previous owner has crashed. It may have begun to handle as many messages as an actor reads in one query."""
         self._repeats_left = MAX_MESSAGES
 
     @property

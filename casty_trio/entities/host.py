@@ -298,8 +298,8 @@ class EntityHost(Runner):
     def _record_failure(self, invocation: Invocation) -> None:
         """Store the nested calls of an attempt that was rolled back, if its call may come again."""
         transaction, nested = invocation.transaction, invocation.run.nested
-        is_retried = transaction.key is not None or transaction.item is not None
-        if is_retried or (transaction.ask_id is not None and nested.has_effects):  # an ask is repeated only in a fault
+        # Any ask may be repeated after a fault. That is soon, so only its effects are worth a commit.
+        if invocation.has_key or transaction.item is not None or nested.has_effects:
             record = nested.record_failure(invocation.run.error)
             if record is not None:
                 record_id = _failure_record_id(transaction.storage, nested.call_id)
