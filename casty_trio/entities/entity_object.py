@@ -112,21 +112,23 @@ class EntityObject:
         has_resources = bool(self._class.resources)
         return has_resources or self._class.has_caches or not all(isinstance(each, PLAIN) for each in self._own().values())
 
-    def after_commit(self, state: object) -> None:
-        """A method has returned while `may_refer_to_state`, and the entity continues with this state."""
+    def check_references(self, state: object) -> None:
+        """A method has ended while `may_refer_to_state`. Find out whether it has replaced a part that an attribute keeps."""
         if self._class.has_caches or not all(isinstance(each, PLAIN) for each in self._own().values()):
             previous, self._state_parts = self._state_parts, _mutable_parts(state)
             replaced = previous.keys() - self._state_parts.keys()
             self._is_outdated = bool(replaced) and (self._class.has_caches or self._refers_to(replaced))
 
-    def after_rollback(self) -> None:
+    def after_rollback(self, state: object) -> None:
         """A method has raised. If it has changed the state or has failed, the state was loaded again, too."""
         if not self._class.manages_itself:
             before, after = self._before, self._attributes()
             is_same = before.keys() == after.keys() and all(
                 value is after[name][0] and length == after[name][1] for name, (value, length) in before.items()
             )
-            self._is_outdated = self._is_outdated or not is_same
+            self._is_outdated = not is_same
+            if is_same and self.may_refer_to_state():
+                self.check_references(state)  # an equal object in the place of another one is no change of the state
 
     def _construct_again(self, of_resources: Mapping[str, object]) -> None:
         """Both objects share their attributes, because the open resources refer to the old one."""

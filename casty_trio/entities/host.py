@@ -234,7 +234,7 @@ class EntityHost(Runner):
         self._reply(transaction, invocation.call, Returned(result, has_effect and invocation.has_key))
         outcome = transaction.finish(is_final=has_effect)
         if is_referred_to:
-            self._object.after_commit(transaction.storage.state.value)
+            self._object.check_references(transaction.storage.state.value)
         return outcome
 
     def _store_changes(self, transaction: Transaction, method: Method, run: RunningMethod, *, is_referred_to: bool) -> bool:
@@ -271,7 +271,7 @@ class EntityHost(Runner):
         """The method has raised an `ApplicationError`, which is its reply."""
         transaction, call, run = invocation.transaction, invocation.call, invocation.run
         state, outcome = transaction.storage.state, transaction.roll_back(None, run.held_for_rollback)
-        self._object.after_rollback()
+        self._object.after_rollback(transaction.storage.state.value)
         self._record_failure(invocation)
         outcome.verdict = "application_error"
         if call.reply_to is None:
@@ -288,7 +288,7 @@ class EntityHost(Runner):
         transaction, run = invocation.transaction, invocation.run
         unsafe = run.nested.refusal if isinstance(failure, Exception) else None
         outcome = transaction.roll_back(unsafe or failure, run.held_for_rollback)
-        self._object.after_rollback()
+        self._object.after_rollback(transaction.storage.state.value)
         self._record_failure(invocation)
         if unsafe is not None and transaction.item is not None:  # a later attempt would fail in the same way
             outcome.failure, outcome.refusal, outcome.verdict = None, str(unsafe), "failed"

@@ -77,12 +77,18 @@ def resources_of(cls: type) -> dict[str, resource[Any]]:
 
 @dataclass(eq=False, slots=True)
 class Opening:
-    """One attempt to open the resources of an entity, until they are closed."""
+    """One attempt to open the resources of an entity, until they are closed.
+
+    Attributes:
+        decided: is set when all are open, or one has failed.
+        leave: is set when they have to close.
+        entering: the scope of the resource that opens now.
+    """
 
     instance: object
-    task: IsolatedTask = field(default_factory=new_isolated_task)
     decided: anyio.Event = field(default_factory=anyio.Event)
     leave: anyio.Event = field(default_factory=anyio.Event)
+    entering: anyio.CancelScope | None = None
     is_open: bool = False
     failure: BaseException | None = None
 
@@ -123,7 +129,9 @@ class OpenResources:
             await opening.decided.wait()
         except BaseException:  # the time limit of the method also ends a resource that does not open
             opening.is_open = False
-            opening.task.cancel()
+            opening.leave.set()
+            if opening.entering is not None:
+                opening.entering.cancel()
             raise
         if not opening.is_open:
             raise opening.failure or UsageError("a resource has ended immediately after its 'yield'")
@@ -156,7 +164,7 @@ class OpenResources:
         async with open_nursery() as nursery:
             nursery.start_soon(leave_when_cancelled)
             with closing:
-                await opening.task.run(partial(self._enter_and_leave, opening), "resources")
+                await new_isolated_task().run(partial(self._enter_and_leave, opening), "resources")
             if closing.cancelled_caught:
                 self._log.error("its resources took more than %g s to close, and were cancelled", self._grace)
             nursery.cancel_scope.cancel()
@@ -167,10 +175,14 @@ class OpenResources:
         try:
             async with AsyncExitStack() as blocks:
                 for name, each in self._resources.items():
+                    if opening.leave.is_set():
+                        break
+                    # A scope for each resource, so that those before one that hangs can still await their clean-up.
+                    opening.entering = blocks.enter_context(anyio.CancelScope())
                     blocks.callback(attributes.pop, name, None)
                     attributes[name] = await blocks.enter_async_context(each.open(opening.instance))
                 self.attributes = {name: each for name, each in attributes.items() if each is not before.get(name)}
-                opening.is_open = not opening.task.is_cancelled
+                opening.entering, opening.is_open = None, not opening.leave.is_set()
                 opening.decided.set()
                 try:
                     await opening.leave.wait()

@@ -98,6 +98,10 @@ class Shop(Entity[Shelf]):
     async def replace_basket(self) -> None:
         self.state.baskets["main"] = Basket([])
 
+    async def copy_basket_and_refuse(self) -> None:
+        self.state.baskets["main"] = Basket([*self._main.items])
+        raise ApplicationError
+
 
 class Room(Entity[Contents]):
     def __init__(self, defaults: list[str]) -> None:
@@ -173,6 +177,16 @@ async def test_kept_item_of_a_dict_follows_the_item_that_has_replaced_it(system:
     await shop.replace_basket()
     await shop.add("milk")
     assert [state.baskets async for _, state in system.find(Shop)] == [{"main": Basket(["milk"])}]
+
+
+async def test_kept_item_stays_attached_after_a_refusal_that_has_put_an_equal_one_in_its_place(system: TestSystem) -> None:
+    system.serve(Shop)
+    shop = system.entity(Shop, "a")
+    await shop.add("tea")
+    with pytest.raises(ApplicationError):
+        await shop.copy_basket_and_refuse()
+    await shop.add("milk")
+    assert [state.baskets async for _, state in system.find(Shop)] == [{"main": Basket(["tea", "milk"])}]
 
 
 @pytest.mark.parametrize("ending", ["refused", "bug"])

@@ -49,6 +49,7 @@ class Agent(Entity[int], passivation=Passivation(12), timeout=10):
 
     @resource
     async def channel(self) -> AsyncIterator[str]:
+        await anyio.sleep(3600 if self.server.problems == ["no channel"] else 0)
         self.label = "set by a resource"
         yield f"channel in the {self.session}"
 
@@ -132,6 +133,14 @@ async def test_resource_that_does_not_open_fails_one_call(agent: Agent, server: 
     with pytest.raises(ActorFailedError, match=error):
         await agent.count()
     assert await agent.count() == 1
+
+
+async def test_resource_closes_in_order_if_a_later_one_does_not_open(agent: Agent, server: Server) -> None:
+    server.problems = ["", "no channel"]
+    with pytest.raises(ActorFailedError, match="took more than"):
+        await agent.chat()
+    await anyio.sleep(1)
+    assert server.log == ["opened", "closed"]
 
 
 async def test_resource_that_has_failed_is_logged_and_opens_again(
