@@ -1,0 +1,16 @@
+"""Durable actors: actors whose state, sends and replies are committed to a store together.
+
+A call passes these modules in this order. ``docs/develop/design.md`` shows its way.
+
+| Module | Job |
+| --- | --- |
+| `message_handler` | skips what was handled before, and calls the runner |
+| `runner`, `behavior_runner` | run the code of the program; `entities.host` is the runner for methods |
+| `transaction`, `state` | collect and encode what it changes, or roll that back |
+| `outcome` | the result of one message |
+| `durable_actor`, `changes` | keep the outcomes until they are stored, and then send the replies |
+| `service`, `store_calls` | load and commit the states of all actors of a system |
+
+`inbox` reads stored messages and timers, and `actor_handle` is the way to the cell. The other modules are about events,
+stored replies, poison messages and the removal of old rows.
+"""
