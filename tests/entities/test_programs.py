@@ -393,7 +393,7 @@ class EntityPrograms(RuleBasedStateMachine):
             assert token not in self.seen_tokens
         self.tokens[clerk] = token
         self.seen_tokens.add(token)
-        self.call(clerk, [Instruction("show state")], frozenset())
+        self.call(clerk, [Instruction("note", "read"), Instruction("show state")], frozenset())
 
     @invariant()
     def counters_agree(self) -> None:

@@ -954,7 +954,7 @@ MUTANTS = [
     _mutant(
         "E7",
         "the entity continues with a copy of a state to which an attribute refers",
-        "entities/test_programs.py::test_generated_programs_agree_with_the_model",
+        "entities/test_kept_attributes.py::test_change_through_a_kept_object_is_stored",
         ("EntityHost._finish", "self._object.may_refer_to_state()", "False"),
     ),
     _mutant(
