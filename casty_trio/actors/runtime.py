@@ -10,7 +10,7 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from anyio.lowlevel import checkpoint
 
@@ -37,7 +37,7 @@ from casty_trio.actors.tree import draw
 from casty_trio.actors.watchdog import Watchdog
 from casty_trio.env import Env, entered, running_thread
 from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
-from casty_trio.event_loop import current_time, open_nursery, running_loop
+from casty_trio.event_loop import EventLoop, current_time, open_nursery, running_loop
 from casty_trio.held_calls import leaving_methods_at_once, method_calls
 from casty_trio.logs import enable_loggers
 from casty_trio.model.behavior import Durable
@@ -48,6 +48,9 @@ from casty_trio.model.ref import ActorRef, BroadcastRef
 from casty_trio.model.services import ServiceKey
 from casty_trio.settings import ASK_TIMEOUT, Settings, SettingsSection
 from casty_trio.validation import check_seconds, message_factory_error
+
+if TYPE_CHECKING:
+    from casty_trio.actors.spans import Tracer
 
 
 class MessageCounts(NamedTuple):
@@ -74,6 +77,15 @@ class ActorRuntime(BaseRuntime):
         asks: the open asks of this system.
         persistence: the durable actors; None without a store.
     """
+
+    # `open` sets these attributes of the base class. Without the annotations, type checkers might infer other types.
+    uid: int
+    thread: int
+    loop: EventLoop
+    clock: Callable[[], float]
+    started_at: float
+    stopped_at: float
+    tracer: Tracer | None
 
     def __init__(
         self,

@@ -62,6 +62,7 @@ class AsyncioCleanUp(CleanUp):
     """
 
     __slots__ = ("_scope", "_task", "outer")
+    is_running: bool
 
     def __init__(self, task: NurseryTask) -> None:
         super().__init__()
