@@ -147,8 +147,8 @@ class EntityContext:
     ) -> None:
         """Undo an awaited call if the running method raises or is cancelled. A retry then makes the call again.
 
-        ``undo`` is told with the rollback, exactly once. Several calls are undone in reverse order. After a crash, nothing
-        is undone, and the next attempt gets the first result of the call.
+        The rollback stores a message for ``undo``, which takes effect exactly once. The messages for several calls are sent
+        in reverse order. After a crash, nothing is undone, and the next attempt gets the first result of the call.
 
         Parameters:
             called: a method of a proxy. Its latest call that has returned is the one to undo.
