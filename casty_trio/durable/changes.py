@@ -27,6 +27,7 @@ def combine(changes: list[Outcome]) -> Outcome:
             total.state, total.state_revision, total.index = change.state, change.state_revision, change.index
         events += change.events
         tags += change.tags
+        total.has_private_events |= change.has_private_events
         total.messages += change.messages
         total.timers |= change.timers
         total.handled += change.handled
@@ -114,6 +115,7 @@ class ChangeQueue(list[Outcome]):
             cancels_timers=any(each.deletes_state for each in changes),
             erases_until=change.erases_until,
             index=change.index,
+            has_private_events=change.has_private_events,
         )
 
     def accepted(self) -> list[Outcome]:

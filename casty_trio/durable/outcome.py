@@ -28,6 +28,7 @@ class Outcome(msgspec.Struct, eq=False):
         state_revision: ``revision``, or `UNCHANGED` if the stored state stays as it is.
         events: new events.
         tags: the tags of each event.
+        has_private_events: see `StateCommit`. It is the same for all events of an actor.
         index: the indexed fields of ``state``; see `StateCommit`.
         has_snapshot: whether ``state`` is a snapshot, which may be left out.
         erases_until: see `StateCommit`.
@@ -58,6 +59,7 @@ class Outcome(msgspec.Struct, eq=False):
     state_revision: int = UNCHANGED
     events: tuple[bytes, ...] = ()
     tags: tuple[tuple[str, ...], ...] = ()
+    has_private_events: bool = False
     index: IndexValues = ()
     has_snapshot: bool = False
     erases_until: int = 0

@@ -43,6 +43,7 @@ class ObjectClass(NamedTuple):
         has_caches: whether a member is decorated with `functools.cache`, which keeps values outside the object.
         resources: the names of the resources.
         manages_itself: whether the class keeps its attributes right by itself. Neither of the two rules applies then.
+            Its events are private, too; see `StateCommit.has_private_events`.
     """
 
     cls: Any

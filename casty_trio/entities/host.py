@@ -89,6 +89,7 @@ class EntityHost(Runner):
     ) -> None:
         self.time_limit: float = entity_type.options.timeout
         self._type = entity_type
+        self._has_private_events = object_class.manages_itself
         self._actor = actor
         self._gateway = gateway
         self._runtime = runtime
@@ -265,6 +266,7 @@ class EntityHost(Runner):
         transaction.store_state(new_state, max(1, len(events)))
         outcome = transaction.outcome
         outcome.events, outcome.tags = tuple(events), ((),) * len(events)
+        outcome.has_private_events = self._has_private_events
         outcome.index = self._type.index.values_of(new_state.value) if self._type.options.index else ()
 
     def _refuse(self, invocation: Invocation, error: ApplicationError) -> Outcome:

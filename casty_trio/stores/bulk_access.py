@@ -30,7 +30,7 @@ SET LOCAL statement_timeout = 0; SET LOCAL idle_in_transaction_session_timeout =
 """
 
 LAST_POSITION: Final = """
-SELECT greatest(max(position), CASE WHEN has_sequence_privilege('casty_event_position', 'SELECT, USAGE')
+SELECT greatest(max(position), -min(position), CASE WHEN has_sequence_privilege('casty_event_position', 'SELECT, USAGE')
     THEN pg_sequence_last_value('casty_event_position') END, 0)
 FROM casty_event
 """
@@ -65,7 +65,10 @@ class BulkAccess(ABC):
 
     @abstractmethod
     def last_position(self) -> int:
-        """Return the highest position that an event has ever had, even if it was deleted since."""
+        """Return the highest position that an event has ever had, even if it was deleted since.
+
+        The result is also at least the absolute value of the position of each stored private event.
+        """
 
     @abstractmethod
     def write_alone(self, tables: Sequence[str], work: Callable[[], None]) -> None:
@@ -77,7 +80,7 @@ class BulkAccess(ABC):
 
     @abstractmethod
     def set_last_position(self, position: int) -> None:
-        """Give new events higher positions than this one, and new messages higher ones than all stored messages."""
+        """Count the positions of new events on from this one, and those of new messages from the last stored message."""
 
 
 @contextmanager
@@ -189,7 +192,7 @@ class PostgresAccess(BulkAccess):
                 copy.write_row(values)
 
     def set_last_position(self, position: int) -> None:
-        self.execute(f"SELECT setval('casty_event_position', {position:d})")
+        self.execute(f"SELECT setval('casty_event_position', {position:d}), setval('casty_private_position', {position:d})")
         self.execute("SELECT setval('casty_message_position_seq', max(position)) FROM casty_message")
 
     def _qualify(self, statement: str) -> bytes:

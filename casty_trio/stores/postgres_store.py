@@ -122,6 +122,7 @@ CREATE TABLE IF NOT EXISTS casty_running ( -- the ids of remembered entities
 );
 CREATE TABLE IF NOT EXISTS casty_head (one boolean PRIMARY KEY DEFAULT true CHECK (one));
 CREATE SEQUENCE IF NOT EXISTS casty_event_position;
+CREATE SEQUENCE IF NOT EXISTS casty_private_position;
 INSERT INTO casty_head DEFAULT VALUES ON CONFLICT DO NOTHING;
 """
 
@@ -342,6 +343,16 @@ A position is at least the time in microseconds. After a failover or a restored 
 events, but readers continue after the positions that they have seen. It is also above all stored positions, because logical
 replication does not copy sequences."""
 
+ADD_PRIVATE_EVENTS: Final = """
+, added_private AS (
+    INSERT INTO casty_event (position, kind, id, revision, at, event)
+    SELECT -nextval('casty_private_position'), kind, id, revision, at, event
+    FROM unnest(?::int[], ?::bigint[], ?::float8[], ?::bytea[]) AS w(n, revision, at, event) JOIN accepted USING (n)
+)
+"""
+"""Takes no lock: readers of all events start after 0, so they never see a negative position. It needs a sequence of its own,
+because the ``setval`` of `ADD_EVENTS` could undo a concurrent ``nextval``."""
+
 NOW: Final = "extract(epoch FROM now())::float8"
 
 DELAY: Final = "extract(epoch FROM due - now())::float8"
@@ -513,11 +524,18 @@ SELECT count(*) FROM removed
 """
 
 RAISE_SEQUENCE: Final = """
-SELECT setval('{table}_position_seq', last) FROM (SELECT max(position) AS last FROM {table}) AS stored
-WHERE CASE WHEN last IS NOT NULL AND has_sequence_privilege('{table}_position_seq', 'UPDATE')
-    THEN last > coalesce(pg_sequence_last_value('{table}_position_seq'), 0) END
+SELECT setval('{sequence}', last) FROM ({query}) AS stored(last)
+WHERE CASE WHEN last IS NOT NULL AND has_sequence_privilege('{sequence}', 'UPDATE')
+    THEN last > coalesce(pg_sequence_last_value('{sequence}'), 0) END
 """
-"""Raises the sequence of a table above its rows, because logical replication does not copy sequences."""
+"""Raises a sequence above the rows of its table, because logical replication does not copy sequences."""
+
+SEQUENCES: Final = {
+    "casty_message_position_seq": "SELECT max(position) FROM casty_message",
+    "casty_deletion_position_seq": "SELECT max(position) FROM casty_deletion",
+    "casty_private_position": "SELECT -min(position) FROM casty_event",
+}
+"""The sequences for `RAISE_SEQUENCE`, each with the query for its highest stored value."""
 
 REFUSALS: Final = ("22", "23", "54", "P0", "XX001", "XX002")
 """The beginnings of the SQLSTATE codes about data: invalid values, violated constraints, exceeded limits, exceptions of
@@ -649,8 +667,8 @@ class PostgresStore(SqlStore):
             self._set_schema(connection)
             migrate(connection, MIGRATIONS)
         store_id = self._check_tables(connection)
-        for table in ("casty_message", "casty_deletion"):
-            connection.execute(RAISE_SEQUENCE.format(table=table))
+        for sequence, query in SEQUENCES.items():
+            connection.execute(RAISE_SEQUENCE.format(sequence=sequence, query=query))
         return store_id
 
     def _check_tables(self, connection: PostgresConnection) -> str:
@@ -700,12 +718,10 @@ class PostgresStore(SqlStore):
         if replacing := _answer_rows(commits, replaces=True):
             statement += REPLACE_ANSWERS
             arguments += _columns(5, replacing)
-        events = [
-            (n, c.revision - len(c.events) + place, c.at, event, tags)
-            for n, c in enumerate(commits)
-            for place, (event, tags) in enumerate(zip(c.events, c.tags, strict=True), 1)
-        ]
-        if events:
+        if private := _event_rows(commits, are_private=True):
+            statement += ADD_PRIVATE_EVENTS
+            arguments += _columns(4, private)
+        if events := _event_rows(commits, are_private=False):
             statement += ADD_EVENTS
             arguments += _columns(5, [(m, *event[:-1]) for m, event in enumerate(events)])
             arguments += _columns(2, [(m, tag) for m, event in enumerate(events) for tag in event[-1]])
@@ -814,6 +830,16 @@ def _columns(count: int, rows: Sequence[tuple[Any, ...]]) -> list[list[Any]]:
 def _answer_rows(commits: Sequence[StateCommit], *, replaces: bool) -> list[tuple[Any, ...]]:
     answers = ((n, answer) for n, commit in enumerate(commits) for answer in commit.answers if answer.replaces is replaces)
     return [(n, answer.ask_id, answer.reply, answer.keep, answer.message) for n, answer in answers]
+
+
+def _event_rows(commits: Sequence[StateCommit], *, are_private: bool) -> list[tuple[Any, ...]]:
+    """For each event: the place of its commit in the batch, its revision, its time, its content and its tags."""
+    return [
+        (n, c.revision - len(c.events) + place, c.at, event, tags)
+        for n, c in enumerate(commits)
+        if c.has_private_events is are_private
+        for place, (event, tags) in enumerate(zip(c.events, c.tags, strict=True), 1)
+    ]
 
 
 def _row_change(commit: StateCommit) -> tuple[Any, ...]:

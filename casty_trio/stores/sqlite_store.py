@@ -715,7 +715,10 @@ def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
     for revision, (event, tags) in enumerate(zip(commit.events, commit.tags, strict=True), first):
         insert = "INSERT INTO casty_event (kind, id, revision, at, event) VALUES (?, ?, ?, ?, ?)"
         position = database.execute(insert, (*key, revision, commit.at, event)).lastrowid
-        database.executemany("INSERT OR IGNORE INTO casty_tag VALUES (?, ?)", [(tag, position) for tag in tags])
+        if commit.has_private_events:  # AUTOINCREMENT has counted the number, so it is never used again
+            database.execute("UPDATE casty_event SET position = -position WHERE position = ?", (position,))
+        else:
+            database.executemany("INSERT OR IGNORE INTO casty_tag VALUES (?, ?)", [(tag, position) for tag in tags])
     _commit_messages(database, commit)
     _commit_running(database, commit)
     return True

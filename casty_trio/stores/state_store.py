@@ -296,9 +296,12 @@ class StateCommit(msgspec.Struct, frozen=True):
         erases_until: if it is not 0, the commit first erases the past of the actor. It deletes the events with their tags,
             the timers, the messages that are set aside, and the other messages up to this position. Earlier answers stay,
             so that their asks are not handled again. Of a long history, the commit may delete only the first 1 000 events:
-            `StateStore.remove_empty` then deletes the others.
+            `StateStore.remove_empty` then deletes the others. The state, events and messages of the same commit are kept.
         index: names and values of the fields by which `StateStore.find` finds ``state``. They replace all former ones,
             unless ``state_revision`` is -1. A name contains no white space, and a value has at most 16 bytes.
+        has_private_events: whether ``events`` are *private*, as the journal of a workflow is. Private events have no tags
+            and no place in the order of all events, so their commit need not wait for the commits of other actors.
+            `StateStore.events` and `StateStore.last_position` ignore them. All other methods treat them like any event.
     """
 
     claim: StateClaim
@@ -320,6 +323,7 @@ class StateCommit(msgspec.Struct, frozen=True):
     cancels_timers: bool = False
     erases_until: int = 0
     index: IndexValues = ()
+    has_private_events: bool = False
 
     @property
     def index_fields(self) -> str | None:
@@ -334,6 +338,7 @@ class StoredEvent(msgspec.Struct, frozen=True):
 
     Attributes:
         position: number of the event among all events of the store, in the order of the commits. There may be gaps.
+            A private event has a negative number, which is unique but has no order; see `StateCommit.has_private_events`.
         kind: see `StateClaim`.
         entity_id: see `StateClaim`.
         revision: number of the event among those of its actor, from 1. A deletion of the state leaves a gap.
@@ -508,7 +513,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def events(self, tag: str | None, after: int, limit: int) -> list[StoredEvent]:
-        """Return the next events of all actors after a position, at most ``limit``.
+        """Return the next events of all actors after a position, at most ``limit``. Private events are left out.
 
         Positions are in the order of the commits: no event appears before one that a reader has already seen.
 
@@ -520,7 +525,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def last_position(self) -> int:
-        """Return the highest position of an event; 0 if there is none."""
+        """Return the highest position of an event that is not private; 0 if there is none."""
 
     @abstractmethod
     async def covered_events(self, kind: str, ids: Sequence[str], limit: int) -> list[CoveredEvent]:
@@ -947,7 +952,7 @@ class SqlStore(StateStore):
                 "SELECT position, kind, id, revision, at, event FROM casty_event "
                 "WHERE position > ? ORDER BY position LIMIT ?"
             )
-            rows = await self._execute(query, after, limit)
+            rows = await self._execute(query, max(0, after), limit)  # private events have negative positions
         else:
             query = (
                 "SELECT t.position, kind, id, revision, at, event FROM casty_tag t JOIN casty_event USING (position) "
@@ -957,7 +962,7 @@ class SqlStore(StateStore):
         return [StoredEvent(*row) for row in rows]
 
     async def last_position(self) -> int:
-        [(position,)] = await self._execute("SELECT coalesce(max(position), 0) FROM casty_event")
+        [(position,)] = await self._execute("SELECT coalesce(max(position), 0) FROM casty_event WHERE position > 0")
         return int(position)
 
     async def register_system(self, system: str) -> str:

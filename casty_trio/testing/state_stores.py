@@ -16,6 +16,7 @@ from casty_trio.stores.state_store import (
     MAX_BLOCKING_FAILURES,
     MOST_ATTEMPTS,
     MOST_KEY_BYTES,
+    NO_MESSAGES,
     CoveredEvent,
     FailedMessage,
     StateClaim,
@@ -265,6 +266,34 @@ async def _check_long_histories(one: StateStore, other: StateStore) -> None:
     _expect(found, [b"new"], "remove_empty() deletes the erased events that a commit has left, with their tags")
 
 
+async def _check_erasure_with_new_state(one: StateStore, other: StateStore) -> None:
+    """A workflow whose id is used again erases its journal and starts the next one in one commit."""
+    for count, are_private in ((2, False), (2, True), (1_001, False), (1_001, True)):
+        claim = _claim(f"{count} {are_private}", 1, kind="reused")
+        key = claim.kind, claim.entity_id
+        await one.claim([claim])
+        old = StoredMessage(*key, b"letter"), *(StoredMessage(*key, b"old", name, 1e6) for name in ("soon", "late"))
+        first = StateCommit(claim, count, 1, b"old", count, (b"old",) * count, ((),) * count, messages=old)
+        second = StateCommit(claim, count + 2, 2, b"new", count + 2, (b"a", b"b"), ((), ()), erases_until=NO_MESSAGES)
+        second = replace(second, messages=(StoredMessage(*key, b"new", "soon", 1e6),), cancelled=("soon",))
+        for commit in (first, second):
+            await _commit(one, replace(commit, has_private_events=are_private))
+        new = (count + 1, b"a"), (count + 2, b"b")
+        for _ in range(2):  # before and after `remove_empty`
+            history = await other.history(*key, 0, 9, 99)
+            rule = "history() returns only the events of a commit that erases the past"
+            _expect(history, StoredHistory(new, count + 2, 0, count, False), rule)
+            last = [each.event for each in await other.last_events(*key, 9)]
+            _expect(last, [b"b", b"a"], "last_events() returns only the events of a commit that erases the past")
+            await one.remove_empty(1_000_000, 1)
+        left = [each.event for each in await other.replay(*key, 0, 9)]
+        _expect(left, [b"a", b"b"], "remove_empty() deletes the erased events of an actor that has a new state")
+        row = await other.read(*key)
+        _expect(row, StoredState(count + 2, 2, b"new", count + 2), "erases_until keeps the state of the same commit")
+        messages = [each.message for each in await other.messages([key], 9)]
+        _expect(messages, [b"letter", b"new"], "NO_MESSAGES erases the old timers, and keeps messages and new timers")
+
+
 async def _check_history(one: StateStore, other: StateStore) -> None:
     async def read(after: int = 0, limit: int = 9, size: int = 99) -> StoredHistory:
         return await other.history("followed", "ann", after, limit, size)
@@ -467,6 +496,38 @@ async def _check_old_events(one: StateStore, other: StateStore) -> None:
     await one.delete_events([a3.position])
     await _commit(one, StateCommit(ann, 4, 2, events=(b"a4",), tags=((),)))
     _require(await other.last_position() > a3.position, "the position of a deleted event is not used again")
+
+
+async def _check_private_events(one: StateStore, other: StateStore) -> None:
+    ann, bob, eve = (_claim(name, 1, kind="private") for name in ("ann", "bob", "eve"))
+    await one.claim([ann, bob, eve])
+
+    def private(claim: StateClaim, revision: int, *events: bytes) -> StateCommit:
+        return StateCommit(claim, revision, 1, b"s", revision, events, ((),) * len(events), 1.5, has_private_events=True)
+
+    start = await other.last_position()
+    await _commit(one, private(ann, 2, b"a1", b"a2"))
+    _expect(await other.last_position(), start, "last_position() ignores private events")
+    batch = private(ann, 3, b"a3"), StateCommit(bob, 1, 1, events=(b"b1",), tags=((),)), private(eve, 1, b"e1")
+    await _commit(other, *batch)
+    _require(await one.commit([private(replace(ann, number=2), 4, b"a4")]) == [False], "a commit needs its claim")
+    found = [each.event for each in await other.events(None, -LAST_POSITION, 1_000) if each.kind == "private"]
+    _expect(found, [b"b1"], "events() leaves out private events, but not the others of their batch")
+    events = await other.replay("private", "ann", 0, 9)
+    expected = (1, b"a1"), (2, b"a2"), (3, b"a3")
+    _expect(tuple((each.revision, each.event) for each in events), expected, "replay() returns private events")
+    _expect({each.at for each in events}, {1.5}, "a private event keeps its time")
+    _expect((await other.history("private", "ann", 0, 9, 99)).events, expected, "history() returns private events")
+    _expect(await other.last_events("private", "ann", 9), events[::-1], "last_events() returns private events")
+    positions = {each.position for each in (*events, *await other.replay("private", "eve", 0, 9))}
+    _require(len(positions) == 4 and max(positions) < 0, "private events have different, negative positions")
+    await one.delete("private", "eve")
+    _expect(await other.replay("private", "eve", 0, 9), [], "delete() deletes private events")
+    await one.delete_events([events[0].position])
+    await _commit(one, private(ann, 4, b"a4"))
+    *kept, new = await other.replay("private", "ann", 0, 9)
+    _expect(kept, events[1:], "delete_events() deletes private events")
+    _require(new.position not in positions, "the position of a deleted private event is not used again")
 
 
 async def _check_lists(one: StateStore, other: StateStore) -> None:
@@ -914,6 +975,7 @@ CHECKS: Final = (
     _check_deletion,
     _check_events,
     _check_old_events,
+    _check_private_events,
     _check_lists,
     _check_answers,
     _check_kept_answers,
@@ -940,6 +1002,7 @@ CHECKS: Final = (
     _check_erasure,
     _check_history,
     _check_long_histories,
+    _check_erasure_with_new_state,
     _check_notices,
     _check_index,
     _check_pages,

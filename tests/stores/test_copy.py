@@ -184,7 +184,8 @@ def test_each_table_and_column_is_copied_or_left_out_on_purpose(tmp_path: Path) 
         sequences = {name for (name,) in server.execute("SELECT sequencename::text FROM pg_sequences")}
     assert columns == {(table.name, column) for table in copied_tables() for column in table.columns}
     copied_sequences = {name for name in sequences if not name.startswith(tuple(NOT_COPIED))}
-    assert copied_sequences == {"casty_event_position", "casty_message_position_seq"}  # see `BulkAccess.set_last_position`
+    # See `BulkAccess.set_last_position`.
+    assert copied_sequences == {"casty_event_position", "casty_private_position", "casty_message_position_seq"}
     used = {(table, column) for table, rows in content(path).items() for row in rows for column in row if row[column]}
     assert columns - used == {("casty_entity", column) for column in CLAIM_COLUMNS}
 
@@ -244,6 +245,19 @@ def test_positions_of_deleted_events_are_not_used_again_even_if_the_clock_is_beh
     copy_store(parse_store(source), parse_store(target), messages=True, now=0, progress=lambda *_: None)
     use(target, lambda store: add_carts(store, ["new"]))
     assert [each.entity_id for each in use(target, lambda store: store.events(None, seen, 10))] == ["new"]
+
+
+def test_private_events_continue_in_a_copy_even_if_the_clock_is_behind(target: str) -> None:
+    async def add_event(revision: int, store: StateStore) -> list[int]:
+        await store.claim([claim := claim_of("journal")])
+        await store.commit([StateCommit(claim, revision, 1, events=(b"",), tags=((),), has_private_events=True)])
+        assert await store.events(None, 0, 10) == []
+        return [each.position for each in await store.replay("cart", "journal", 0, 10)]
+
+    source = new_database()
+    [old] = use(source, lambda store: add_event(1, store))
+    copy_store(parse_store(source), parse_store(target), messages=True, now=0, progress=lambda *_: None)
+    assert use(target, lambda store: add_event(2, store)) == [old, old - 1]
 
 
 def test_copy_without_messages_starts_nothing_by_itself(source: str, target: str) -> None:

@@ -14,9 +14,10 @@ import anyio
 import psycopg
 import pytest
 from anyio.abc import SocketStream, TaskStatus
+from msgspec.structs import replace
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from casty_trio import PostgresStore
+from casty_trio import ClusteredActorSystem, PostgresStore, Workflow, step
 from casty_trio.leases import PostgresLease
 from casty_trio.model.member_table import MemberChange, MemberRow
 from casty_trio.stores import StateClaim, StateCommit, StoredMessage, StoredState
@@ -160,6 +161,35 @@ async def test_store_continues_after_its_rows_were_copied_without_the_sequences(
         await store.commit([StateCommit(ANN, 2, 2, messages=(letter,))])
         assert [each.revision for each in await store.events(None, 0, 10)] == [1, 2]
         assert len(await store.messages([("ledger", "bob")], 10)) == 2
+
+
+async def test_private_events_continue_after_their_rows_were_copied_without_the_sequence() -> None:
+    database = new_database()
+    for revision in (1, 2):
+        async with opened(database) as store:
+            await store.claim([ANN])
+            assert await store.commit([replace(event(ANN, revision), has_private_events=True)]) == [True]
+        query(database, "ALTER SEQUENCE casty_private_position RESTART")
+
+
+class Doubling(Workflow[int, int]):
+    async def run(self, number: int) -> int:
+        return await self.double(await self.double(number))
+
+    @step
+    async def double(self, number: int) -> int:
+        return 2 * number
+
+
+async def test_workflow_completes_while_another_connection_locks_the_order_of_events() -> None:
+    database = new_database()
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0, "n1", store=PostgresStore(database)) as system:
+        system.serve(Doubling)
+        with psycopg.connect(database) as other, anyio.fail_after(20):
+            assert other.execute("SELECT FROM casty_head FOR UPDATE").rowcount == 1
+            await system.workflow(Doubling, "one").start(3)
+            assert await system.workflow(Doubling, "one").result() == 12
+    assert query(database, "SELECT DISTINCT kind, position < 0 FROM casty_event") == [("Doubling", True)]
 
 
 # --- Standbys ---------------------------------------------------------------------------------------------------------

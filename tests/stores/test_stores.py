@@ -57,6 +57,16 @@ async def test_store_that_never_waits_can_be_checked() -> None:
     await check_state_store(lambda: store)
 
 
+async def test_first_event_after_a_private_one_is_found_by_readers() -> None:
+    """SQLite continues after the highest position in the table, which is negative here."""
+    store, ann, bob = MemoryStore(), StateClaim("trip", "ann", 1), StateClaim("ledger", "bob", 2)
+    await store.claim([ann, bob])
+    await store.commit([StateCommit(ann, 1, 1, events=(b"private",), tags=((),), has_private_events=True)])
+    assert await store.last_position() == 0
+    await store.commit([StateCommit(bob, 1, 1, events=(b"public",), tags=((),))])
+    assert [each.event for each in await store.events(None, 0, 10)] == [b"public"]
+
+
 async def test_sqlite_store_fulfils_the_contract(tmp_path: Path) -> None:
     await check_state_store(lambda: SqliteStore(tmp_path / "state.db"))
 
@@ -214,6 +224,11 @@ MISTAKES = {
     "does not record deleted events": ("revision, 0 FROM casty_event WHERE", "revision, 0 FROM casty_event WHERE 0 AND"),
     "records only the first deletion": ("max(x.revision, excluded.revision)", "x.revision"),
     "ignores the size of a history": ("page.total <= ?", "0 <= ?"),
+    "keeps the rest of a history if there is a new state": (
+        "WHERE has_rest = 1 ORDER",
+        "WHERE has_rest = 1 AND (kind, id) NOT IN (SELECT kind, id FROM casty_entity WHERE state IS NOT NULL) ORDER",
+    ),
+    "shows private events to readers": ("SET position = -position", "SET position = position"),
     "erases later messages": ("OR position <= ?", "OR ? > 0"),
     "removes rows of actors with events": ("kind LIKE '%/%' OR EXISTS", "kind LIKE '%/%' OR 0 AND EXISTS"),
     "removes rows of shards": ("kind LIKE '%/%' OR", ""),
