@@ -112,7 +112,7 @@ class ChangeQueue(list[Outcome]):
             cancelled=tuple(change.timers),
             answers=tuple(change.answers),
             last_commit=self._last_commit,
-            cancels_timers=any(each.deletes_state for each in changes),
+            cancels_timers=any(each.cancels_timers for each in changes),
             erases_until=change.erases_until,
             index=change.index,
             has_private_events=change.has_private_events,

@@ -230,7 +230,7 @@ class MessageHandler:
             self._cell.count_as(outcome.verdict)
         if outcome.refusal:
             return self._refuse(outcome, transaction.message, item)
-        if outcome.timers or outcome.deletes_state:
+        if outcome.timers or outcome.cancels_timers:
             self._remove_messages(outcome, None if outcome.is_stashed else item)
         if item is not None:
             self._inbox.current, outcome.cause = None, item
@@ -250,7 +250,7 @@ class MessageHandler:
 
     def _remove_messages(self, outcome: Outcome, cause: StoredItem | None) -> None:
         """Apply the timers and the deletion of an outcome to the timers and stored messages in memory."""
-        if outcome.deletes_state:  # this cancels the earlier timers, but not those of this handler
+        if outcome.cancels_timers:  # this cancels the earlier timers, but not those of this handler
             self._cell.cancel_timers(self._inbox.timers)
             outcome.timers = dict.fromkeys(self._inbox.timers) | outcome.timers
         if outcome.erases_until:

@@ -95,8 +95,13 @@ class Outcome(msgspec.Struct, eq=False):
         """Whether the state is deleted."""
         return self.state is None and self.state_revision != UNCHANGED
 
+    @property
+    def cancels_timers(self) -> bool:
+        """Whether all earlier timers are cancelled. An erasure does this even if it comes with a new state."""
+        return self.deletes_state or self.erases_until != 0
+
     def removes(self, stored: StoredMessage) -> bool:
         """Whether the commit cancels a stored timer, or erases a stored message."""
         if stored.name:
-            return self.deletes_state or stored.name in self.timers
+            return self.cancels_timers or stored.name in self.timers
         return stored.position <= self.erases_until
