@@ -40,16 +40,17 @@ from casty_trio.errors import (
     ApplicationError,
     AskError,
     AskTimeoutError,
+    AwaitedWorkflowCancelledError,
     CastyError,
     ConnectError,
     MailboxFullError,
     NodeDownedError,
     OutcomeUnknownError,
+    RetryAfter,
     SettingsError,
     StepFailedError,
     UnknownActorError,
     UsageError,
-    WorkflowCancelled,
 )
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.allocation import AllocationStrategy, ExplicitShards, LeastShards, RendezvousHash, ShardHost
@@ -92,8 +93,9 @@ from casty_trio.stores.postgres_store import PostgresStore
 from casty_trio.stores.sqlite_store import MemoryStore, SqliteStore
 from casty_trio.stores.state_store import StateStore
 from casty_trio.system import ActorSystem, ClusteredActorSystem, shutdown_on_signals
-from casty_trio.workflows.context import WorkflowContext
-from casty_trio.workflows.workflow import Workflow, step
+from casty_trio.workflows.context import WorkflowContext, current_workflow
+from casty_trio.workflows.steps import step
+from casty_trio.workflows.workflow import Workflow, WorkflowCancelled
 
 __all__ = [
     "ActorAddress",
@@ -108,6 +110,7 @@ __all__ = [
     "ApplicationError",
     "AskError",
     "AskTimeoutError",
+    "AwaitedWorkflowCancelledError",
     "Backoff",
     "Behavior",
     "Behaviors",
@@ -158,6 +161,7 @@ __all__ = [
     "Register",
     "RendezvousHash",
     "RestForOneStrategy",
+    "RetryAfter",
     "Serializer",
     "ServiceEntry",
     "ServiceInstance",
@@ -200,6 +204,7 @@ __all__ = [
     "WorkflowHandle",
     "WorkflowInfo",
     "as_converter",
+    "current_workflow",
     "daemon_id",
     "message",
     "open_mailbox",

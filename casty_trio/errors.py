@@ -6,6 +6,7 @@ The groups have the base classes `UsageError`, `AskError` and `LinkError`. Names
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any, Literal, TypeAlias
 
 __all__ = [
@@ -14,6 +15,7 @@ __all__ = [
     "ApplicationError",
     "AskError",
     "AskTimeoutError",
+    "AwaitedWorkflowCancelledError",
     "BroadcastAskError",
     "BroadcastAskTimeoutError",
     "CastyError",
@@ -51,6 +53,7 @@ __all__ = [
     "ReplyDecodeError",
     "ReplyNotSentError",
     "RequestRefusedError",
+    "RetryAfter",
     "SelfAskError",
     "SettingsError",
     "ShardCountError",
@@ -68,8 +71,8 @@ __all__ = [
     "UnsupportedTypeError",
     "UsageError",
     "WaitTimeoutError",
-    "WorkflowCancelled",
     "WorkflowEndedError",
+    "WorkflowExistsError",
     "WorkflowInboxFullError",
     "WorkflowPausedError",
     "WrongStoreError",
@@ -98,28 +101,50 @@ class ApplicationError(Exception):
 
 
 class StepFailedError(ApplicationError):
-    """All attempts of a step have failed. ``run`` may catch it; otherwise, the workflow ends as failed.
+    """All attempts of a step with ``on_failure="raise"`` have failed. ``run`` may catch it.
 
     Attributes:
         step: the names of the class and the method.
         attempts: the number of attempts.
         cause: the class and the text of the last failure. The log of the node has its traceback.
+        cause_type: the name of its class, such as ``TimeoutError``.
     """
 
     step: str
     attempts: int
     cause: str
+    cause_type: str
 
-    def __init__(self, step: str, attempts: int, cause: str) -> None:
+    def __init__(self, step: str, attempts: int, cause: str, cause_type: str = "") -> None:
         super().__init__(step, attempts, cause)
-        self.step, self.attempts, self.cause = step, attempts, cause
+        self.step, self.attempts, self.cause, self.cause_type = step, attempts, cause, cause_type
 
     def __str__(self) -> str:
         return f"attempt {self.attempts} of {self.step} has failed: {self.cause}"
 
 
-class WorkflowCancelled(CastyError):  # noqa: N818 - like the `Cancelled` of Trio, it reports no fault
-    """The workflow was cancelled. ``run`` gets it once, and may compensate. ``result()`` raises it, too."""
+class RetryAfter(Exception):  # noqa: N818 - it reports no fault
+    """Raise it in a step to run the step again later. That is no failure, so it uses up no attempt.
+
+    Parameters:
+        seconds: the delay, also as a `timedelta`.
+
+    Examples:
+        >>> if response.status_code == 429:
+        ...     raise RetryAfter(float(response.headers["Retry-After"]))
+    """
+
+    def __init__(self, seconds: float | timedelta) -> None:
+        super().__init__(seconds)
+        self.seconds: float = seconds.total_seconds() if isinstance(seconds, timedelta) else float(seconds)
+
+
+class AwaitedWorkflowCancelledError(ApplicationError):
+    """The workflow has no result, because it was cancelled. ``result()`` and ``ctx.child`` raise it."""
+
+
+class WorkflowExistsError(ApplicationError):
+    """The id that was given to ``ctx.child`` belongs to another workflow. No child was started."""
 
 
 class WorkflowPausedError(CastyError):

@@ -117,6 +117,15 @@ class DeferredMessages:
         """Whether the mailbox contains items that the actor will handle in any mode."""
         return self._last_admitted is not None or any(type(item) is PipedResult for item in self._mailbox.items)
 
+    @property
+    def allows_new_work(self) -> bool:
+        """Whether the actor may start background work: its shard waits for others, and its own work has been short."""
+        return self._rules.mode is Mode.SERVING and not (self._has_worked_long or self._has_long_work)
+
+    @property
+    def _has_long_work(self) -> bool:
+        return current_time() - self._work_began >= LONG_WORK
+
     def admit_queued(self) -> None:
         """Let the actor handle the items that are in its mailbox now."""
         if self._mailbox.items:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.transaction import Transaction
@@ -24,7 +24,7 @@ class Runner(ABC):
         time_limit: the seconds after which `run` cancels the code.
     """
 
-    waits_for_commits: ClassVar[bool] = False
+    waits_for_commits: bool = False
     time_limit: float = math.inf
 
     @abstractmethod

@@ -42,7 +42,8 @@ class ObjectClass(NamedTuple):
         slots: the names of the attributes in ``__slots__``.
         has_caches: whether a member is decorated with `functools.cache`, which keeps values outside the object.
         resources: the names of the resources.
-        manages_itself: whether the class keeps its attributes right by itself. Neither of the two rules applies then.
+        manages_itself: whether the class keeps its attributes right by itself. Neither of the two rules applies then,
+            and its methods do not wait for earlier commits.
             Its events are private, too; see `StateCommit.has_private_events`.
     """
 

@@ -39,6 +39,7 @@ class Method:
     """One public method of an entity class.
 
     Parameters:
+        owner: the name of the class; empty for a function, which has no ``self``.
         max_bytes: that of the entity's `Mailbox`. A call waits there encoded, so the limit applies to its arguments here.
 
     Attributes:
@@ -48,31 +49,26 @@ class Method:
         result: encodes its result.
 
     Raises:
-        UsageError: the method is not async, or has parameters without a name.
+        UsageError: the method has parameters without a name.
         UnsupportedTypeError: an annotation is missing, or its values cannot be sent.
     """
 
-    def __init__(self, cls: type, name: str, function: Any, codec: StateCodec, max_bytes: float | None = None) -> None:
+    def __init__(self, owner: str, name: str, function: Any, codec: StateCodec, max_bytes: float | None = None) -> None:
         self._memory_limit = codec.codec.memory_limit.for_mailbox(max_bytes)
         self.name: str = name
-        self.title: str = f"{cls.__name__}.{name}"
-        if not inspect.iscoroutinefunction(function) and not inspect.iscoroutinefunction(inspect.unwrap(function)):
-            raise UsageError(
-                f"{self.title} is public, so it has to be an 'async def' that returns its result: add 'async', or begin its "
-                "name with an underscore if callers must not use it. A generator that opens something needs @resource"
-            )
-        parameters = list(signature_of(function).parameters.values())[1:]
+        self.title: str = f"{owner}.{name}" if owner else name
+        parameters = list(signature_of(function).parameters.values())[bool(owner) :]
         if any(parameter.kind in VARIADIC for parameter in parameters):
             raise UsageError(f"{self.title}: arguments travel by name, so a method cannot have *args, **kwargs or /")
         self._positional = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
         self._defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
         self._required = frozenset(each.name for each in parameters if each.default is each.empty)
         self.parameters: dict[str, AnnotationCodec] = {
-            each.name: self._codec_of(cls, function, each.name, codec) for each in parameters
+            each.name: self._codec_of(function, each.name, codec) for each in parameters
         }
-        self.result: AnnotationCodec = self._codec_of(cls, function, "return", codec)
+        self.result: AnnotationCodec = self._codec_of(function, "return", codec)
 
-    def _codec_of(self, cls: type, function: Any, name: str, codec: StateCodec) -> AnnotationCodec:
+    def _codec_of(self, function: Any, name: str, codec: StateCodec) -> AnnotationCodec:
         found = resolved_annotation(function, name)
         if not found:
             part = "the result (write '-> None' if there is none)" if name == "return" else f"the parameter {name!r}"
@@ -84,7 +80,7 @@ class Method:
         if isinstance(target, type) and issubclass(target, EntityBase):
             raise UnsupportedTypeError(f"{self.title}: an entity cannot be sent; send its id, and use self.ctx.entity(...)")
         field = "result" if name == "return" else name
-        return AnnotationCodec(codec, cls.__module__, f"{cls.__qualname__}.{self.name}", field, found[0])
+        return AnnotationCodec(codec, function.__module__, self.title, field, found[0])
 
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Give each argument of a caller its name.
@@ -196,7 +192,7 @@ class EntityType:
         self.resources: dict[str, resource[Any]] = resources_of(cls)
         max_bytes = entity_bound(self.options.mailbox).max_bytes
         self.methods: dict[str, Method] = {
-            name: Method(cls, name, each, codec, max_bytes) for name, each in _public_functions(cls)
+            name: Method(cls.__name__, name, each, codec, max_bytes) for name, each in _public_functions(cls)
         }
 
     def method(self, name: str) -> Method:
@@ -303,4 +299,10 @@ def _public_functions(cls: type) -> Iterator[tuple[str, Any]]:
         if name in ("state", "ctx") and sum(name in vars(base) for base in cls.__mro__) > 1:
             raise UsageError(f"{cls.__name__}.{name} hides self.{name} of every entity: choose another name")
         if not name.startswith("_") and inspect.isfunction(member):
+            if not inspect.iscoroutinefunction(member) and not inspect.iscoroutinefunction(inspect.unwrap(member)):
+                raise UsageError(
+                    f"{cls.__name__}.{name} is public, so it has to be an 'async def' that returns its result: add 'async', "
+                    "or begin its name with an underscore if callers must not use it. A generator that opens something "
+                    "needs @resource"
+                )
             yield name, member

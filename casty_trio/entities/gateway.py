@@ -45,7 +45,7 @@ class EntityGateway:
         self.log: ThrottledLogger = ThrottledLogger(runtime.log, runtime.env.now)
         self.local_queries: dict[tuple[str, type], QueryHandler] = {}
         self.wrapped_types: dict[type, object] = {}
-        self._runtime = runtime
+        self.runtime: BaseRuntime = runtime
         self._types: dict[type, EntityType] = {}
 
     async def query(
@@ -57,13 +57,13 @@ class EntityGateway:
         """
         handler = None if needs_owner else self.local_queries.get((type_name, type(query)))
         if handler is not None:
-            self._runtime.check_running()
+            self.runtime.check_running()
             return await handler(entity_id, query)
 
         def ask(timeout: float) -> Awaitable[Any]:
             return self.ask(self.entity_ref(type_name, entity_id), lambda _: query, timeout, False)
 
-        return await ask_query(ask, self._runtime.env.rng, is_known=is_known)
+        return await ask_query(ask, self.runtime.env.rng, is_known=is_known)
 
     def type_of(self, cls: type[EntityBase[Any]]) -> EntityType:
         """Check a class when it is first used, and return its methods.

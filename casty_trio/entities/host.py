@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from contextvars import copy_context
 from functools import partial
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -77,8 +77,6 @@ class EntityHost(Runner):
         runtime: the actors of the node.
     """
 
-    waits_for_commits: ClassVar[bool] = True
-
     def __init__(
         self,
         entity_type: EntityType,
@@ -88,6 +86,7 @@ class EntityHost(Runner):
         runtime: ActorRuntime,
     ) -> None:
         self.time_limit: float = entity_type.options.timeout
+        self.waits_for_commits: bool = not object_class.manages_itself
         self._type = entity_type
         self._has_private_events = object_class.manages_itself
         self._actor = actor
@@ -257,6 +256,7 @@ class EntityHost(Runner):
         has_changed = bool(run.events) or is_created or state.differs(new_state.encoded)
         if has_changed or (state.generated and run.has_used_state):
             self._store_state(transaction, new_state, run.events)
+            outcome.erases_until = NO_MESSAGES if run.erases_events else 0
         else:
             transaction.continue_with(new_state)
         return has_changed

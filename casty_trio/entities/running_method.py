@@ -23,6 +23,7 @@ class RunningMethod:
         has_used_state: whether the method has read or assigned ``self.state``.
         has_assigned_state: whether it has assigned ``self.state``.
         deletes: whether it has called ``ctx.delete()``.
+        erases_events: whether the earlier events and timers are deleted, as for the new run of a workflow.
         may_have_outside_effect: whether it has used its ``call_id`` or the system, or has awaited something else than
             an entity. Then it may have changed something that is not in the store.
         is_open: whether the method still runs.
@@ -34,6 +35,7 @@ class RunningMethod:
         "_nested",
         "_new_nested",
         "deletes",
+        "erases_events",
         "error",
         "events",
         "has_assigned_state",
@@ -58,6 +60,7 @@ class RunningMethod:
         self.has_used_state: bool = False
         self.has_assigned_state: bool = False
         self.deletes: bool = False
+        self.erases_events: bool = False
         self.may_have_outside_effect: bool = False
         self.is_open: bool = True
         self.result: object = None

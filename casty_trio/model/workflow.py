@@ -32,7 +32,8 @@ class WorkflowInfo:
         started: the time of its start.
         ended: the time of its end; None while it is running or paused.
         reason: why it is paused or has failed; otherwise empty.
-        waits_for: its open sleeps, receives and calls, such as ``"receive Approval"``. Running steps are not stored.
+        waits_for: its oldest open receives, calls, children and delays, such as ``"receive Approval"`` or ``"sleep"``.
+        parent: the type and the id of the workflow whose child it is, such as ``"Order/17"``; otherwise None.
     """
 
     status: WorkflowStatus
@@ -40,6 +41,7 @@ class WorkflowInfo:
     ended: datetime | None = None
     reason: str = ""
     waits_for: tuple[str, ...] = ()
+    parent: str | None = None
 
 
 class WorkflowHandle(ABC, Generic[A, R]):
@@ -58,12 +60,16 @@ class WorkflowHandle(ABC, Generic[A, R]):
         """The id of the workflow."""
 
     @overload
-    async def start(self: WorkflowHandle[None, Any], /) -> bool: ...
+    async def start(self: WorkflowHandle[None, Any], /, *, reuse_id: bool = False) -> bool: ...
     @overload
-    async def start(self, argument: A, /) -> bool: ...
+    async def start(self, argument: A, /, *, reuse_id: bool = False) -> bool: ...
     @abstractmethod
-    async def start(self, argument: Any = None, /) -> bool:
+    async def start(self, argument: Any = None, /, *, reuse_id: bool = False) -> bool:
         """Store the argument for ``run``. From then on, the workflow continues until it ends.
+
+        Parameters:
+            argument: the argument of ``run``.
+            reuse_id: start a new run if the workflow with this id has ended. Its journal and its result are deleted.
 
         Returns:
             False if a workflow with this id exists. Then nothing changes.
@@ -92,7 +98,7 @@ class WorkflowHandle(ABC, Generic[A, R]):
 
         Raises:
             ApplicationError: the error of ``run``, which may be a `StepFailedError`.
-            WorkflowCancelled: the workflow was cancelled.
+            AwaitedWorkflowCancelledError: the workflow was cancelled.
             WorkflowPausedError: the workflow is paused. Another workflow's ``run`` continues to wait instead.
 
         Examples:
@@ -110,14 +116,19 @@ class WorkflowHandle(ABC, Generic[A, R]):
 
     @abstractmethod
     async def cancel(self, *, force: bool = False) -> None:
-        """Let ``run`` get `WorkflowCancelled` once, where it waits. This returns when the request is stored.
+        """Let ``run`` and its tasks get `WorkflowCancelled` where they wait. This returns when the request is stored.
 
-        It also resumes a paused workflow, and does nothing after the end.
+        A clean-up is not cancelled, unless this is called a second time. It also resumes a paused workflow, and does
+        nothing after the end.
 
         Parameters:
-            force: end the workflow at once instead, without any further step.
+            force: end the workflow and its children immediately instead, without any further step.
         """
 
     @abstractmethod
-    async def resume(self) -> None:
-        """Let a paused workflow replay ``run``, and send its calls again that were set aside. Otherwise, do nothing."""
+    async def resume(self, *, force: bool = False) -> None:
+        """Continue a paused workflow: replay ``run``, give failing steps new attempts now, and send set-aside calls again.
+
+        Parameters:
+            force: continue although the replay does not find some stored operations. They keep their results.
+        """

@@ -256,8 +256,7 @@ class TestSystem(ClusteredActorSystem):
         cells = [cell for cell in self._persistence.running_entities() if cell.context.entity.shard_type in workflows.served]
         if any(cell.mailbox.items or cell.handles_message or cell.extras.is_storing for cell in cells):
             return True
-        tasks = [task for cell in cells if cell.children is not None for task in cell.children.open_work(-1.0)]
-        return len(tasks) > sum(replay.only_waits for replay in workflows.replays)
+        return any(cell.children is not None and cell.children.open_work(-1.0) for cell in cells)
 
     async def _wait_for_workflows(self) -> None:
         with anyio.move_on_after(STALL_TIMEOUT):

@@ -1,22 +1,26 @@
 """Workflows: a thin layer on entities with methods.
 
-A workflow is an entity whose events are its journal. The program's ``run`` and its steps are its background tasks.
-They change nothing themselves: they leave requests, which a method of the entity stores.
+A workflow is an entity whose events are its journal. ``run`` is a state machine without I/O, which the entity's methods
+drive. Steps are background tasks of the entity.
 
 | Module | Job |
 | --- | --- |
-| `workflow` | the base class `Workflow`, `step`, and their options |
-| `workflow_type` | reads ``run`` and the steps of a class, and encodes their arguments and results |
+| `workflow` | the base class `Workflow`, and its options |
+| `steps` | `step`, its options, and the encoding of results |
+| `workflow_type` | reads ``run`` and the steps of a class |
 | `records` | the stored state, and the entries of the journal |
-| `journal` | the entries in memory, and the requests that have no entry yet |
-| `replay` | one pass through ``run``: its branches, and the keys of their operations |
-| `steps` | the attempts of a step |
-| `calls` | the calls of ``run`` to entities and other workflows |
+| `journal` | the entries in memory, their operations, and the call ids |
+| `matching` | finds the stored operation that a replay wants |
+| `execution` | one pass through ``run``: entries go in, operations and one timer come out |
 | `context` | ``self.ctx`` |
-| `ledger` | the changes of one transaction: entries, waits and messages |
-| `host` | the entity: its methods, and when it wakes and sleeps |
-| `set_aside` | finds the calls of workflows among the messages that are set aside |
+| `calls` | the calls of ``run`` to entities, children and other workflows |
+| `program` | creates executions of a class |
+| `attempts` | runs the attempts of steps on the node |
+| `ledger` | one transaction: entries, cancellations, messages and retries |
+| `host` | the entity: its methods, phases and timers |
+| `stuck_calls` | finds the calls of workflows among the messages that are set aside |
 | `results` | answers ``result`` and ``info`` without starting the entity |
+| `check` | replays a journal with new code, without effects |
 | `observation` | metrics and spans |
 | `handle` | the side of the caller |
 | `service` | the types that a node serves |

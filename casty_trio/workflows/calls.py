@@ -2,76 +2,113 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping
-from typing import Any
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NamedTuple
 
 from casty_trio.actors.keyed_asks import fingerprint
-from casty_trio.entities.messages import Call
+from casty_trio.entities.entity_type import Method
+from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.proxy import EntityTarget, RemoteMethod
 from casty_trio.errors import UsageError
-from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.state_codec import encode
-from casty_trio.workflows.journal import Request
-from casty_trio.workflows.replay import Replay
+from casty_trio.workflows.execution import Execution, Request
+from casty_trio.workflows.matching import Arguments
+
+
+class CallWork(NamedTuple):
+    """The message of a call, a child or a ``result``. The id of a child is in its `Operation`."""
+
+    type_name: str
+    entity_id: str
+    method: str
+    arguments: dict[str, bytes]
+
+
+class ChildType(NamedTuple):
+    """The name of a workflow class, and the encoding of its argument and its result."""
+
+    name: str
+    run: Method
+    encode_argument: Callable[[object], bytes]
 
 
 class WorkflowCalls:
-    """Takes the calls that one replay makes through proxies; implements `StoredCalls`.
+    """Takes the calls that one execution makes through proxies; implements `StoredCalls`.
 
     Parameters:
-        replay: the replay.
-        entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
+        own: the type and the id of the workflow.
     """
 
-    def __init__(self, replay: Replay, entity_ref: Callable[[str, str], ActorRef[Any]]) -> None:
-        self._replay = replay
-        self._entity_ref = entity_ref
+    def __init__(self, execution: Execution, gateway: EntityGateway, own: tuple[str, str]) -> None:
+        self._execution = execution
+        self._gateway = gateway
+        self._own = own
 
     def call(
         self, remote: RemoteMethod, args: tuple[Any, ...], kwargs: Mapping[str, Any], identity: object
     ) -> Coroutine[Any, Any, Any]:
         """See `StoredCalls`."""
         method, target = remote.method, remote.target
-        with self._replay.checking():
+        with self.checking():
             self._check(target)
-            values = method.bind(args, kwargs)
-            arguments = method.encode_arguments(values, check=True)
-            digest = fingerprint((target.id, values if identity is None else identity))
-        return self._replay.expect_await(method.title, self._call(remote, arguments, digest))
-
-    async def _call(self, remote: RemoteMethod, arguments: dict[str, bytes], digest: bytes) -> Any:
-        replay, method, target = self._replay, remote.method, remote.target
-        branch = replay.branch(method.title)
-        key = branch.next_key(f"{target.type.name}.{method.name}")
-        operation = replay.operation(key, "call", f"{target.type.name}/{target.id}.{method.name}", digest)
-        message = Call(method.name, arguments, replay.journal.cell.context.self, replay.journal.state.call_id(key))
-        request = Request(operation, may_cancel=True, call=(self._entity_ref(target.type.name, target.id), message))
-        return replay.decode(f"the result of {method.title}", method.result.decode, await replay.perform(branch, request))
+            encoded = method.encode_arguments(method.bind(args, kwargs), check=True)
+            if identity is None:
+                arguments = Arguments.of(encoded, method)
+            else:
+                arguments = Arguments.of({"fingerprint": encode(fingerprint(identity).hex())})
+        work = CallWork(target.type.name, target.id, method.name, encoded)
+        request = Request("call", f"{target.type.name}/{target.id}.{method.name}", arguments, work)
+        return self.perform(method.title, request, method.result.decode)
 
     def result(self, target: EntityTarget, decode: Callable[[bytes], Any]) -> Coroutine[Any, Any, Any]:
         """See `StoredCalls`."""
-        with self._replay.checking():
+        name = target.type.name
+        with self.checking():
             self._check(target)
-            own = self._replay.journal.cell.context.entity
-            if (own.shard_type, own.entity_id) == (target.type.name, target.id):
+            if self._own == (name, target.id):
                 raise UsageError(
                     "run waits for its own result, which would never come: use another id for the other workflow"
                 )
-        return self._result(target, decode)
+        request = Request("result", f"{name}/{target.id}.result", work=CallWork(name, target.id, "watch", {}))
+        return self.perform(name, request, decode)
 
-    async def _result(self, target: EntityTarget, decode: Callable[[bytes], Any]) -> Any:
-        replay, name, own = self._replay, target.type.name, self._replay.journal.cell.context.entity
-        branch = replay.branch(f"the result of {name}")
-        key = branch.next_key(f"{name}.result")
-        operation = replay.operation(key, "result", f"{name}/{target.id}.result", fingerprint(target.id))
-        call_id = replay.journal.state.call_id(key)
-        watcher = {"type_name": own.shard_type, "workflow_id": own.entity_id, "call_id": call_id}
-        message = Call("watch", {field: encode(value) for field, value in watcher.items()}, id=call_id)
-        request = Request(operation, may_cancel=True, call=(self._entity_ref(name, target.id), message))
-        return replay.decode(f"the result of {name}", decode, await replay.perform(branch, request))
+    def child(self, child: ChildType, argument: object, child_id: str) -> Coroutine[Any, Any, Any]:
+        """See `WorkflowContext.child`."""
+        encoded = child.encode_argument(argument)
+        arguments = Arguments.of(dict.fromkeys(child.run.parameters, encoded), child.run)
+        work = CallWork(child.name, child_id, "start_child", {"argument": encode(encoded)})
+        request = Request(
+            "child", f"{child.name}/{child_id}" if child_id else child.name, arguments, work, (child.name, child_id)
+        )
+        return self.perform(child.name, request, child.run.result.decode)
+
+    def perform(self, title: str, request: Request, decode: Callable[[bytes], Any]) -> Coroutine[Any, Any, Any]:
+        return self.expect_await(title, partial(self._execution.perform, request, f"the result of {title}", decode))
+
+    def expect_await(self, title: str, function: Callable[[], Awaitable[Any]]) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine of an operation. If the program forgets to await it, the workflow pauses in the end."""
+        unawaited, key = self._execution.unawaited, object()
+
+        async def operation() -> Any:
+            unawaited.pop(key, None)
+            return await function()
+
+        unawaited[key] = coroutine = operation()
+        coroutine.__qualname__ = title
+        return coroutine
+
+    @contextmanager
+    def checking(self) -> Generator[None]:
+        """Pause the workflow if the block finds a mistake. An exception might start the program's compensation."""
+        try:
+            yield
+        except UsageError as error:
+            self._execution.refuse(str(error), error)
 
     def _check(self, target: EntityTarget) -> None:
-        if target.gateway is not self._replay.gateway:
+        if target.gateway is not self._gateway:
             raise UsageError(f"run calls {target.type.name} through a client or another system: do that in a step")
         if target.key is not None:
             raise UsageError("a call of run takes effect once anyway: leave idempotency_key= out")

@@ -1,28 +1,39 @@
-"""``self.ctx`` of a workflow."""
+"""``self.ctx`` of a workflow. In ``run``, its operations become `Request`s of the `Execution`."""
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Coroutine
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractContextManager, suppress
+from contextvars import ContextVar, copy_context
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from functools import partial
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar, Unpack, overload
 from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
+import anyio
+
+from casty_trio.actors.keyed_asks import fingerprint
 from casty_trio.durable.event_classes import EventClasses
 from casty_trio.entities.context import seconds_until
 from casty_trio.entities.entity import Entity
-from casty_trio.errors import DecodeError, SettingsError
+from casty_trio.entities.gateway import EntityGateway
+from casty_trio.entities.proxy import new_proxy, stored_calls
+from casty_trio.errors import ApplicationError, SettingsError, UsageError
+from casty_trio.event_loop.workflow_loop import CancelledError, LoopMistake, running_workflow_loop, wait_for_all
 from casty_trio.model.context import System
-from casty_trio.model.message_types import union_members
+from casty_trio.model.message_types import resolved_annotation, union_members
 from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
-from casty_trio.serialization.state_codec import decode_row
-from casty_trio.validation import check_awaitable
-from casty_trio.workflows.journal import Request
-from casty_trio.workflows.replay import Replay, current_step
-from casty_trio.workflows.steps import StepCall
-from casty_trio.workflows.workflow import StepMethod
+from casty_trio.serialization.state_codec import encode, stored_name
+from casty_trio.validation import check_awaitable, check_callable, check_text
+from casty_trio.workflows.attempts import StepWork, current_step
+from casty_trio.workflows.calls import WorkflowCalls
+from casty_trio.workflows.execution import Execution, Request
+from casty_trio.workflows.matching import Arguments
+from casty_trio.workflows.steps import StepCodecs, StepDefinition, StepKeywords, StepOptions, is_async, step_caller
 
 A = TypeVar("A")
 E = TypeVar("E", bound=Entity[Any])
@@ -40,87 +51,267 @@ ONLY_IN_ENTITIES: Final = {
 }
 """Members of the context of an entity, and their replacements in a workflow."""
 
+current_context: Final[ContextVar[WorkflowContext | None]] = ContextVar("casty_trio.workflow", default=None)
+
+_REQUIRED: Final[Any] = object()
+
+
+@overload
+def current_workflow() -> WorkflowContext: ...
+@overload
+def current_workflow(default: T, /) -> WorkflowContext | T: ...
+def current_workflow(default: Any = _REQUIRED, /) -> Any:
+    """Return ``ctx`` of the workflow whose ``run`` or step calls this function. It serves code outside the class.
+
+    Parameters:
+        default: the result outside a workflow.
+
+    Raises:
+        UsageError: the caller is no part of a workflow, and has given no default.
+
+    Examples:
+        >>> @step
+        ... async def charge(order: Order) -> Receipt:
+        ...     return await payments.charge(order, key=current_workflow().call_id)
+    """
+    if (ctx := current_context.get()) is None and default is _REQUIRED:
+        raise UsageError("current_workflow() was called outside a workflow: current_workflow(None) returns None there")
+    return default if ctx is None else ctx
+
+
+class Surroundings(NamedTuple):
+    """The parts of a node or of a check that the context of one workflow uses.
+
+    Attributes:
+        system: returns the node.
+        handle: returns the handle for a workflow class and an id.
+    """
+
+    type_name: str
+    workflow_id: str
+    gateway: EntityGateway
+    steps: StepCodecs
+    log: logging.LoggerAdapter[logging.Logger]
+    system: Callable[[], System]
+    handle: Callable[[Any, str], WorkflowHandle[Any, Any]]
+
+
+class ReplayLog(logging.LoggerAdapter[Any]):
+    """A logger that drops the lines which ``run`` has logged before."""
+
+    def __init__(self, log: logging.LoggerAdapter[logging.Logger], execution: Execution) -> None:
+        super().__init__(log)
+        self._execution = execution
+
+    def isEnabledFor(self, level: int) -> bool:
+        return (current_step.get() is not None or not self._execution.is_silent) and super().isEnabledFor(level)
+
+    def process(self, msg: Any, kwargs: Any) -> tuple[Any, Any]:
+        return msg, kwargs
+
 
 class WorkflowContext:
     """The id of a workflow, and its stored operations; the value of ``self.ctx``.
 
-    `sleep`, `receive` and `gather` belong to ``run``; `call_id` belongs to steps. A mistake in their use pauses
-    the workflow with a reason that says what to do.
+    `sleep`, `receive`, `child`, `step`, `gather` and `patched` belong to ``run`` and its tasks; `call_id` and `attempt`
+    belong to steps. A mistake in their use pauses the workflow with a reason that says what to do.
     """
 
-    __slots__ = ("_actor", "_env", "_instance", "_replay")
+    __slots__ = ("_calls", "_draws", "_execution", "_functions", "_outside")
 
-    def __init__(self, instance: object, replay: Replay) -> None:
-        self._instance = instance
-        self._replay = replay
-        self._actor = replay.journal.cell.context
-        self._env = replay.journal.cell.runtime.env
+    def __init__(self, execution: Execution, outside: Surroundings) -> None:
+        self._execution = execution
+        self._outside = outside
+        self._calls = WorkflowCalls(execution, outside.gateway, (outside.type_name, outside.workflow_id))
+        self._draws: Counter[str] = Counter()
+        self._functions: dict[str, object] = {}
+        current_context.set(self)  # for the task of `run`, and all that it starts
+        step_caller.set(self._call_step)
+        stored_calls.set(self._calls)
 
     if not TYPE_CHECKING:  # type checkers would accept every name
 
         def __getattr__(self, name: str) -> object:
             if name in ONLY_IN_ENTITIES:
-                self._replay.refuse(f"only entities have self.ctx.{name}: {ONLY_IN_ENTITIES[name]}")
+                self._refuse(f"only entities have self.ctx.{name}: {ONLY_IN_ENTITIES[name]}")
             return object.__getattribute__(self, name)
 
     @property
     def id(self) -> str:
         """The id of this workflow."""
-        return self._actor.entity.entity_id
+        return self._outside.workflow_id
 
     @property
     def call_id(self) -> str:
         """The id of the running step. It is the same in each attempt: pass it to other services as their key."""
-        step = current_step.get()
-        if step is None:
-            self._replay.refuse("run uses self.ctx.call_id, which belongs to a step: use self.ctx.id or self.ctx.uuid()")
-        return step[1]
+        if (step := current_step.get()) is None:
+            self._refuse("run uses self.ctx.call_id, which belongs to a step: use self.ctx.id or self.ctx.uuid()")
+        return step.call_id
+
+    @property
+    def attempt(self) -> int:
+        """The number of the running step's attempt, from 1. Only failures raise it."""
+        if (step := current_step.get()) is None:
+            self._refuse("run uses self.ctx.attempt, which belongs to a step")
+        return step.attempt
 
     @property
     def system(self) -> System:
         """The node on which the workflow runs, for example for ``system.pubsub.publish`` or ``system.history`` in a step."""
-        return self._actor.system
+        return self._outside.system()
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
-        """A logger that adds the type and the id of the workflow. Each replay repeats the lines of ``run``."""
-        return self._actor.log
+        """A logger that adds the type and the id of the workflow. A replay does not repeat the lines of ``run``."""
+        return ReplayLog(self._outside.log, self._execution)
 
     def now(self) -> datetime:
-        """Return the present time in UTC. In ``run``, each replay gets the same time."""
-        return datetime.fromtimestamp(self._replay.stored_value("now", self._env.wall_time, float), UTC)
+        """Return the current time in UTC. In ``run``, it is the time of the last input, so each replay gets the same."""
+        is_step = current_step.get() is not None
+        return datetime.fromtimestamp(
+            self._outside.gateway.runtime.env.wall_time() if is_step else anyio.current_time(), UTC
+        )
 
     def random(self) -> float:
         """Return a random number from 0 to less than 1. In ``run``, each replay gets the same one. It is no secret."""
-        return self._replay.stored_value("random", self._env.rng.random, float)
+        return (int.from_bytes(self._draw("random")[:8]) >> 11) / 2**53
 
     def uuid(self) -> UUID:
         """Return a random UUID. In ``run``, each replay gets the same one."""
-        return UUID(bytes=self._replay.stored_value("uuid", lambda: self._env.token(16), bytes), version=4)
+        return UUID(bytes=self._draw("uuid"), version=4)
+
+    def _draw(self, kind: str) -> bytes:
+        if current_step.get() is not None:
+            return self._outside.gateway.runtime.env.token(16)
+        self._draws[kind] += 1
+        return sha256(f"{kind} {self._draws[kind]} {self._execution.journal.run_id}".encode()).digest()[:16]
+
+    def patched(self, name: str, /) -> bool:
+        """Whether this workflow takes the new way of a deploy: False if it had passed this place before.
+
+        The first answer for a name holds for the whole workflow. Remove the old way when no workflow needs it any more.
+
+        Examples:
+            >>> if self.ctx.patched("check fraud"):
+            ...     await self.check_fraud(order)
+        """
+        with self._in_run("self.ctx.patched"):
+            check_text("the name of a patch", name)
+        return self._execution.patched(name)
 
     def entity(self, cls: type[E], id: str, /) -> E:  # noqa: A002 - the usual name
         """Return a proxy for an entity.
 
         In ``run``, a call and its reply are stored messages: it takes effect exactly once, and has no time limit. In a step,
-        it is an ordinary call, and for a day each later attempt gets its first result.
+        it is an ordinary call, and for 30 days a later attempt does not repeat its effect.
 
         Examples:
             >>> await self.ctx.entity(Stock, "tea").reserve(3)
         """
-        return self.system.entity(cls, id)
+        proxy: E = new_proxy(self._outside.gateway, cls, id, None, None)
+        return proxy
 
     def workflow(self, cls: type[WorkflowShape[A, R]], id: str, /) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
-        """Return the handle of another workflow. Its calls are stored like those of `entity`.
+        """Return the handle of an independent workflow, which may outlive this one. Its calls are stored as in `entity`.
 
         Examples:
             >>> shipment = self.ctx.workflow(Shipment, f"{self.ctx.id}/shipment")
             >>> await shipment.start(order)
             >>> await shipment.result()
         """
-        return self.system.workflow(cls, id)
+        return self._outside.handle(cls, id)
+
+    @overload
+    def child(self, cls: type[WorkflowShape[None, R]], /, *, id: str | None = None) -> Coroutine[Any, Any, R]: ...
+    @overload
+    def child(self, cls: type[WorkflowShape[A, R]], argument: A, /, *, id: str | None = None) -> Coroutine[Any, Any, R]: ...
+    def child(self, cls: Any, argument: Any = None, /, *, id: str | None = None) -> Coroutine[Any, Any, Any]:  # noqa: A002 - the usual name
+        """Run another workflow, and return its result. If the caller is cancelled, it cancels the child and waits for it.
+
+        Parameters:
+            cls: the class of the child.
+            argument: the argument of its ``run``.
+            id: its id. By default, it is derived from this workflow's run.
+
+        Raises:
+            ApplicationError: the error of the child.
+            AwaitedWorkflowCancelledError: somebody else has cancelled the child.
+            WorkflowExistsError: another workflow has the id.
+
+        Examples:
+            >>> tracking = await self.ctx.child(Delivery, parcel)
+        """
+        with self._in_run("self.ctx.child"):
+            handle: Any = self._outside.handle(cls, "child" if id is None else id)
+            return self._calls.child(handle.as_child(), argument, id or "")
+
+    @overload
+    def step(
+        self,
+        name: str,
+        function: Callable[[], Awaitable[T]],
+        /,
+        *,
+        key: object,
+        returns: Any = ...,
+        **options: Unpack[StepKeywords],
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def step(
+        self, name: str, function: Callable[[], T], /, *, key: object, returns: Any = ..., **options: Unpack[StepKeywords]
+    ) -> Coroutine[Any, Any, T]: ...
+    def step(
+        self,
+        name: str,
+        function: Callable[[], Any],
+        /,
+        *,
+        key: object,
+        returns: Any = _REQUIRED,
+        **options: Unpack[StepKeywords],
+    ) -> Coroutine[Any, Any, Any]:
+        """Run a function without parameters as a step. The further options are those of `casty_trio.step`.
+
+        Parameters:
+            name: the name in the journal.
+            function: an async function, a lambda that returns an awaitable, or a plain function for a thread.
+            key: the value by which a replay finds the step. It has to contain all that decides what the function does.
+            returns: the type of the result. By default, the annotation of the function; without one, plain values.
+
+        Examples:
+            >>> page = await self.ctx.step("download", lambda: download(url), key=url, returns=str)
+        """
+        with self._in_run("self.ctx.step"):
+            check_text("the name of a step", name)
+            check_callable("the function of a step", function)
+            if returns is _REQUIRED:
+                [returns] = resolved_annotation(function.func if isinstance(function, partial) else function, "return") or [
+                    Any
+                ]
+            result = self._outside.steps.result_of(returns)
+            work = StepWork(name, function, is_async(function), StepOptions.of(options), result, copy_context())
+            request = Request("step", name, _key_arguments(key), work)
+        return self._calls.perform(name, request, result.decode)
+
+    def _call_step(self, step: StepDefinition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
+        with self._in_run(f"the step {step.name}"):
+            method, own = self._outside.steps.method_of(step), args[: bool(step.owner)]
+            if not own and self._functions.setdefault(step.name, method) is not method:
+                raise UsageError(f"run uses two steps with the name {step.name!r}: give one another name=")
+            values = method.bind(args[len(own) :], kwargs)
+            encoded = method.encode_arguments(values)
+            if step.key is None:
+                arguments = Arguments.of(encoded, method)
+            else:
+                arguments = _key_arguments(step.key(*args[len(own) :], **kwargs))
+        function = partial(step.function, *own)
+        work = StepWork(
+            method.title, function, is_async(step.function), step.options, method.result, copy_context(), method, encoded
+        )
+        return self._calls.perform(method.title, Request("step", step.name, arguments, work), method.result.decode)
 
     def sleep(self, time: float | timedelta | datetime, /) -> Coroutine[None, None, None]:
-        """Wait with a stored timer. The workflow needs no memory meanwhile.
+        """Wait, like ``anyio.sleep``. The timer is stored, and the workflow needs no memory meanwhile.
 
         Parameters:
             time: seconds, a `timedelta`, or a point in time with a time zone.
@@ -131,15 +322,9 @@ class WorkflowContext:
         Examples:
             >>> await self.ctx.sleep(timedelta(days=3))
         """
-        self._replay.branch("self.ctx.sleep")
-        return self._replay.expect_await("self.ctx.sleep", self._sleep(time))
-
-    async def _sleep(self, time: float | timedelta | datetime) -> None:
-        replay = self._replay
-        branch = replay.branch("self.ctx.sleep")
-        with replay.checking():
-            delay = self._seconds_until("the time of sleep", time)
-        await replay.perform(branch, Request(replay.operation(branch.next_key("sleep"), "sleep", "sleep"), True, delay))
+        with self._in_run("self.ctx.sleep"):
+            deadline = self._deadline("the time of sleep", time)
+        return self._calls.expect_await("self.ctx.sleep", partial(anyio.sleep_until, deadline))
 
     @overload
     async def receive(self, cls: type[T], /) -> T: ...
@@ -168,22 +353,20 @@ class WorkflowContext:
         Examples:
             >>> answer = await self.ctx.receive(Approval, Rejection, timeout=timedelta(days=1))
         """
-        replay, codec = self._replay, self._replay.gateway.codec
-        branch = replay.branch("self.ctx.receive")
-        with replay.checking():
+        codec = self._outside.gateway.codec
+        with self._in_run("self.ctx.receive"):
             types = _message_classes(classes)
-            selected = EventClasses(codec, types)
-            delay = math.inf if timeout is None or timeout == math.inf else self._seconds_until("timeout", timeout)
-        name = "receive " + " or ".join(each.__name__ for each in types)
+            selects = EventClasses(codec, types).selects
+            deadline = math.inf if timeout is None or timeout == math.inf else self._deadline("timeout", timeout)
+        name = "receive " + " or ".join(sorted(each.__name__ for each in types))
 
         def decode(stored: bytes) -> Any:
-            if not selected.selects(stored_name := decode_row(stored)[0]):
-                raise DecodeError(f"this place has received a {stored_name} before; receives are found by their count")
+            selects(stored_name(stored))  # registers a subclass
             return codec.decode(stored)
 
-        request = Request(replay.operation(branch.next_key("receive"), "receive", name), True, delay, selected)
-        entry = await replay.perform(branch, request)
-        return None if entry.outcome == "timeout" else replay.decode(f"the message of {name}", decode, entry)
+        return await self._execution.perform(
+            Request("receive", name, work=selects), f"the message of {name}", decode, deadline
+        )
 
     @overload
     async def gather(self, first: Awaitable[T], second: Awaitable[U], /) -> tuple[T, U]: ...
@@ -194,7 +377,7 @@ class WorkflowContext:
     async def gather(self, *awaitables: Awaitable[Any]) -> tuple[Any, ...]:
         """Await steps, calls or async methods side by side, and return their results in the order of the arguments.
 
-        Each argument is a branch that counts its steps on its own, so the order of their tasks does not matter.
+        Unlike a task group, it waits for all of them, also if one fails, and raises no group of exceptions.
 
         Raises:
             Exception: when all have ended, the first failure in the order of the arguments. A bug comes before the others,
@@ -203,22 +386,41 @@ class WorkflowContext:
         Examples:
             >>> flight, hotel = await self.ctx.gather(self.book_flight(trip), self.book_hotel(trip))
         """
-        with self._replay.checking():
+        with self._in_run("self.ctx.gather"):
             for each in awaitables:
                 check_awaitable("each argument of self.ctx.gather", each)
-        return await self._replay.gather(awaitables)
+        tasks = await wait_for_all(awaitables)
+        if failures := [failure for task in tasks if (failure := task.failure()) is not None]:
+            raise min(failures, key=_rank)
+        return tuple(task.result() for task in tasks)
 
-    def _seconds_until(self, what: str, time: float | timedelta | datetime) -> float:
+    def _deadline(self, what: str, time: float | timedelta | datetime) -> float:
         """A negative `timedelta` is no mistake: ``deadline - self.ctx.now()`` becomes one after an outage."""
-        return seconds_until(what, max(time, timedelta()) if isinstance(time, timedelta) else time, self._env.wall_time())
+        now = self._execution.loop.now
+        seconds = seconds_until(what, max(time, timedelta()) if isinstance(time, timedelta) else time, now)
+        return time.timestamp() if isinstance(time, datetime) else now + seconds
 
-    def _call_step(self, step: StepMethod, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
-        replay = self._replay
-        title = replay.type.steps[step].title
-        replay.branch(title)
-        with replay.checking():
-            call = StepCall(replay, self._instance, step, args, kwargs)
-        return replay.expect_await(title, call.result())
+    def _in_run(self, what: str) -> AbstractContextManager[None]:
+        """Refuse a caller outside ``run``, and pause the workflow if the block finds a mistake."""
+        if (step := current_step.get()) is not None:
+            self._refuse(f"the step {step.title} uses {what}, which only run may do: let the step return, and do it in run")
+        if running_workflow_loop() is not self._execution.loop:
+            raise UsageError(f"{what} belongs to run and its tasks, and other code has used it")
+        return self._calls.checking()
+
+    def _refuse(self, reason: str) -> NoReturn:
+        if current_step.get() is not None:
+            raise LoopMistake(reason)  # it pauses only the step
+        self._execution.refuse(reason)
+
+
+def _key_arguments(key: object) -> Arguments:
+    return Arguments.of({"key": encode(key if isinstance(key, str) else fingerprint(key).hex())})
+
+
+def _rank(failure: BaseException) -> int:
+    """``gather`` raises only one failure. It must hide neither a bug nor the cancellation, which is not raised again."""
+    return 2 if isinstance(failure, ApplicationError) else 1 if isinstance(failure, CancelledError) else 0
 
 
 def _message_classes(arguments: tuple[object, ...]) -> tuple[type, ...]:

@@ -18,11 +18,14 @@ from casty_trio.errors import (
     WorkflowPausedError,
 )
 from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo
+from casty_trio.validation import check_flag
+from casty_trio.workflows.calls import ChildType
 from casty_trio.workflows.host import WorkflowHost
 from casty_trio.workflows.records import JournalEntry, WorkflowState, decode_error
 from casty_trio.workflows.results import ReadWorkflow, WorkflowReply, unknown_workflow
+from casty_trio.workflows.steps import check_size
 from casty_trio.workflows.workflow import options_of
-from casty_trio.workflows.workflow_type import WorkflowType, check_size
+from casty_trio.workflows.workflow_type import WorkflowType
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -67,8 +70,8 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
     def id(self) -> str:
         return self._target.id
 
-    async def start(self, argument: Any = None, /) -> bool:
-        remote, values = self._start(argument)
+    async def start(self, argument: Any = None, /, *, reuse_id: bool = False) -> bool:
+        remote, values = self._start(argument, reuse_id=reuse_id)
         return bool(await remote.call((), values, identity=[argument]))
 
     async def send(self, message: object, /) -> None:
@@ -79,8 +82,8 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
     async def cancel(self, *, force: bool = False) -> None:
         await self._proxy.cancel(force)
 
-    async def resume(self) -> None:
-        await self._proxy.resume()
+    async def resume(self, *, force: bool = False) -> None:
+        await self._proxy.resume(force)
 
     async def info(self) -> WorkflowInfo:
         if stored_calls.get() is not None:
@@ -106,20 +109,27 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         if name in ("cancel", "resume"):
             remote: RemoteMethod = getattr(self._proxy, name)
             return remote, remote.method.bind(args, kwargs)
-        if name == "start" and len(args) <= 1 and not kwargs:
-            return self._start(*args)
+        if name == "start" and len(args) <= 1 and kwargs.keys() <= {"reuse_id"}:
+            return self._start(*args, **kwargs)
         if name == "send" and len(args) == 1 and not kwargs:
             return self._send(*args)
         raise InvalidCallError(
             f"self.ctx.tell takes start, send, cancel or resume of a workflow with their arguments: {name}"
         )
 
+    def as_child(self) -> ChildType:
+        """The parts of the class that ``ctx.child`` needs."""
+        return ChildType(self._target.type.name, self._type.run, self._type.encode_argument)
+
     @property
     def _name(self) -> str:
         return f"{self._target.type.name}/{self._target.id}"
 
-    def _start(self, argument: object = None) -> tuple[RemoteMethod, dict[str, Any]]:
-        return self._proxy.start, {"argument": self._type.encode_argument(argument)}
+    def _start(self, argument: object = None, *, reuse_id: bool = False) -> tuple[RemoteMethod, dict[str, Any]]:
+        check_flag("reuse_id", reuse_id)
+        return self._proxy.start, {"argument": self._type.encode_argument(argument)} | (
+            {"reuse_id": True} if reuse_id else {}
+        )
 
     def _send(self, message: object) -> tuple[RemoteMethod, dict[str, Any]]:
         codec = self._target.gateway.codec

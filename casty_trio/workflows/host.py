@@ -1,411 +1,665 @@
 """The entity of a workflow. Each workflow class gets a subclass with its name.
 
-| Status | `is_awake` | In memory | The timer `review` |
-| --- | --- | --- | --- |
-| running | yes | a replay | starts the replay after a crash or a move; lets it sleep when it only waits |
-| running | no | nothing | exists while calls are open, and pauses the workflow if one is set aside |
-| paused | no | steps that still run | tries it again if another process has the workflow by then |
-| ended | no | nothing | deletes it after the retention |
+Each method is one transaction: it loads the run if it needs it, makes its change in a `Ledger`, and ends with `_commit`. The
+memory is ahead of the store. After a method that has failed, it no longer matches `WorkflowState.turn`, and is loaded again.
 
-The commit that gives ``run`` something to do also stores this timer. So a workflow continues without any message, and its
-start needs no commit of its own, as that of a remembered entity would.
+The commit that opens a step also stores the timer ``review``; see `Phase`. So a workflow continues after a crash without any
+message. The timer ``alarm`` is set for the next timer of ``run``, or for the next attempt of a step.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, NamedTuple, cast
+
+from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.hosted_actor import HostedActor
+from casty_trio.actors.mailbox import PipedResult
 from casty_trio.actors.meters import WorkflowMeter
-from casty_trio.actors.tracing_switch import leave_trace, untraced
+from casty_trio.actors.timers import DelayUntil
+from casty_trio.actors.tracing_switch import untraced
+from casty_trio.durable.durable_actor import DurableActor
 from casty_trio.entities.entity import Entity
-from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.host import EntityHost
-from casty_trio.entities.messages import Raised, Refused, Returned, stored_reply
-from casty_trio.entities.proxy import stored_calls
-from casty_trio.errors import CastyError, UnknownWorkflowError, WorkflowInboxFullError, WorkflowPausedError
+from casty_trio.entities.messages import Call, Raised, Refused, Returned, stored_reply
+from casty_trio.entities.running_method import running_method
+from casty_trio.errors import CastyError, WorkflowExistsError, WorkflowInboxFullError, WorkflowPausedError
 from casty_trio.held_calls import hold
+from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.failures import notify_failure_observers
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.workflow import WorkflowInfo
-from casty_trio.workflows.calls import WorkflowCalls
-from casty_trio.workflows.context import WorkflowContext
-from casty_trio.workflows.journal import Journal, PauseReason
-from casty_trio.workflows.ledger import Ledger
-from casty_trio.workflows.records import START, JournalEntry, Operation, ResultWatcher, WorkflowState, cancelled, short_text
-from casty_trio.workflows.replay import End, Replay
+from casty_trio.serialization.state_codec import encode
+from casty_trio.workflows.attempts import GROUP_SIZES, HARMLESS_CRASHES, Attempt, Attempts, NodeLimits
+from casty_trio.workflows.calls import CallWork
+from casty_trio.workflows.execution import ENDED, End, Execution, PauseReason, Request
+from casty_trio.workflows.journal import Journal, call_prefix
+from casty_trio.workflows.ledger import Effects, Ledger, LoadedRun
+from casty_trio.workflows.observation import trace_of_start
+from casty_trio.workflows.program import Program
+from casty_trio.workflows.records import (
+    MAX_BYTES,
+    Caller,
+    JournalEntry,
+    Message,
+    Operation,
+    Phase,
+    WorkflowState,
+    cancelled,
+    short_text,
+)
 from casty_trio.workflows.results import WorkflowResults, unknown_workflow
 from casty_trio.workflows.stuck_calls import SetAsideCalls
-from casty_trio.workflows.workflow import Workflow
 from casty_trio.workflows.workflow_type import WorkflowType
 
 REVIEW: Final = "review"
-"""The name of the timer. The names of all other timers are keys, which contain a ``#``."""
+ALARM: Final = "alarm"
 
 FIRST_REVIEW: Final = 5.0
 """Seconds until the first review. Most workflows end before it."""
 
-LONGEST_AWAKE: Final = 30.0
+MAX_WORKING_DELAY: Final = 30.0
 """Seconds between two reviews during a long step. This is also the longest delay after the shard has a new owner."""
 
-LONGEST_ASLEEP: Final = 600.0
+MAX_WAITING_DELAY: Final = 600.0
 """Seconds between two reviews of a workflow that is paused, or has waited for a call for a long time."""
 
-SOON: Final = 1.0
-"""Seconds until the review if the workflow moves. A workflow also stays in memory for so long after its last entry."""
+SOON: Final = 0.5
+"""Seconds until the review if a step cannot start, because the workflow may move."""
+
+IDLE_TIME: Final = 5.0
+"""Seconds for which a workflow that only waits stays in memory."""
 
 LONG_CALL: Final = 60.0
 """Seconds without a reply after which each review logs a call. This is twice the default time limit of a method."""
 
-MOST_REPLAYS: Final = 10
-"""Replays without progress after which a workflow pauses, because it may be the reason why its nodes end."""
+MAX_LATENESS: Final = 1.0
+"""An alarm also fires the timers that were due so many seconds after it. Later ones must not overtake stored messages."""
 
-MOST_WATCHERS: Final = 1_000
+MAX_MESSAGES: Final = 1_000
+"""Messages that wait in the inbox of one workflow. They are a part of its state, so each commit writes them."""
 
-INTERNAL_METHODS: Final = ("watch", "advance", "on_reply", "on_timer", "review")
+MAX_WATCHERS: Final = 1_000
+
+ENTRIES_PER_TURN: Final = 20
+"""Entries that a replay applies before it lets other tasks run."""
+
+LAST_TIME: Final = 2.0**36
+"""The latest time for which a timer is stored: about the year 4000."""
+
+BY_FORCE: Final = -1
+"""The count in `WorkflowHost.cancel_child` for ``cancel(force=True)``."""
+
+INTERNAL_METHODS: Final = ("watch", "start_child", "cancel_child", "advance", "wake", "on_reply", "on_alarm", "review")
 """No program calls them, so reports leave them out."""
+
+ADVANCE: Final = PipedResult(Call("advance", {}, id="advance"))
+WAKE: Final = PipedResult(Call("wake", {}, id="wake"))
 
 
 class ServedType(NamedTuple):
     """The parts of a node that the workflows of one class use.
 
     Attributes:
-        construct: calls the constructor of the program with a new object.
         entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
-        replays: the replays whose tasks run.
     """
 
     type: WorkflowType
-    construct: Callable[[Workflow[Any, Any]], None]
-    gateway: EntityGateway
+    program: Program
     entity_ref: Callable[[str, str], ActorRef[Any]]
     results: WorkflowResults
     set_aside: SetAsideCalls
-    replays: dict[Replay, None]
+    limits: NodeLimits
     meter: WorkflowMeter
 
 
 class WorkflowHost(Entity[WorkflowState], index=["status"]):
-    """Stores what the tasks of one workflow request. Each method makes its own change, and ends with `_commit`."""
+    """Stores the inputs of one workflow, and performs its operations."""
 
     def __init__(self, served: ServedType) -> None:
         task = running_task()
         assert task is not None  # the actor calls the constructor
         self._served = served
         self._cell = cast("ActorCell[Any]", task.cell)
-        self._journal = Journal(self._cell, partial(self.ctx.history, JournalEntry))
-        self._replay: Replay | None = None
-        self._idle_reviews = 0
+        self._env, self._gateway = self._cell.runtime.env, served.program.gateway
+        self._run: LoadedRun | None = None
+        self._turn = -1  # the `WorkflowState.turn` that the memory matches
+        self._attempts = self._new_attempts()
+        self._is_notified = False
+        self._idle_timer: ScheduledCall | None = None
+        self._cell.ref.add_watcher(_EndWatcher(self._unload))
+
+    def _new_attempts(self) -> Attempts:
+        return Attempts(self._cell, self._gateway.errors, self._served.limits, self._run_step, self._notify)
+
+    def _run_step(self, function: Callable[[], Awaitable[object]]) -> Awaitable[object]:
+        return self._served.type.run_step(function)
 
     @property
-    def journal(self) -> Journal:
-        return self._journal
+    def attempts(self) -> list[Attempt]:
+        """The attempts that run now."""
+        return [attempt for attempt in self._attempts.active.values() if attempt.started]
 
-    # --- For handles --------------------------------------------------------------------------------------------------
+    # --- For handles and other workflows ------------------------------------------------------------------------------
 
-    async def start(self, argument: bytes) -> bool:
+    async def start(self, argument: bytes, reuse_id: bool = False) -> bool:
         """See `WorkflowHandle.start`."""
-        is_new, now = not self.state.run_id, self._journal.now()
-        if is_new:
-            runtime = self._cell.runtime
-            trace = None if runtime.tracer is None else runtime.tracer.current()
-            self.state = WorkflowState(runtime.env.token(16).hex(), started=now, trace=trace)
-            hold(self._served.meter.count, "started")
-        ledger = self._begin()
-        if is_new:
-            ledger.record(JournalEntry(Operation(START, "start", START, now), now, value=argument))
-        self._commit(ledger)
-        return is_new
+        if self.state.run_id and not (reuse_id and self.state.has_ended):
+            return False
+        running_method(self.ctx, type(self), "start").erases_events = self.state.has_ended
+        self._start(argument, None)
+        return True
+
+    async def start_child(self, argument: bytes, type_name: str, workflow_id: str, call_id: str) -> None:
+        """Start for a parent, which gets the outcome as the reply to its call."""
+        parent = Caller(type_name, workflow_id, call_id)
+        if self.state.run_id:
+            text = (
+                f"the workflow {self._served.type.options.name}/{self.ctx.id} exists: leave id= out, or choose another one"
+            )
+            self._reply(parent, self._gateway.errors.encode(WorkflowExistsError(text)))
+        else:
+            self._start(argument, parent)
 
     async def send(self, message: bytes) -> bool:
         """See `WorkflowHandle.send`. Returns False after the end, so that a late tell is only a dead letter."""
-        ledger = self._begin()
-        is_open = not self.state.has_ended
-        if is_open:
-            ledger.add_message(message)
-        else:
+        state = self._started_state()
+        if state.has_ended:
             hold(self._report_unreceived, message)
-        self._commit(ledger, wakes=any(wait.operation.kind == "receive" for wait in self.state.waits.values()))
-        return is_open
+            return False
+        if len(state.inbox) >= MAX_MESSAGES or len(message) + sum(len(each.encoded) for each in state.inbox) > MAX_BYTES:
+            raise WorkflowInboxFullError(
+                f"the workflow {self.ctx.id!r} has not received {len(state.inbox)} messages, and keeps at most "
+                f"{MAX_MESSAGES} or {MAX_BYTES} bytes: send this one later, or let run receive them"
+            )
+        now = self._env.wall_time()
+        state.inbox.append(Message(message, now if state.phase is Phase.PAUSED and 0 < state.timer < now else 0.0))
+        if state.open_count > len(state.open) or any(each.kind == "receive" for each in state.open):
+            self._commit(await self._begin())
+        else:
+            self._on_unchanged()
+        return True
 
     async def cancel(self, force: bool = False) -> None:
         """See `WorkflowHandle.cancel`."""
-        ledger = self._begin()
-        if not self.state.has_ended:
-            self.state.is_cancelled = True
-            if force:
-                ledger.record_results()
-                self._end(ledger, End("cancelled", cancelled(f"{self._served.type.cls.__name__} was cancelled by force")))
-            else:
-                await self._resume()
-        self._commit(ledger, wakes=True)
+        state = self._started_state()
+        if state.has_ended:
+            self._on_unchanged()
+        elif force:
+            ledger = await self._begin(replays=False)
+            ledger.run.close()
+            self._take_results(ledger)
+            self._cancel_children(ledger.run.journal, BY_FORCE)
+            state.cancels += 1
+            self._commit(ledger, End("cancelled", cancelled(f"{self._served.type.cls.__name__} was cancelled by force")))
+        else:
+            is_waiting = state.phase is Phase.PAUSED and state.cancels > 0  # a second one would interrupt the clean-up
+            state.cancels += not is_waiting
+            ledger = await self._begin(resumes=state.status == "paused")
+            self._take_results(ledger)
+            if not is_waiting:
+                ledger.record(JournalEntry("cancel", ledger.now))
+            self._commit(ledger)
 
-    async def resume(self) -> None:
+    async def cancel_child(self, call_id: str, count: int) -> None:
+        """The parent has cancelled its call so often. It repeats this after each replay."""
+        state = self.state
+        if (
+            state.parent is not None
+            and state.parent.call_id == call_id
+            and (count == BY_FORCE or count > state.parent_cancels)
+        ):
+            is_new = count == BY_FORCE or count > 1 or not state.cancels  # otherwise, it cleans up already
+            state.parent_cancels = max(count, state.parent_cancels)
+            if is_new:
+                await self.cancel(count == BY_FORCE)
+                return
+        self._on_unchanged()
+
+    async def resume(self, force: bool = False) -> None:
         """See `WorkflowHandle.resume`."""
-        ledger = self._begin()
-        await self._resume()
-        self._commit(ledger, wakes=True)
+        if self._started_state().has_ended:
+            self._on_unchanged()
+        else:
+            self._commit(await self._begin(resumes=True, force=force))
 
     async def info(self) -> WorkflowInfo:
         """See `WorkflowHandle.info`."""
-        self._commit(self._begin())
-        return self.state.info()
+        self._on_unchanged()
+        return self._started_state().info()
 
     async def watch(self, type_name: str, workflow_id: str, call_id: str) -> None:
         """Reply to another workflow with the outcome, now or at the end."""
-        watcher, errors = ResultWatcher(type_name, workflow_id, call_id), self._served.gateway.errors
-        try:
-            ledger = self._begin()
-        except UnknownWorkflowError as error:
-            self._reply(watcher, errors.encode(error))
-            return
-        if self.state.outcome is not None:
-            self._reply(watcher, self.state.outcome)
-        elif len(self.state.watchers) >= MOST_WATCHERS:
-            text = f"{MOST_WATCHERS} workflows wait for the result of {self.ctx.id!r} already: let an entity pass it on"
+        state, watcher, errors = self.state, Caller(type_name, workflow_id, call_id), self._gateway.errors
+        if not state.run_id:
+            self._reply(watcher, errors.encode(unknown_workflow(self._served.type.options.name, self.ctx.id)))
+        elif state.outcome is not None:
+            self._reply(watcher, state.outcome)
+        elif len(state.watchers) >= MAX_WATCHERS:
+            text = f"{MAX_WATCHERS} workflows wait for the result of {self.ctx.id!r} already: let an entity pass it on"
             self._reply(watcher, errors.encode(WorkflowInboxFullError(text)))
         else:
-            self.state.watchers.append(watcher)
-        self._commit(ledger)
+            state.watchers.append(watcher)
+        self._on_unchanged()
 
     # --- For the workflow itself --------------------------------------------------------------------------------------
 
     async def advance(self) -> None:
-        """A task has added a request, or has finished one."""
-        self._journal.on_advance()
-        if self.state.run_id:  # an operator may have deleted it
-            self._commit(self._begin())
+        """An attempt has ended. This method does not await, so it needs no task of its own."""
+        self._is_notified, state = False, self.state
+        if not state.run_id or state.has_ended:  # an operator may have deleted it
+            self._on_unchanged()
+        elif self._run is not None and self._turn == state.turn:
+            self._commit(self._new_ledger(self._run))
+        else:
+            self._cell.ref.put(WAKE)
+
+    async def wake(self) -> None:
+        """As `advance`, after a method that has failed."""
+        if self.state.run_id and not self.state.has_ended:
+            self._commit(await self._begin())
 
     async def on_reply(self, call_id: str, reply: bytes) -> None:
         """An entity or another workflow has replied."""
-        state = self.state
-        wait = next((wait for key, wait in state.waits.items() if state.call_id(key) == call_id), None)
-        if wait is None:  # the workflow was cancelled meanwhile
+        if not self.state.run_id or self.state.has_ended:
+            self._on_unchanged()
             return
-        ledger = self._begin()
-        if wait.is_set_aside and state.status == "paused":  # an operator has sent the message again
-            state.status, state.reason = "running", ""
-        match self._served.gateway.codec.decode(reply):
-            case Returned(value):
-                ledger.end_wait(wait, "ok", value)
-            case Raised() as error:
-                ledger.end_wait(wait, "error", error=error)
-            case refused:
-                assert isinstance(refused, Refused)
-                ledger.drop_wait(wait)  # the method has not run, so the next replay sends the call again
-                self._pause(PauseReason(f"its call of {wait.operation.name} was refused: {refused.reason}"))
+        ledger = await self._begin()
+        if (number := ledger.run.journal.open_calls.get(call_id)) is not None:  # otherwise, it was cancelled meanwhile
+            self.state.set_aside = False  # the next review looks again
+            outcome: Returned | Raised | Refused = self._gateway.codec.decode(reply)
+            if isinstance(outcome, Refused):
+                name = ledger.run.journal.operations[number].name
+                ledger.run.pause = PauseReason(f"its call of {name} was refused: {outcome.reason}")
+                ledger.record(JournalEntry("refused", ledger.now, number, name))
+            else:
+                ledger.end_operation(number, outcome)
         self._commit(ledger)
 
-    async def on_timer(self, key: str) -> None:
-        """The time of a wait is over."""
-        wait = self.state.waits.get(key)
-        if wait is not None:
-            ledger = self._begin()
-            if wait.operation.kind == "receive":
-                wait.last_message = self.state.messages
-            else:
-                ledger.end_wait(wait, "ok")
-            self._commit(ledger, wakes=True)
+    async def on_alarm(self) -> None:
+        """A timer of ``run``, or the next attempt of a step, is due."""
+        state = self.state
+        if not state.run_id or state.has_ended:
+            return
+        due, state.alarm = state.alarm, 0.0
+        ledger = await self._begin()
+        self._take_results(ledger)
+        ledger.respond()
+        ledger.now = max(ledger.now, due)  # the clock of the store may be ahead
+        ledger.end_backoffs()
+        ledger.fire_timers(min(due + MAX_LATENESS, ledger.now))
+        self._commit(ledger)
 
     async def review(self) -> None:
-        """See the table of the module."""
-        state, journal = self.state, self._journal
-        if state.has_ended and journal.requests:  # a new workflow with this id would get the result of the step
-            self._schedule_review()
-            return
+        """See `Phase`."""
+        state = self.state
         if state.has_ended or not state.run_id:
             self.ctx.delete()
             hold(self._cell.context.passivate)
             return
-        is_other_process = state.status == "paused" and state.paused_on not in (0, self._cell.runtime.uid)
-        if is_other_process:
-            await self._resume()
-        elif state.status == "running":
+        if state.calls:
             await self._check_calls()
-            self._check_run()
-        if self._replay is not None and self._replay.only_waits and journal.now() - state.changed >= SOON:
-            state.is_awake, state.replays = False, 0
-        self._commit(self._begin(), wakes=is_other_process, is_review=True)
-        if state.is_awake:
-            hold(journal.notify)  # its own timers do not keep an entity from being passivated
+        if state.phase is Phase.WORKING or self._is_other_process():
+            self._commit(await self._begin(), is_review=True)
+            hold(self._notify)  # its own timers do not keep an entity from being passivated
+        else:
+            self._set_status()
+            self._schedule_review()
+            self._on_unchanged()
 
-    # --- The transaction ----------------------------------------------------------------------------------------------
+    # --- Loading ------------------------------------------------------------------------------------------------------
 
-    def _begin(self) -> Ledger:
+    def _started_state(self) -> WorkflowState:
         if not self.state.run_id:
             raise unknown_workflow(self._served.type.options.name, self.ctx.id)
-        return Ledger(self.state, self.ctx, self._journal, self._set_timer)
+        return self.state
 
-    def _set_timer(self, key: str, delay: float) -> None:
-        with untraced():
-            self.ctx.schedule(key, delay, self.on_timer, key)
+    def _start(self, argument: bytes, parent: Caller | None) -> None:
+        self._unload()
+        self._attempts.cancel_all()
+        self._attempts, tracer, now = self._new_attempts(), self._cell.runtime.tracer, self._env.wall_time()
+        trace = None if tracer is None else tracer.current()
+        self.state = WorkflowState(self._env.token(16).hex(), started=now, parent=parent, trace=trace)
+        hold(self._served.meter.count, "started")
+        self._run = LoadedRun(Journal(self.state.run_id))
+        ledger = self._new_ledger(self._run)
+        entry = ledger.append(JournalEntry("start", now, value=argument))
+        for _ in self._new_execution(self._run).replay(now, is_new=True):
+            pass
+        ledger.open_wanted(entry)
+        self._commit(ledger)
 
-    def _commit(self, ledger: Ledger, *, wakes: bool = False, is_review: bool = False) -> None:
-        """Add the requests of the tasks to the transaction, set the timer, and tell the tasks after the commit."""
-        state, journal = self.state, self._journal
-        was_awake = state.is_awake
-        if not state.has_ended:
-            self._take_requests(ledger)
-        state.is_awake = state.status == "running" and (was_awake or wakes or bool(ledger.entries))
-        may_replay = state.is_awake and self._replay is None and not journal.is_leaving
-        if may_replay:
-            state.replays += 1
-            if state.replays > MOST_REPLAYS:
-                reason = f"its node has ended {MOST_REPLAYS} times without its progress: check its step, and call resume()"
-                self._pause(PauseReason(reason), is_retried=False)
-        if is_review or (state.is_awake and (journal.is_leaving or not was_awake)):
-            self._schedule_review()
-        hold(self._on_stored, state, list(ledger.entries.values()), may_replay)
+    def _new_ledger(self, run: LoadedRun) -> Ledger:
+        self._turn, rng = -1, self._env.rng
+        effects = Effects(
+            self.ctx.id,
+            self._served.type.options.journal_limit,
+            self._gateway.errors,
+            self._send,
+            self._cancel_child,
+            lambda backoff, failures: backoff.delay(failures, rng),
+            self._report_failure,
+            self._report_pause,
+        )
+        return Ledger(self.state, run, self._attempts, effects, self._env.wall_time())
 
-    def _take_requests(self, ledger: Ledger) -> None:
-        ledger.record_results()
-        if self.state.status != "running":
+    def _new_execution(self, run: LoadedRun) -> Execution:
+        run.close()
+        actor = self._cell.context
+        run.execution = self._served.program.new_execution(self.ctx.id, run.journal, actor.log, lambda: actor.system)
+        return run.execution
+
+    def _is_other_process(self) -> bool:
+        """Whether the workflow was paused by another process, which may have had other code."""
+        return self.state.paused_on not in (0, self._cell.runtime.uid)
+
+    async def _begin(self, *, replays: bool = True, resumes: bool = False, force: bool = False) -> Ledger:
+        """Start a transaction with the journal in memory, and with an execution unless the workflow stays paused."""
+        state = self.state
+        if self._run is None or self._turn != state.turn:
+            self._run = await self._load()
+        if resumes:
+            state.crashes = min(state.crashes, HARMLESS_CRASHES + len(GROUP_SIZES)) if state.paused_on else 0
+            if state.calls:
+                await self._served.set_aside.retry(call_prefix(state.run_id))
+            state.set_aside = False
+        resumes = resumes or self._is_other_process()
+        ledger = self._new_ledger(self._run)
+        if state.crashes > HARMLESS_CRASHES + len(GROUP_SIZES):
+            ledger.run.pause = None if state.phase is Phase.PAUSED else _CRASHED
+        elif replays and ledger.run.execution is None and (resumes or state.phase is not Phase.PAUSED):
+            await self._replay(ledger, force=force and state.phase is Phase.PAUSED)
+        if resumes:
+            ledger.end_backoffs(resumes=True)
+        return ledger
+
+    async def _load(self) -> LoadedRun:
+        state, durable = self.state, self._cell.extras.durable
+        assert isinstance(durable, DurableActor)  # it is an entity
+        self._unload()
+        await durable.wait_stored()
+        self._attempts.roll_back()
+        if state.has_attempts and not (self._attempts.active or self._attempts.ended):
+            state.crashes, state.has_attempts = state.crashes + 1, False
+        entries = [entry async for _, entry in self.ctx.history(JournalEntry)]
+        if len(entries) != state.entries:
+            raise CastyError(
+                f"the journal has {len(entries)} entries instead of {state.entries}: another node has changed it"
+            )
+        return LoadedRun(Journal(state.run_id, entries))
+
+    def _unload(self) -> None:
+        if self._run is not None:
+            self._run.close()
+        if self._idle_timer is not None:
+            self._idle_timer.close()
+        self._run = self._idle_timer = None
+
+    async def _replay(self, ledger: Ledger, *, force: bool) -> None:
+        if force:
+            numbers = (await self._execute(ledger, force=True)).left_over
+            ledger.append(JournalEntry("resume", ledger.now, numbers=numbers))
+        execution, last = await self._execute(ledger), ledger.run.journal.entries[-1]
+        if execution.pause is not None:
             return
-        ending = None if self._replay is None else self._replay.ending
-        mistakes = [each.result for each in self._journal.requests.values() if isinstance(each.result, PauseReason)]
-        if isinstance(ending, End):
-            self._end(ledger, ending)
-        elif ending is not None or mistakes:
-            self._pause(ending or mistakes[0])
-        elif self._replay is not None and not self._replay.is_closed:
-            ledger.serve_requests()
+        for request in execution.open.values():
+            ledger.track(request)
+        if (moved := execution.moved) is not None:
+            ledger.open_wanted(ledger.append(JournalEntry("deploy", execution.loop.now, numbers=moved)))
+        elif last.timers < 0 or self.state.phase is Phase.PAUSED:
+            ledger.record(JournalEntry("resume", ledger.now))
+        elif last.timers != execution.loop.timers.count:
+            ledger.open_wanted(ledger.append(JournalEntry("more", ledger.now)))
 
-    def _schedule_review(self) -> None:
+    async def _execute(self, ledger: Ledger, *, force: bool = False) -> Execution:
+        execution = self._new_execution(ledger.run)
+        for count, _ in enumerate(execution.replay(ledger.now, force=force), 1):
+            if count % ENTRIES_PER_TURN == 0:
+                await checkpoint()
+        return execution
+
+    # --- The commit ---------------------------------------------------------------------------------------------------
+
+    def _take_results(self, ledger: Ledger) -> None:
+        for attempt in ledger.take_results():
+            hold(self._attempts.ended.pop, attempt, None)
+
+    def _commit(self, ledger: Ledger, end: End | None = None, *, is_review: bool = False) -> None:
+        """Let ``run`` respond to all that waits, and store the entries, the phase and the timers."""
+        state, run, before = self.state, ledger.run, self._review_reasons()
+        self._take_results(ledger)
+        ledger.respond()
+        execution = run.execution
+        pause = run.pause or (None if execution is None else execution.pause)
+        while execution is not None and execution.warnings:
+            hold(self.ctx.log.warning, execution.warnings.pop())
+        if execution is not None and execution.phase is ENDED and not self._waits_for_children(run):
+            end = execution.end
+        must_retry = False
+        if end is not None:
+            self._end(end)
+        elif pause is not None:
+            self._pause(pause)
+        elif execution is not None:
+            must_retry = self._start_steps(ledger)
+        state.has_attempts = end is None and bool(self._attempts.active)
+        ledger.summarize()
+        if end is not None or pause is not None:
+            run.close()
+        if end is not None:
+            state.open, state.open_count, state.calls, state.timer = [], 0, 0, 0.0
+        for entry in ledger.entries:
+            running_method(self.ctx, type(self), "emit").events.append(self._gateway.codec.encode(entry, check=False))
+        self._set_status()
+        self._set_alarm()
+        if is_review or must_retry or before != self._review_reasons():
+            self._schedule_review(SOON if must_retry else math.inf)
+        state.turn += bool(ledger.entries or self._attempts.ended or ledger.has_started_steps or pause)
+        self._turn = state.turn
+        hold(self._on_stored, state.phase, state.crashes)
+        if state.status != "running":
+            hold(self._served.results.publish, self.ctx.id, state)
+
+    def _start_steps(self, ledger: Ledger) -> bool:
+        """Start the steps that are ready, and enter the phase. Returns whether they have to wait for a possible move."""
+        state, policy, ready = self.state, self._cell.policy, ledger.ready_steps()
+        assert isinstance(policy, HostedActor)  # it is an entity
+        must_retry = bool(ready) and not policy.may_start_work
+        if ready and not must_retry and state.crashes > HARMLESS_CRASHES and not self._attempts.has_turn:
+            hold(self._attempts.wait_for_turn, state.crashes)
+        elif ready and not must_retry:
+            ledger.start_steps(ready)
+        state.enter(Phase.WORKING if ready or self._attempts.active else Phase.WAITING)
+        return must_retry
+
+    def _on_unchanged(self) -> None:
+        """End a method that has not needed the run."""
+        hold(self._on_stored, self.state.phase, self.state.crashes)
+
+    def _on_stored(self, phase: Phase, crashes: int) -> None:
+        if phase is not Phase.WORKING or crashes <= HARMLESS_CRASHES:
+            self._attempts.end_turn()
+        if self._idle_timer is not None:
+            self._idle_timer.close()
+        if phase is not Phase.WORKING:
+            self._idle_timer = self._cell.runtime.call_later(IDLE_TIME, self._leave_memory)
+        if phase is Phase.ENDED and not self._cell.extras.is_storing:
+            self._leave_memory()
+
+    def _leave_memory(self) -> None:
+        if not (self._attempts.active or self._cell.ended):  # otherwise, the end of the last step leads here again
+            self._cell.context.passivate()
+
+    def _notify(self) -> None:
+        """Let the entity look at its attempts. It does so also while its shard is about to move."""
+        if not self._is_notified and not self._cell.stopping:
+            self._is_notified = True
+            self._cell.ref.put(ADVANCE)
+
+    # --- Timers -------------------------------------------------------------------------------------------------------
+
+    def _set_alarm(self) -> None:
+        state = self.state
+        times = [state.timer, *(each.due for each in state.failures.values())]
+        alarm = min(filter(None, times), default=0.0) if state.phase in (Phase.WORKING, Phase.WAITING) else 0.0
+        if alarm and alarm != state.alarm:
+            with untraced():
+                self.ctx.schedule(ALARM, DelayUntil(min(alarm, LAST_TIME), self._env.wall_time()), self.on_alarm)
+        elif state.alarm and not alarm:
+            self.ctx.unschedule(ALARM)
+        state.alarm = alarm
+
+    def _review_reasons(self) -> tuple[Phase, bool]:
+        state = self.state
+        return state.phase, state.phase is not Phase.WORKING and bool(state.calls or state.paused_on)
+
+    def _schedule_review(self, latest: float = math.inf) -> None:
         state, delay = self.state, math.inf
-        idle = self._journal.now() - state.changed
+        idle = self._env.wall_time() - state.changed
         if state.has_ended:
             delay = self._served.type.options.retention
-        elif state.is_awake:
-            delay = SOON if self._journal.is_leaving else min(max(FIRST_REVIEW, idle / 4), LONGEST_AWAKE)
-        elif state.paused_on if state.status == "paused" else state.calls:
-            delay = min(max(FIRST_REVIEW, idle), LONGEST_ASLEEP)
+        elif state.phase is Phase.WORKING:
+            delay = min(max(FIRST_REVIEW, idle / 4), MAX_WORKING_DELAY, latest)
+        elif state.calls or state.paused_on:
+            delay = min(max(FIRST_REVIEW, idle), MAX_WAITING_DELAY)
         if delay < math.inf:
             with untraced():
                 self.ctx.schedule(REVIEW, delay, self.review)
         else:
             self.ctx.unschedule(REVIEW)
 
-    def _on_stored(self, state: WorkflowState, entries: list[JournalEntry], may_replay: bool) -> None:
-        journal = self._journal
-        if self._replay is not None and not state.is_awake:
-            self._replay.close()
-            self._replay = None
-        journal.on_stored(state, entries)
-        if state.status != "running":
-            self._served.results.publish(self.ctx.id, state)
-        if not state.is_awake:
-            if not journal.requests:  # otherwise, the end of the last step leads here again
-                self._cell.context.passivate()
-        elif may_replay and not journal.is_leaving:
-            self._replay = Replay(self._served.type, journal, self._served.gateway)
-            run = partial(_run_replay, self._served, self._replay)
-            self._cell.ensure_children().start_task(run, "run", 0.0)
+    # --- Pauses and the end -------------------------------------------------------------------------------------------
 
-    # --- Changes of the status ----------------------------------------------------------------------------------------
-
-    def _pause(self, pause: PauseReason, *, is_retried: bool = True) -> None:
+    def _set_status(self) -> None:
+        """Show the pause of a single step or call as the status of the workflow."""
         state = self.state
-        state.status, state.changed, state.is_awake = "paused", self._journal.now(), False
-        state.reason = short_text(pause.reason)
-        state.paused_on = self._cell.runtime.uid if is_retried else 0
-        self._schedule_review()
-        hold(self._log_pause, pause)
-        hold(self._served.meter.count, "paused")
+        if state.phase not in (Phase.WORKING, Phase.WAITING):
+            return
+        reason = next((each.reason for each in state.failures.values() if each.reason), "")
+        state.paused_on = self._cell.runtime.uid if reason or state.set_aside else 0
+        state.reason = reason or (self._set_aside_reason() if state.set_aside else "")
+        state.status = "paused" if state.reason else "running"
+        state.last_failure = state.last_failure if state.failures else ""
 
-    def _log_pause(self, pause: PauseReason) -> None:
+    def _pause(self, pause: PauseReason) -> None:
+        state = self.state
+        state.enter(Phase.PAUSED)
+        state.status, state.changed, state.reason = "paused", self._env.wall_time(), short_text(pause.reason)
+        state.paused_on = 0 if pause is _CRASHED else self._cell.runtime.uid
+        hold(self._report_pause, pause)
+
+    def _set_aside_reason(self) -> str:
+        names = " or ".join([each.name for each in self.state.open if each.kind == "call"][:3]) or "an entity"
+        return f"its call of {names} was set aside: correct the failure that the entity has logged, and call resume()"
+
+    async def _check_calls(self) -> None:
+        """Pause if the message of a call is set aside. Warn if a call gets no reply for another reason."""
+        state, topic = self.state, f"long calls of {self._served.type.options.name}"
+        was_set_aside, state.set_aside = state.set_aside, await self._served.set_aside.contains(call_prefix(state.run_id))
+        if state.set_aside and self._is_other_process():
+            await self._served.set_aside.retry(call_prefix(state.run_id))
+            state.set_aside = False
+        elif state.set_aside and not was_set_aside:
+            hold(self._report_pause, PauseReason(self._set_aside_reason()))
+            hold(self._served.results.publish, self.ctx.id, state)
+        for call in [] if state.set_aside else state.open:
+            waited = self._env.wall_time() - call.started
+            if call.kind == "call" and waited >= LONG_CALL and self._cell.runtime.repeat_log.allows(topic):
+                self.ctx.log.warning(
+                    "the workflow has waited %.0f s for its call of %s: check that a node serves this type. "
+                    "If the message was discarded, only cancel(force=True) ends the workflow",
+                    waited,
+                    call.name,
+                )
+
+    def _waits_for_children(self, run: LoadedRun) -> bool:
+        """``run`` has ended. Children that a deploy has left over must not outlive it either (F10)."""
+        if not run.has_cancelled_children:
+            run.has_cancelled_children = True
+            self._cancel_children(run.journal, 1)
+        return any(run.journal.operations[number].kind == "child" for number in run.journal.open)
+
+    def _end(self, end: End) -> None:
+        state = self.state
+        state.enter(Phase.ENDED)
+        state.status, state.outcome, state.reason = end.status, end.outcome, short_text(end.reason)
+        for caller in filter(None, [state.parent, *state.watchers]):
+            self._reply(caller, end.outcome)
+        for message in state.inbox:
+            hold(self._report_unreceived, message.encoded)
+        state.watchers, state.inbox, state.failures, state.last_failure, state.paused_on = [], [], {}, "", 0
+        state.changed = self._env.wall_time()
+        hold(self._attempts.cancel_all)
+        hold(self._served.meter.count, end.status)
+
+    # --- Messages and reports -----------------------------------------------------------------------------------------
+
+    def _send(self, operation: Operation, request: Request, call_id: str) -> None:
+        work: CallWork = request.work
+        if operation.kind == "call":
+            message = Call(work.method, work.arguments, self._cell.context.self, call_id)
+        else:
+            caller = {"type_name": self._served.type.options.name, "workflow_id": self.ctx.id, "call_id": call_id}
+            message = Call(work.method, work.arguments | {name: encode(each) for name, each in caller.items()}, id=call_id)
+        with untraced() if operation.kind == "result" else trace_of_start(self._cell, self.state.trace):
+            self._served.entity_ref(*operation.target or (work.type_name, work.entity_id)).tell(message)
+
+    def _cancel_children(self, journal: Journal, count: int) -> None:
+        for call_id, number in journal.open_calls.items():
+            self._cancel_child(journal.operations[number], call_id, count)
+
+    def _cancel_child(self, operation: Operation, call_id: str, count: int) -> None:
+        if operation.target is not None:
+            message = Call("cancel_child", {"call_id": encode(call_id), "count": encode(count)}, id=call_id)
+            with untraced():
+                self._served.entity_ref(*operation.target).tell(message)
+
+    def _reply(self, caller: Caller, outcome: Returned | Raised) -> None:
+        message = stored_reply(caller.call_id, self._gateway.codec.encode(outcome, check=False))
+        with untraced():
+            self._served.entity_ref(caller.type_name, caller.workflow_id).tell(message)
+
+    def _report_pause(self, pause: PauseReason) -> None:
+        self._served.meter.count("paused")
         failure = WorkflowPausedError(f"the workflow is paused, because {pause.reason}")
         failure.__cause__ = pause.error
         notify_failure_observers(self._cell.ref, failure)
         if self._cell.runtime.repeat_log.allows(f"paused workflows of {self._served.type.options.name}"):
             self.ctx.log.error("the workflow is paused, because %s", pause.reason, exc_info=pause.error)
 
-    async def _resume(self) -> None:
-        state = self.state
-        if state.status == "paused":
-            await self._served.set_aside.retry([state.call_id(wait.operation.key) for wait in state.calls])
-            for wait in state.calls:
-                wait.is_set_aside = False
-            state.status, state.reason, state.changed, state.replays = "running", "", self._journal.now(), 0
-
-    async def _check_calls(self) -> None:
-        """Pause if the message of a call is set aside. Warn if a call gets no reply for another reason."""
-        state, topic = self.state, f"long calls of {self._served.type.options.name}"
-        for wait in state.calls:
-            name, waited = wait.operation.name, self._journal.now() - wait.operation.began
-            if waited >= SOON and await self._served.set_aside.contains(state.call_id(wait.operation.key)):
-                wait.is_set_aside = True
-                self._pause(PauseReason(f"its call of {name} was set aside: correct the failure that the entity has logged"))
-                return
-            if waited >= LONG_CALL and self._cell.runtime.repeat_log.allows(topic):
-                self.ctx.log.warning(
-                    "the workflow has waited %.0f s for its call of %s: check that a node serves this type. "
-                    "If the message was discarded, only cancel(force=True) ends the workflow",
-                    waited,
-                    name,
-                )
-
-    def _check_run(self) -> None:
-        """Warn once if ``run`` awaits something that is no operation. One review alone may find it between two of them."""
-        journal = self._journal
-        is_idle = self._replay is not None and not journal.requests and journal.now() - self.state.changed >= SOON
-        self._idle_reviews = self._idle_reviews + 1 if is_idle and len(journal.entries) >= self.state.entries else 0
-        if self._idle_reviews == 2:
-            self.ctx.log.warning(
-                "%s awaits something that is not stored, so each replay repeats it, and cancel() does not end it: "
-                "wait with self.ctx.sleep or self.ctx.receive, and do I/O in a method with @step",
-                self._served.type.run.title,
-            )
-
-    def _end(self, ledger: Ledger, end: End) -> None:
-        state = self.state
-        state.status, state.outcome, state.changed = end.status, end.outcome, self._journal.now()
-        state.reason = short_text(end.reason)
-        for wait in list(state.waits.values()):
-            ledger.drop_wait(wait)
-        for watcher in state.watchers:
-            self._reply(watcher, end.outcome)
-        for _, message in state.inbox:
-            hold(self._report_unreceived, message)
-        state.watchers, state.inbox = [], []
-        hold(self._served.meter.count, end.status)
-        self._schedule_review()
-
-    def _reply(self, watcher: ResultWatcher, outcome: Returned | Raised) -> None:
-        message = stored_reply(watcher.call_id, self._served.gateway.codec.encode(outcome, check=False))
-        with untraced():
-            self._served.entity_ref(watcher.type_name, watcher.workflow_id).tell(message)
+    def _report_failure(self, attempt: Attempt, error: BaseException, then: str) -> None:
+        if self._cell.runtime.repeat_log.allows_failure(self._cell.path, cast("Exception", error)):
+            text = "attempt %d of the step %s has failed, and %s"
+            self.ctx.log.warning(text, attempt.attempt, attempt.title, then, exc_info=error)
 
     def _report_unreceived(self, encoded: bytes) -> None:
         message: object = encoded
         with suppress(CastyError):
-            message = self._served.gateway.codec.decode(encoded)
+            message = self._gateway.codec.decode(encoded)
         self._cell.runtime.dead_letter(message, self._cell.ref, "the workflow has ended without receiving it")
 
 
-def running_steps(cell: ActorCell[Any]) -> list[Operation]:
-    """The steps that run at present in an actor; none unless it is a workflow."""
+_CRASHED: Final = PauseReason(
+    "its node has ended each time that its steps ran, also when no other suspect ran: check them, and call resume()"
+)
+
+
+class _EndWatcher:
+    """Calls a function when the actor has ended; see `Watcher`."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
+
+    def on_actor_ended(self, ref: ActorRef[Any], failure: Exception | None) -> None:
+        self._function()
+
+
+def running_steps(cell: ActorCell[Any]) -> list[Attempt]:
+    """The attempts that run now in an actor; none unless it is a workflow."""
     runner: object = None if cell.extras.durable is None else cell.extras.durable.runner
-    if not (isinstance(runner, EntityHost) and isinstance(runner.instance, WorkflowHost)):
-        return []
-    return [request.operation for request in runner.instance.journal.requests.values() if request.scope is not None]
-
-
-async def _run_replay(served: ServedType, replay: Replay) -> None:
-    async def call_run(argument: Any) -> object:
-        instance = served.type.cls.__new__(served.type.cls)
-        instance.ctx = WorkflowContext(instance, replay)
-        served.construct(instance)
-        return await instance.run(argument)
-
-    leave_trace()  # of the message that has woken the workflow
-    stored_calls.set(WorkflowCalls(replay, served.entity_ref))
-    served.replays[replay] = None
-    try:
-        await replay.run(call_run)
-    finally:
-        del served.replays[replay]
+    return runner.instance.attempts if isinstance(runner, EntityHost) and isinstance(runner.instance, WorkflowHost) else []

@@ -1,120 +1,346 @@
-"""The changes that one method of `WorkflowHost` makes to the journal, the waits and the inbox."""
+"""One transaction of a workflow: it appends entries, lets ``run`` respond, and performs the operations that are new.
+
+The execution is ahead of the commit. So all that leaves the transaction is held back: messages are stored with it, and steps
+start after it (F1, F3).
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final, NamedTuple
 
-from casty_trio.actors.tracing_switch import untraced
-from casty_trio.entities.context import EntityContext
-from casty_trio.entities.messages import Raised
-from casty_trio.errors import WorkflowInboxFullError
-from casty_trio.serialization.state_codec import decode_row
-from casty_trio.workflows.journal import Journal, Request
-from casty_trio.workflows.observation import trace_of_start
-from casty_trio.workflows.records import MOST_BYTES, JournalEntry, Outcome, Wait, WorkflowState
+from casty_trio.entities.application_errors import ErrorCodec
+from casty_trio.entities.messages import Raised, Returned
+from casty_trio.errors import RetryAfter, StepFailedError
+from casty_trio.held_calls import hold
+from casty_trio.model.failures import describe_error
+from casty_trio.model.restart_strategies import Backoff
+from casty_trio.serialization.state_codec import stored_name
+from casty_trio.workflows.attempts import Attempt, Attempts, Failed, StepWork
+from casty_trio.workflows.execution import ENDED, RUNNING, Execution, PauseReason, Request
+from casty_trio.workflows.journal import REPLIED, Journal
+from casty_trio.workflows.records import JournalEntry, OpenOperation, Operation, StepFailure, WorkflowState, short_text
 
-MOST_MESSAGES: Final = 1_000
-"""Messages that wait in the inbox of one workflow. They are a part of its state, so each commit writes them."""
+OPENED_PER_ENTRY: Final = 100
+
+MAX_SUMMARY: Final = 10
+"""The open operations that the state names."""
+
+MAX_IMMEDIATE: Final = 1_000
+"""Entries after which a transaction fires no further timers without a delay."""
+
+MAX_PARENT_ID: Final = 200
+"""The characters of its parent's id with which the derived id of a child starts."""
+
+
+@dataclass(eq=False)
+class LoadedRun:
+    """The parts of a workflow that are in memory only.
+
+    Attributes:
+        execution: None while the workflow is paused.
+        startable: the open steps that have no attempt, and wait for no back-off.
+        receives: the open receives.
+        pause: a reason for a pause that the execution does not know.
+    """
+
+    journal: Journal
+    execution: Execution | None = None
+    startable: dict[int, None] = field(default_factory=dict[int, None])
+    receives: dict[int, Request] = field(default_factory=dict[int, Request])
+    pause: PauseReason | None = None
+    has_cancelled_children: bool = False
+
+    def close(self) -> None:
+        if self.execution is not None:
+            self.execution.close()
+        self.execution, self.pause = None, None
+        self.startable.clear()
+        self.receives.clear()
+
+
+class Effects(NamedTuple):
+    """What a transaction can do besides changing the state.
+
+    Attributes:
+        send: sends the message of a new operation; takes it, its request and its call id.
+        cancel_child: takes the operation, its call id, and `Request.cancels`.
+        delay: returns the back-off after a number of failures.
+        report_failure: logs the failure of an attempt; takes what follows.
+        report_pause: logs and counts a pause.
+    """
+
+    workflow_id: str
+    journal_limit: int
+    errors: ErrorCodec
+    send: Callable[[Operation, Request, str], None]
+    cancel_child: Callable[[Operation, str, int], None]
+    delay: Callable[[Backoff, int], float]
+    report_failure: Callable[[Attempt, BaseException, str], None]
+    report_pause: Callable[[PauseReason], None]
 
 
 class Ledger:
-    """One transaction of a workflow's entity.
-
-    Parameters:
-        state: the state, which it changes.
-        ctx: the context of the entity.
-        journal: has the requests and the time.
-        set_timer: sets the timer of a wait; takes the key and the seconds.
+    """See the module.
 
     Attributes:
-        entries: the new entries by key.
+        now: the time of its entries.
+        entries: the new entries.
     """
 
-    def __init__(
-        self, state: WorkflowState, ctx: EntityContext, journal: Journal, set_timer: Callable[[str, float], None]
-    ) -> None:
+    def __init__(self, state: WorkflowState, run: LoadedRun, attempts: Attempts, effects: Effects, now: float) -> None:
         self.state: WorkflowState = state
-        self.entries: dict[str, JournalEntry] = {}
-        self._ctx = ctx
-        self._journal = journal
-        self._set_timer = set_timer
+        self.run: LoadedRun = run
+        self.now: float = max(now, run.journal.entries[-1].at) if run.journal.entries else now
+        self.entries: list[JournalEntry] = []
+        self.has_started_steps: bool = False
+        self._attempts = attempts
+        self._effects = effects
+        self._has_new_receives = True
+
+    @property
+    def running(self) -> Execution | None:
+        """The execution, if it takes entries."""
+        execution = self.run.execution
+        return execution if execution is not None and execution.phase is RUNNING and self.run.pause is None else None
+
+    # --- Entries ------------------------------------------------------------------------------------------------------
+
+    def append(self, entry: JournalEntry) -> JournalEntry:
+        """Add an entry to the journal, without applying it."""
+        self.run.journal.add(entry)
+        self.entries.append(entry)
+        return entry
 
     def record(self, entry: JournalEntry) -> None:
-        """Append an entry to the journal."""
-        self._ctx.emit(entry)
-        self.entries[entry.operation.key] = entry
-        self.state.entries += 1
-        self.state.shielded = [key for key in self.state.shielded if key != entry.operation.key]
-        self.state.changed, self.state.replays = entry.ended, 0
+        """Add an entry, and let ``run`` respond to it."""
+        execution, entry.timers = self.running, -1
+        self.append(entry)
+        if execution is not None:
+            execution.apply(entry, entry.at)
+            self.open_wanted(entry)
 
-    def end_wait(self, wait: Wait, outcome: Outcome, value: bytes = b"", error: Raised | None = None) -> None:
-        """Replace a wait by its entry."""
-        self.drop_wait(wait)
-        self.record(self._journal.entry_for(wait.operation, outcome, value, error))
+    def end_operation(self, number: int, outcome: Returned | Raised | None, attempts: int = 0) -> None:
+        """Record the end of an open operation. Without an outcome, it was cancelled."""
+        entry = JournalEntry("cancelled", self.now, number, self.run.journal.operations[number].name)
+        if isinstance(outcome, Returned):
+            entry.kind, entry.value = "ok", outcome.value
+        elif outcome is not None:
+            entry.kind, entry.error = "error", outcome
+        entry.attempts = attempts if attempts > 1 else 0
+        self.state.failures.pop(number, None)
+        self.run.startable.pop(number, None)
+        self.run.receives.pop(number, None)
+        self.record(entry)
 
-    def drop_wait(self, wait: Wait) -> None:
-        """Remove a wait and its timer."""
-        del self.state.waits[wait.operation.key]
-        if wait.until is not None:
-            self._ctx.unschedule(wait.operation.key)
+    def open_wanted(self, entry: JournalEntry) -> None:
+        """Store the response of ``run`` in the last entry, and perform its new operations."""
+        execution, opened = self.run.execution, list[Operation]()
+        assert execution is not None
+        if self.running is not None and execution.wants_something and not self._must_wait():
+            opened = [] if self._is_full() else execution.open_wanted(entry.at, self._child_id)
+        entries = [entry]
+        if self.running is None and execution.phase is not ENDED:
+            entry.timers = -1  # after the correction, ``run`` sees it as a new entry
+            return
+        entries += [
+            self.append(JournalEntry("more", entry.at)) for _ in range(OPENED_PER_ENTRY, len(opened), OPENED_PER_ENTRY)
+        ]
+        for place, each in enumerate(entries):
+            each.opened = tuple(opened[place * OPENED_PER_ENTRY : (place + 1) * OPENED_PER_ENTRY])
+            each.timers = execution.loop.timers.count
+            each.next_timer = execution.timer if each.timers else 0.0
+        for operation in opened:
+            if operation.kind in REPLIED:
+                self._effects.send(operation, execution.open[operation.number], self.run.journal.call_id(operation.number))
+            elif operation.kind != "patch":
+                self.track(execution.open[operation.number])
 
-    def add_message(self, message: bytes) -> None:
-        """Append a message to the inbox, or raise `WorkflowInboxFullError`."""
-        state = self.state
-        if len(state.inbox) >= MOST_MESSAGES or len(message) + sum(len(each) for _, each in state.inbox) > MOST_BYTES:
-            raise WorkflowInboxFullError(
-                f"the workflow {self._ctx.id!r} has not received {len(state.inbox)} messages, and keeps at most "
-                f"{MOST_MESSAGES} or {MOST_BYTES} bytes: send this one later, or let run receive them"
+    def track(self, request: Request) -> None:
+        """Note an open operation that the entity performs itself."""
+        if request.kind == "receive":
+            self.run.receives[request.number], self._has_new_receives = request, True
+        elif request.kind == "step":
+            self.run.startable[request.number] = None
+
+    def _must_wait(self) -> bool:
+        """Whether a thread of a step still runs whose failure ``run`` has got. A compensation must not overtake it."""
+        return any(number not in self.run.journal.open for number in self._attempts.lingering)
+
+    def _is_full(self) -> bool:
+        limit = self._effects.journal_limit
+        if len(self.run.journal.entries) >= (2 * limit if self.state.cancels else limit):  # leave room for the clean-up
+            self.run.pause = PauseReason(
+                f"its journal is full with {limit} entries: raise journal_limit= in the keywords of the class, and move "
+                "endless work into an entity with a timer"
             )
-        state.messages += 1
-        state.inbox.append((state.messages, message))
+        return self.run.pause is not None
 
-    def record_results(self) -> None:
-        """Record the steps and values that are ready."""
-        for request in self._journal.requests.values():
-            if isinstance(request.result, JournalEntry):
-                self.record(request.result)
+    def _child_id(self, call_id: str) -> str:
+        return f"{self._effects.workflow_id[:MAX_PARENT_ID]}/{call_id[-16:]}"
 
-    def serve_requests(self) -> None:
-        """Begin, end or cancel the other operations, as far as that is possible now."""
-        for key, request in self._journal.requests.items():
-            if key not in self.entries and request.scope is None and request.result is None:
-                self._serve(request, self.state.waits.get(key))
+    def fire_timers(self, until: float) -> None:
+        while (execution := self.running) is not None and execution.timer <= until and len(self.entries) < MAX_IMMEDIATE:
+            self._fire(execution.timer)
+            self.respond()
 
-    def _serve(self, request: Request, wait: Wait | None) -> None:
-        if request.is_cancelled(self.state):
-            if wait is None:
-                self.record(self._journal.entry_for(request.operation, "cancelled"))
+    def _fire(self, due: float) -> None:
+        self.now = max(self.now, due)
+        if not self._is_full():
+            self.record(JournalEntry("timer", self.now, due=due))
+
+    # --- Operations that can end now ----------------------------------------------------------------------------------
+
+    def respond(self) -> None:
+        """Record cancellations, messages and timers without a delay, until ``run`` only waits.
+
+        So the last empty ``receive`` and the end of ``run`` are in one commit, and no message can come between them.
+        """
+        while (execution := self.running) is not None:
+            if execution.cancelled:
+                request = next(iter(execution.cancelled))
+                del execution.cancelled[request]
+                self._cancel(request)
+            elif self._receive(execution):
+                continue
+            elif execution.wants_something and not self._must_wait():
+                self.open_wanted(self.append(JournalEntry("more", self.now)))
+            elif self.now in execution.loop.timers and len(self.entries) < MAX_IMMEDIATE:
+                self._fire(self.now)
             else:
-                self.end_wait(wait, "cancelled")
-        elif request.attempt is None:
-            wait = wait or self._begin_wait(request)
-            if request.classes is not None:
-                self._receive(request.classes.selects, wait)
-        elif request.is_shielded and request.operation.key not in self.state.shielded:
-            self.state.shielded.append(request.operation.key)
-
-    def _begin_wait(self, request: Request) -> Wait:
-        wait = self.state.waits[request.operation.key] = Wait(request.operation)
-        if request.call is not None:
-            recipient, message = request.call
-            with trace_of_start(self._journal.cell, self.state) if request.operation.kind == "call" else untraced():
-                recipient.tell(message)
-        if request.delay < math.inf:
-            wait.until = self._journal.now() + request.delay
-            self._set_timer(request.operation.key, request.delay)
-        return wait
-
-    def _receive(self, selects: Callable[[str], bool | None], wait: Wait) -> None:
-        """Only a replay knows the classes of a receive. So its timer just notes which messages have come in time."""
-        for place, (number, message) in enumerate(self.state.inbox):
-            if wait.last_message is not None and number > wait.last_message:
-                break
-            if selects(decode_row(message)[0]):
-                del self.state.inbox[place]
-                self.end_wait(wait, "ok", message)
                 return
-        if wait.last_message is not None:
-            self.end_wait(wait, "timeout")
+
+    def _cancel(self, request: Request) -> None:
+        number, journal = request.number, self.run.journal
+        if request.kind == "child":
+            self._effects.cancel_child(journal.operations[number], journal.call_id(number), request.cancels)
+        elif request.kind == "call" or (request.kind == "step" and request.work.options.shield):
+            return
+        elif (attempt := self._attempts.active.get(number)) is not None and attempt.started:
+            hold(attempt.cancel)  # its end leads here again
+        else:
+            self._attempts.active.pop(number, None)
+            self.end_operation(number, None)
+
+    def _receive(self, execution: Execution) -> bool:
+        """Give the oldest message that fits to the oldest open receive."""
+        inbox = self.state.inbox
+        for place, message in enumerate(inbox if self._has_new_receives and self.run.receives else ()):
+            if message.after > execution.timer:
+                return False
+            name = stored_name(message.encoded)
+            for number, request in self.run.receives.items():
+                if request.work(name):
+                    self.end_operation(number, Returned(inbox.pop(place).encoded))
+                    return True
+        self._has_new_receives = False
+        return False
+
+    # --- Steps --------------------------------------------------------------------------------------------------------
+
+    def take_results(self) -> list[Attempt]:
+        """Record the attempts that have ended, and return them."""
+        taken = [attempt for attempt in self._attempts.ended if not attempt.is_taken]
+        for attempt in taken:
+            attempt.is_taken, result = True, attempt.result
+            if attempt.number not in self.run.journal.open:
+                continue
+            self.state.crashes = 0
+            if isinstance(result, Returned | Raised):
+                self.end_operation(attempt.number, result, attempt.attempt)
+            elif result is not None and not self._is_cancelled(attempt.number):
+                self._fail(attempt, result)
+        freed, self._attempts.freed = self._attempts.freed, []
+        for number in (*freed, *(attempt.number for attempt in taken)):
+            self._look_again(number)
+        return taken
+
+    def _is_cancelled(self, number: int) -> bool:
+        request = None if self.running is None else self.running.open.get(number)
+        return request is not None and request.cancels > 0 and not request.work.options.shield
+
+    def _look_again(self, number: int) -> None:
+        if (execution := self.running) is not None and number in execution.open:
+            self.run.startable[number] = None
+            if self._is_cancelled(number):
+                execution.cancelled[execution.open[number]] = None
+
+    def _fail(self, attempt: Attempt, failed: Failed) -> None:
+        error, options = failed.error, attempt.work.options
+        failure = self.state.failures.setdefault(attempt.number, StepFailure())
+        failure.calls = failed.calls or failure.calls
+        if isinstance(error, RetryAfter):
+            failure.due = self.now + (error.seconds if 0 < error.seconds < math.inf else 0.0)
+            return
+        failure.attempts = attempt.attempt
+        cause = self.state.last_failure = short_text(describe_error(error))
+        if not failed.is_mistake and attempt.attempt < options.attempts:
+            failure.due = self.now + self._effects.delay(options.backoff, attempt.attempt)
+            hold(self._effects.report_failure, attempt, error, "is repeated")
+        elif options.on_failure == "raise" and not failed.is_mistake:
+            hold(self._effects.report_failure, attempt, error, "was the last one")
+            raised = self._effects.errors.encode(
+                StepFailedError(attempt.title, attempt.attempt, cause, type(error).__name__)
+            )
+            self.end_operation(attempt.number, raised, attempt.attempt)
+        else:
+            last = f"attempt {attempt.attempt} of the step {attempt.title} has failed, and was the last one: {cause}"
+            reason = str(error) if failed.is_mistake else f"{last}. Correct the cause, and call resume() or deploy"
+            is_first = not any(each.reason for each in self.state.failures.values())
+            failure.reason = (
+                short_text(reason) if is_first else f"the step {attempt.title} has failed"
+            )  # keeps the state small
+            if is_first:
+                hold(self._effects.report_pause, PauseReason(reason, error))
+
+    def end_backoffs(self, *, resumes: bool = False) -> None:
+        """Let the steps start whose next attempt is due. ``resumes`` gives all failing steps new attempts now."""
+        for number, failure in self.state.failures.items():
+            if resumes or 0 < failure.due <= self.now:
+                failure.due, failure.reason, failure.attempts = 0.0, "", 0 if failure.reason else failure.attempts
+                self._look_again(number)
+
+    def ready_steps(self) -> list[Request]:
+        """The steps that can start now."""
+        run, execution, none = self.run, self.running, StepFailure()
+        if execution is None:
+            return []
+        busy = {attempt.number for attempt in self._attempts.ended if not attempt.is_taken}
+        for number in list(run.startable):
+            failure = self.state.failures.get(number, none)
+            if failure.due or failure.reason or number in self._attempts.active or number in busy:
+                del run.startable[number]  # `_look_again` adds it again
+        return [execution.open[number] for number in run.startable]
+
+    def start_steps(self, requests: list[Request]) -> None:
+        journal, attempts, none = self.run.journal, list[Attempt](), StepFailure()
+        for request in requests:
+            number, work = request.number, request.work
+            assert isinstance(work, StepWork)
+            failure, repeats = self.state.failures.get(number, none), bool(journal.operations[number].repeats)
+            call_id, count = journal.call_id(number), failure.attempts + 1
+            attempts.append(Attempt(number, request.name, work, call_id, count, failure.calls, repeats, self.state.trace))
+            self._attempts.active[number] = attempts[-1]
+        self.run.startable.clear()
+        self.has_started_steps = True
+        hold(self._attempts.start, attempts)
+
+    def summarize(self) -> None:
+        """Copy the facts about the journal into the state. Its size does not grow with the number of open operations."""
+        state, journal = self.state, self.run.journal
+        state.entries, state.open_count, state.calls = len(journal.entries), len(journal.open), journal.calls
+        oldest = [(journal.operations[number], at) for number, at in islice(journal.open.items(), MAX_SUMMARY)]
+        state.open = [OpenOperation(each.number, each.kind, _name_of(each), at) for each, at in oldest]
+        if self.entries:
+            state.changed = self.now
+        if (execution := self.running) is not None:
+            state.timer = execution.timer if execution.timer < math.inf else 0.0
+            for number in [number for number in state.failures if number not in execution.open]:  # a deploy has removed it
+                del state.failures[number]
+
+
+def _name_of(operation: Operation) -> str:
+    return short_text(operation.name if operation.target is None else "/".join(operation.target))

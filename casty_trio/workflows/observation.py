@@ -11,19 +11,17 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from casty_trio.actors.cell import ActorCell
-from casty_trio.errors import StepFailedError
-from casty_trio.serialization.type_names import wire_name
-from casty_trio.workflows.records import JournalEntry, WorkflowState
+from casty_trio.model.traced_message import TraceContext
 
 
-def trace_of_start(cell: ActorCell[Any], state: WorkflowState) -> AbstractContextManager[None]:
+def trace_of_start(cell: ActorCell[Any], trace: TraceContext | None) -> AbstractContextManager[None]:
     """A block whose spans and messages belong to the trace in which a workflow has started."""
     tracer = cell.runtime.tracer
-    return nullcontext() if tracer is None else tracer.continuing(state.trace)
+    return nullcontext() if tracer is None else tracer.continuing(trace)
 
 
 @contextmanager
-def step_span(cell: ActorCell[Any], state: WorkflowState, step: str, attempt: int) -> Generator[None]:
+def step_span(cell: ActorCell[Any], trace: TraceContext | None, step: str, attempt: int) -> Generator[None]:
     """The span of one attempt."""
     tracer, entity = cell.runtime.tracer, cell.context.entity
     if tracer is None:
@@ -34,18 +32,11 @@ def step_span(cell: ActorCell[Any], state: WorkflowState, step: str, attempt: in
         "casty_trio.node": cell.runtime.node_id,
         "casty_trio.attempt": attempt,
     }
-    with trace_of_start(cell, state), tracer.span(f"step {entity.shard_type}.{step}", **attributes):
+    with trace_of_start(cell, trace), tracer.span(f"step {entity.shard_type}.{step}", **attributes):
         yield
 
 
-def count_attempt(cell: ActorCell[Any], step: str, result: object, seconds: float) -> None:
-    """Count an attempt by its `Request.result`."""
-    if not isinstance(result, JournalEntry):
-        outcome = "cancelled" if result is None else "failed"
-    elif result.error is None:
-        outcome = "ok"
-    else:
-        outcome = "failed" if result.error.classes[0] == wire_name(StepFailedError) else "application_error"
+def count_attempt(cell: ActorCell[Any], step: str, outcome: str, seconds: float) -> None:
     workflows = cell.meter.type.workflows
     assert workflows is not None  # see `WorkflowService.serve`
     workflows.steps[step].attempts[outcome] += 1

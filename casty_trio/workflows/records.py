@@ -1,90 +1,166 @@
-"""The stored data of a workflow: a small state, and one `JournalEntry` for each finished operation of ``run``.
+"""The stored data of a workflow: a small state, and a journal.
 
-An operation has a *key* that consists of its branch, its name and a count, such as ``gather#1/0/charge#2``. Later
-attempts of a step add their number: ``charge#1@2``.
+Each `JournalEntry` is one *input* of ``run``, such as the result of a step, together with the operations that ``run`` has
+opened in response. An operation is open until a later entry has its number.
 """
 
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from hashlib import sha256
+from enum import Enum
 from typing import Final, Literal, TypeAlias
 
 import msgspec
 
 from casty_trio.entities.application_errors import ErrorCodec
 from casty_trio.entities.messages import Raised, Returned
-from casty_trio.errors import WorkflowCancelled
+from casty_trio.errors import AwaitedWorkflowCancelledError
 from casty_trio.model.traced_message import TraceContext
 from casty_trio.model.workflow import WorkflowInfo, WorkflowStatus
 from casty_trio.serialization.type_names import message
 
-MOST_BYTES: Final = 2 * 1024 * 1024
+MAX_BYTES: Final = 2 * 1024 * 1024
 """The size of one value in the journal, and of all messages that wait: half of the default limit for a message."""
 
-MOST_CHARACTERS: Final = 2_000
-"""The length of a reason, and of the text for a failure."""
+MAX_CHARACTERS: Final = 2_000
+"""The length of a reason, and of an error message."""
 
-START: Final = "start"
-"""The key of the first entry, which contains the argument of ``run``."""
+OperationKind: TypeAlias = Literal["step", "call", "child", "result", "receive", "patch"]
+"""``result`` waits for an independent workflow. ``patch`` records that ``patched`` was true, and is never open."""
 
-Kind: TypeAlias = Literal["start", "step", "backoff", "call", "result", "sleep", "receive", "value"]
-"""The kinds of operations. ``result`` waits for another workflow; ``value`` is the time or a random value."""
+EntryKind: TypeAlias = Literal["start", "ok", "error", "cancelled", "refused", "timer", "cancel", "resume", "deploy", "more"]
+"""The inputs of ``run``.
 
-Outcome: TypeAlias = Literal["ok", "error", "retry", "timeout", "cancelled"]
-"""``error`` is raised in ``run``. ``retry`` is a failed attempt of a step, and another one follows."""
+| Kind | Meaning |
+| --- | --- |
+| ``start`` | ``value`` is the argument of ``run`` |
+| ``ok``, ``error``, ``cancelled`` | the operation ``number`` has ended |
+| ``refused`` | the called entity has not run the method; replays ignore this call, and make a new one |
+| ``timer`` | the timers for the time ``due`` have fired |
+| ``cancel`` | ``cancel()`` was called |
+| ``resume`` | the workflow has continued after a pause; ``numbers`` are the operations that no replay has to find |
+| ``deploy`` | a replay has taken another way than before; ``numbers`` are the operations that it has moved |
+| ``more`` | no input: further operations that were opened in response to earlier entries |
+"""
 
 
 class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Something that ``run`` has begun.
+    """A step, a call, a child or a ``receive`` that ``run`` has started.
 
     Attributes:
-        name: describes it for people, such as ``charge`` or ``receive Approval``.
-        began: seconds since 1970.
-        fingerprint: a hash of the arguments of a step or a call.
+        number: counts the operations of the workflow, from 1.
+        name: such as ``charge``, ``Stock/tea.reserve`` or ``receive Approval``.
+        arguments: a MessagePack map of the encoded arguments; empty if they are large.
+        digest: for large arguments, a hash of their encoding, followed by the `fingerprint` of their values.
+        after: the number of the preceding operation of its task; 0 for none.
+        repeats: the number of the step with an unknown outcome whose ``call_id`` it takes; usually 0.
+        target: the type and the id of a child.
     """
 
-    key: str
-    kind: Kind
+    number: int
+    kind: OperationKind
     name: str
-    began: float
-    fingerprint: bytes = b""
+    arguments: bytes = b""
+    digest: bytes = b""
+    after: int = 0
+    repeats: int = 0
+    target: tuple[str, str] | None = None
 
 
 @message("casty_trio.WorkflowEntry")
-class JournalEntry(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The end of an operation: one event of the workflow's entity.
+class JournalEntry(msgspec.Struct, omit_defaults=True):
+    """One event of the workflow's entity. `EntryKind` describes the fields of each kind.
 
     Attributes:
-        ended: seconds since 1970.
-        value: the encoded result, argument or message.
-        error: the error, for the outcomes ``error`` and ``retry``.
+        at: seconds since 1970; never less than in the previous entry.
+        name: the name of the operation that has ended, for people.
+        attempts: the attempts of the step that has ended, if there were several.
+        opened: the operations that ``run`` has started in response.
+        timers: the number of timers for which ``run`` waits afterwards; -1 if it was paused, and has not seen the entry.
+        next_timer: the time of the earliest one.
     """
 
-    operation: Operation
-    ended: float
-    outcome: Outcome = "ok"
+    kind: EntryKind
+    at: float
+    number: int = 0
+    name: str = ""
     value: bytes = b""
     error: Raised | None = None
+    attempts: int = 0
+    due: float = 0.0
+    numbers: tuple[int, ...] = ()
+    opened: tuple[Operation, ...] = ()
+    timers: int = 0
+    next_timer: float = 0.0
 
 
-class Wait(msgspec.Struct, omit_defaults=True):
-    """An operation whose end a stored message or timer brings, so that the workflow can leave the memory.
+class Phase(Enum):
+    """The phases of a workflow. `NEXT_PHASES` has the transitions.
 
-    Attributes:
-        until: when its timer is due, in seconds since 1970; None without a timer.
-        last_message: if the timeout of a ``receive`` is over, the number of the last message that came in time.
-        is_set_aside: whether the message of a call is set aside.
+    | Phase | Meaning | The timer ``review`` |
+    | --- | --- | --- |
+    | `NEW` | not started | none |
+    | `WORKING` | steps run, or have to start | starts them again after a crash or a move |
+    | `WAITING` | only stored messages and timers can wake ``run`` | looks at open calls and paused steps, if there are any |
+    | `PAUSED` | ``run`` cannot continue | tries again if another process has the workflow by then |
+    | `ENDED` | has an outcome | deletes it after the retention |
     """
 
-    operation: Operation
-    until: float | None = None
-    last_message: int | None = None
-    is_set_aside: bool = False
+    NEW = "new"
+    WORKING = "working"
+    WAITING = "waiting"
+    PAUSED = "paused"
+    ENDED = "ended"
 
 
-class ResultWatcher(msgspec.Struct, frozen=True):
-    """Another workflow that waits for the result, and the id of its call."""
+_STARTED: Final = frozenset({Phase.WORKING, Phase.WAITING, Phase.PAUSED, Phase.ENDED})
+NEXT_PHASES: Final = {
+    Phase.NEW: _STARTED,
+    Phase.WORKING: _STARTED,
+    Phase.WAITING: _STARTED,
+    Phase.PAUSED: _STARTED,
+    Phase.ENDED: frozenset[Phase](),
+}
+
+
+class StepFailure(msgspec.Struct, omit_defaults=True):
+    """The failed attempts of an open step. They are a part of the state, so they do not fill the journal.
+
+    Attributes:
+        attempts: the number of failed attempts.
+        due: the time of the next attempt; 0 once it has come.
+        reason: why the step is paused; empty while it has attempts left.
+        calls: the encoded `FailureRecord` of its calls of entities.
+    """
+
+    attempts: int = 0
+    due: float = 0.0
+    reason: str = ""
+    calls: bytes = b""
+
+
+class OpenOperation(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The summary of an open operation, for people who look at the state."""
+
+    number: int
+    kind: OperationKind
+    name: str
+    started: float
+
+
+class Message(msgspec.Struct, frozen=True, array_like=True):
+    """A message that waits for ``receive``.
+
+    Attributes:
+        after: if it has come late for a paused workflow, the time of its arrival. Earlier timers fire first.
+    """
+
+    encoded: bytes
+    after: float = 0.0
+
+
+class Caller(msgspec.Struct, frozen=True):
+    """Another workflow that waits for the outcome, and the id of its call."""
 
     type_name: str
     workflow_id: str
@@ -96,73 +172,95 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
     """The state of a workflow's entity. Times are seconds since 1970.
 
     Attributes:
-        run_id: a random id, because the id of the workflow may be used again; empty before the start.
+        run_id: a random id, because the id of the workflow may be used again.
+        status: the phase for users. It is also ``paused`` while only one step or call cannot continue.
         reason: why it is paused or has failed.
         changed: the time of the last entry, or change of the status.
         entries: the length of the journal.
-        waits: by key.
-        inbox: the messages that were not received yet, with their numbers.
-        messages: the number of the last message.
-        is_awake: whether ``run`` may have something to do. Then the timer of `WorkflowHost.review` exists.
-        is_cancelled: whether ``cancel`` was called.
-        shielded: the keys of the shielded steps that may have begun, and have no entry yet.
-        replays: the number of replays that have begun since the last progress.
-        paused_on: the uid of the node that has paused it. Another node tries it again, unless this is 0.
+        turn: counts the transactions that have changed the memory of the host, which has to match it.
+        open: the oldest open operations.
+        open_count: the number of all open operations.
+        calls: the number of open calls.
+        timer: the time of the next timer of ``run``; 0 for none.
+        alarm: the time for which the stored timer is set: for ``timer``, or for the next attempt of a step.
+        failures: by the number of the step.
+        last_failure: the last failure of one of these steps.
+        set_aside: whether the message of a call is set aside.
+        inbox: the messages that were not received yet.
+        watchers: the workflows that wait for its result.
+        parent: the workflow that has started it as a child.
+        cancels: how often ``cancel`` was called.
+        parent_cancels: how often the parent has cancelled it.
+        has_attempts: whether steps may run now.
+        crashes: how often steps were interrupted since the last progress.
+        paused_on: the uid of the node that has paused it, or one of its steps. Another node tries again, unless it is 0.
         outcome: the result or the error, after the end.
         trace: the span of the start; None outside a trace.
     """
 
     run_id: str = ""
+    phase: Phase = Phase.NEW
     status: WorkflowStatus = "running"
     reason: str = ""
     started: float = 0.0
     changed: float = 0.0
     entries: int = 0
-    waits: dict[str, Wait] = {}
-    inbox: list[tuple[int, bytes]] = []
-    messages: int = 0
-    watchers: list[ResultWatcher] = []
-    is_awake: bool = False
-    is_cancelled: bool = False
-    shielded: list[str] = []
-    replays: int = 0
+    turn: int = 0
+    open: list[OpenOperation] = []
+    open_count: int = 0
+    calls: int = 0
+    timer: float = 0.0
+    alarm: float = 0.0
+    failures: dict[int, StepFailure] = {}
+    last_failure: str = ""
+    set_aside: bool = False
+    inbox: list[Message] = []
+    watchers: list[Caller] = []
+    parent: Caller | None = None
+    cancels: int = 0
+    parent_cancels: int = 0
+    has_attempts: bool = False
+    crashes: int = 0
     paused_on: int = 0
     outcome: Returned | Raised | None = None
     trace: TraceContext | None = None
 
+    def enter(self, phase: Phase) -> None:
+        assert phase in NEXT_PHASES[self.phase], (self.phase, phase)
+        self.phase = phase
+
     @property
     def has_ended(self) -> bool:
-        return self.outcome is not None
-
-    @property
-    def calls(self) -> list[Wait]:
-        """The calls that wait for their replies."""
-        return [wait for wait in self.waits.values() if wait.operation.kind == "call"]
-
-    def call_id(self, key: str) -> str:
-        """The id of a step or a call."""
-        return sha256(f"{self.run_id} {key}".encode()).hexdigest()[:32]
+        return self.phase is Phase.ENDED
 
     def info(self) -> WorkflowInfo:
         started, changed = datetime.fromtimestamp(self.started, UTC), datetime.fromtimestamp(self.changed, UTC)
-        waits_for = tuple(wait.operation.name for wait in self.waits.values())
-        return WorkflowInfo(self.status, started, changed if self.has_ended else None, self.reason, waits_for)
+        waits_for = [each.name for each in self.open if each.kind != "step"]
+        for each in self.open:
+            if (failure := self.failures.get(each.number)) is not None and failure.due:
+                waits_for.append(f"attempt {failure.attempts + 1} of {each.name}")
+        if self.timer and all(each.kind in ("step", "call", "child") for each in self.open):
+            waits_for.append("sleep" if not self.open else "timer")
+        parent = None if self.parent is None else f"{self.parent.type_name}/{self.parent.workflow_id}"
+        ended = changed if self.has_ended else None
+        return WorkflowInfo(self.status, started, ended, self.reason, tuple(waits_for), parent)
 
 
-_CANCELLED: Final = ("casty_trio.WorkflowCancelled",)
+CANCELLED: Final = ("casty_trio.WorkflowCancelled",)
+"""`Raised.classes` in the outcome of a cancelled workflow."""
 
 
 def short_text(text: str) -> str:
-    """A text that can be stored and sent, whatever an exception of the program contains."""
-    short = text if len(text) <= MOST_CHARACTERS else text[:MOST_CHARACTERS] + "..."
+    """A string that can be stored and sent, whatever an exception of the program contains."""
+    short = text if len(text) <= MAX_CHARACTERS else text[:MAX_CHARACTERS] + "..."
     return short.encode(errors="backslashreplace").decode()
 
 
 def cancelled(text: str) -> Raised:
     """The outcome of a cancelled workflow."""
-    return Raised(_CANCELLED, short_text(text), b"", {})
+    return Raised(CANCELLED, short_text(text), b"", {})
 
 
 def decode_error(errors: ErrorCodec, raised: Raised) -> Exception:
     """Create the error of an entry, or of an ended workflow."""
-    return WorkflowCancelled(raised.text) if raised.classes == _CANCELLED else errors.decode(raised)
+    return AwaitedWorkflowCancelledError(raised.text) if raised.classes == CANCELLED else errors.decode(raised)

@@ -15,9 +15,10 @@ from casty_trio.entities.messages import Refused
 from casty_trio.entities.service import EntityService, constructor_of
 from casty_trio.errors import InvalidCallError, UsageError
 from casty_trio.model.ref import ActorRef
-from casty_trio.workflows.handle import hosted_type
+from casty_trio.workflows.attempts import NodeLimits
+from casty_trio.workflows.handle import ProxyHandle, hosted_type
 from casty_trio.workflows.host import INTERNAL_METHODS, ServedType
-from casty_trio.workflows.replay import Replay
+from casty_trio.workflows.program import Program
 from casty_trio.workflows.results import ReadWorkflow, WorkflowResults
 from casty_trio.workflows.stuck_calls import SetAsideCalls
 from casty_trio.workflows.workflow_type import WorkflowType
@@ -34,7 +35,6 @@ class WorkflowService:
 
     Attributes:
         served: the types that this node serves, by name.
-        replays: the replays that run on this node.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class WorkflowService:
         meters: Meters,
     ) -> None:
         self.served: dict[str, ServedType] = {}
-        self.replays: dict[Replay, None] = {}
+        self._limits = NodeLimits()
         self._entities = entities
         self._calls = calls
         self._meters = meters
@@ -62,8 +62,10 @@ class WorkflowService:
         self._set_aside = self._set_aside or SetAsideCalls(self._calls)
         results = WorkflowResults(name, self._calls, gateway.codec)
         construct = constructor_of(cls, args, kwargs)
+        handle = partial(ProxyHandle[Any, Any], gateway, timeout=None)
+        program = Program(workflow_type, construct, gateway, handle)
         served = ServedType(
-            workflow_type, construct, gateway, self._entity_ref, results, self._set_aside, self.replays, WorkflowMeter()
+            workflow_type, program, self._entity_ref, results, self._set_aside, self._limits, WorkflowMeter()
         )
         self._entities.serve(host, (served,), {}, manages_itself=True)
         self._entities.answer(name, ReadWorkflow, results.answer)
@@ -71,7 +73,7 @@ class WorkflowService:
         self.served[name] = served
         meter = self._meters.type_for(name, "sharded")
         meter.workflows = served.meter
-        served.meter.steps.update({step.name: StepMeter() for step in workflow_type.steps})
+        served.meter.steps.update({step: StepMeter() for step in workflow_type.step_names})
         for method in INTERNAL_METHODS:
             meter.methods.pop(method, None)
 

@@ -1,131 +1,235 @@
-"""The attempts of one call of a step. Each attempt is a background task of its own, for which a planned move waits."""
+"""`step`, which marks the functions of a workflow that do I/O, and the encoding of their arguments and results."""
 
 from __future__ import annotations
 
-from functools import partial
-from itertools import count
-from typing import Any, cast
+import inspect
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextvars import ContextVar
+from datetime import timedelta
+from functools import wraps
+from typing import Any, Final, Literal, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 
-from anyio.lowlevel import checkpoint_if_cancelled
-from msgspec.structs import replace
+import anyio.to_thread
+import msgspec
 
-from casty_trio.actors.keyed_asks import KEY_LIFETIME, fingerprint
-from casty_trio.entities.application_errors import application_error_in
-from casty_trio.entities.nested_calls import NestedCalls
-from casty_trio.entities.proxy import stored_calls
-from casty_trio.entities.running_method import RunningMethod, current_method
-from casty_trio.errors import StepFailedError, UsageError
-from casty_trio.event_loop import StopScope, allow_clean_up, current_time
-from casty_trio.failure_guards import catch_task_failures
-from casty_trio.model.failures import describe_error
-from casty_trio.workflows.journal import PauseReason, Request
-from casty_trio.workflows.observation import step_span
-from casty_trio.workflows.records import JournalEntry, Operation, short_text
-from casty_trio.workflows.replay import Interrupted, Replay, current_branch, current_step
-from casty_trio.workflows.workflow import StepMethod
-from casty_trio.workflows.workflow_type import encode_error, encode_result
+from casty_trio.entities.application_errors import ErrorCodec
+from casty_trio.entities.entity_type import Method
+from casty_trio.entities.messages import Raised
+from casty_trio.errors import ApplicationError, EncodeError, SettingsError
+from casty_trio.model.message_types import signature_of
+from casty_trio.model.restart_strategies import Backoff
+from casty_trio.serialization.annotation_codec import AnnotationCodec
+from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.validation import check_callable, check_count, check_flag, check_given, check_seconds, refuse
+from casty_trio.workflows.records import MAX_BYTES
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
-class StepCall:
-    """One call of a step. The constructor copies the arguments.
+class StepKeywords(TypedDict, total=False):
+    """The options of `step`, for type checkers."""
 
-    Raises:
-        InvalidCallError: the arguments do not fit the step.
+    attempts: float
+    timeout: float | timedelta
+    backoff: Backoff
+    shield: bool
+    on_failure: Literal["pause", "raise"]
+
+
+class StepOptions(msgspec.Struct, frozen=True):
+    """The options of one step; `step` describes them."""
+
+    attempts: float = 16
+    timeout: float = 300.0
+    backoff: Backoff = Backoff(1.0, 60.0)
+    shield: bool = False
+    on_failure: str = "pause"
+
+    @classmethod
+    def of(cls, keywords: Mapping[str, Any]) -> StepOptions:
+        """Check the keywords of a step, or raise a `SettingsError`."""
+        for name in keywords.keys() - cls.__struct_fields__:
+            raise SettingsError(f"a step has no option {name!r}: its options are {', '.join(cls.__struct_fields__)}")
+        given: dict[str, Any] = {**keywords, "timeout": as_seconds(keywords.get("timeout", 300.0))}
+        options = cls(**given)
+        check_count("attempts", options.attempts, 1, math.inf)
+        check_seconds("timeout", options.timeout, positive=True)
+        check_given("backoff", options.backoff, Backoff)
+        check_flag("shield", options.shield)
+        if options.on_failure not in ("pause", "raise"):
+            refuse("on_failure", options.on_failure, '"pause" or "raise"')
+        return options
+
+
+class StepDefinition(msgspec.Struct, frozen=True, eq=False):
+    """A function with `step`.
+
+    Attributes:
+        owner: the name of its class; empty if it has no ``self``.
     """
 
-    def __init__(
-        self, replay: Replay, instance: object, step: StepMethod, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> None:
-        self._replay = replay
-        self._instance = instance
-        self._step = step
-        self._method = replay.type.steps[step]
-        values = self._method.bind(args, kwargs)
-        self._arguments = self._method.encode_arguments(values)
-        self._fingerprint = fingerprint(values)
-
-    async def result(self) -> Any:
-        """In ``run``: wait for the attempts, and return the stored result."""
-        replay, step, title = self._replay, self._step, self._method.title
-        branch = replay.branch(title)
-        first_key = branch.next_key(step.name)
-        call_id = replay.journal.state.call_id(first_key)
-        for number in count(1):
-            key = first_key if number == 1 else f"{first_key}@{number}"
-            operation = replay.operation(key, "step", step.name, self._fingerprint)
-            attempt = partial(self._attempt, operation, call_id, number)
-            is_shielded = step.shield and number == 1  # later attempts cannot be cancelled at all
-            request = Request(operation, is_shielded or not step.shield, attempt=attempt, is_shielded=is_shielded)
-            entry = await replay.perform(branch, request)
-            if entry.outcome != "retry":
-                return replay.decode(f"the result of {title}", self._method.result.decode, entry)
-            delay = step.backoff.delay(number, replay.journal.cell.runtime.env.rng)
-            operation = replay.operation(f"{key}/backoff", "backoff", f"attempt {number + 1} of {step.name}")
-            await replay.perform(branch, Request(operation, not step.shield, delay))
-        raise AssertionError
-
-    async def _attempt(self, operation: Operation, call_id: str, number: int) -> JournalEntry | PauseReason:
-        """In the task of the attempt: run the method, and return what the entity has to store."""
-        journal, failures = self._replay.journal, list[Exception]()
-        operation = replace(operation, began=journal.now())
-        with catch_task_failures(failures.append), step_span(journal.cell, journal.state, operation.name, number):
-            result = await self._run_method(call_id)
-            return result if isinstance(result, PauseReason) else journal.entry_for(operation, "ok", result)
-        await checkpoint_if_cancelled()  # the failure may come from the cleanup after a cancellation
-        try:
-            return self._entry_for_failure(operation, failures[0], number)
-        except UsageError as error:
-            return PauseReason(str(error), error)
-
-    async def _run_method(self, call_id: str) -> bytes | PauseReason:
-        """Return the encoded result, or the mistake in the step. Raises its failure."""
-        method, step = self._method, self._step
-        running = RunningMethod(
-            self, None, [], partial(NestedCalls, call_id, KEY_LIFETIME)
-        )  # gives its calls of entities their keys
-        current_step.set((method.title, call_id))
-        current_method.set(running)
-        current_branch.set(None)
-        stored_calls.set(None)
-        try:
-            arguments = method.decode_arguments(self._arguments, stored=False)
-        except UsageError as error:
-            return PauseReason(str(error), error)
-        try:
-            with StopScope(current_time() + step.timeout) as limit, allow_clean_up():
-                result = await self._replay.type.run_step(partial(step.function, self._instance, **arguments))
-        except (Interrupted, BaseExceptionGroup) as error:
-            if (pause := _mistake_in(cast("BaseException", error))) is None:
-                raise
-            return pause
-        finally:
-            running.is_open = False
-        if limit.cancelled_caught:
-            raise TimeoutError(f"it took more than {step.timeout:g} s: if it needs more time, raise timeout= of its @step")
-        try:
-            running.nested.check_end()
-            return encode_result(method, result)  # pyright: ignore[reportPossiblyUnboundVariable] # it was not cancelled
-        except UsageError as error:
-            return PauseReason(str(error), error)
-
-    def _entry_for_failure(self, operation: Operation, failure: Exception, number: int) -> JournalEntry:
-        journal, errors, title = self._replay.journal, self._replay.gateway.errors, self._method.title
-        if (answer := application_error_in(failure)) is not None:
-            return journal.entry_for(operation, "error", error=encode_error(errors, answer))
-        is_last = number >= self._step.attempts
-        if journal.cell.runtime.repeat_log.allows_failure(journal.cell.path, failure):
-            text = "attempt %d of the step %s has failed, and %s"
-            then = "was the last one" if is_last else "is repeated"
-            journal.cell.context.log.warning(text, number, title, then, exc_info=failure)
-        error = errors.encode(StepFailedError(title, number, short_text(describe_error(failure))))
-        return journal.entry_for(operation, "error" if is_last else "retry", error=error)
+    function: Callable[..., Any]
+    name: str
+    owner: str
+    options: StepOptions
+    key: Callable[..., object] | None = None
 
 
-def _mistake_in(error: BaseException) -> PauseReason | None:
-    """The mistake for which a step or one of its tasks was interrupted; None if there is none."""
-    if isinstance(error, BaseExceptionGroup):
-        parts = cast("BaseExceptionGroup[BaseException]", error).exceptions
-        return next(filter(None, map(_mistake_in, parts)), None)
-    if isinstance(error, Interrupted) and error.pause is not None:
-        return PauseReason(error.pause.reason, error.pause.error or error)
-    return None
+StepCaller = Callable[[StepDefinition, tuple[Any, ...], dict[str, Any]], Coroutine[Any, Any, Any]]
+
+step_caller: Final[ContextVar[StepCaller | None]] = ContextVar("casty_trio.step_caller", default=None)
+"""Takes the calls of steps inside a workflow."""
+
+
+class StepDecorator(Protocol):
+    """The result of `step` with options."""
+
+    @overload
+    def __call__(self, function: Callable[P, Awaitable[T]], /) -> Callable[P, Coroutine[Any, Any, T]]: ...
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> Callable[P, Coroutine[Any, Any, T]]: ...
+
+
+@overload
+def step(function: Callable[P, Awaitable[T]], /) -> Callable[P, Coroutine[Any, Any, T]]: ...
+@overload
+def step(function: Callable[P, T], /) -> Callable[P, Coroutine[Any, Any, T]]: ...
+@overload
+def step(
+    *, name: str | None = None, key: Callable[..., object] | None = None, **options: Unpack[StepKeywords]
+) -> StepDecorator: ...
+def step(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    name: str | None = None,
+    key: Callable[..., object] | None = None,
+    **options: Unpack[StepKeywords],
+) -> Any:
+    """Mark a method or a function as a step: it may do I/O, and its result is stored.
+
+    A finished step never runs again. An interrupted one does, with the same ``ctx.call_id``. An `ApplicationError` is
+    stored like a result, and other failures are retried. A plain ``def`` runs in a thread, and is awaited like any other
+    step. Outside a workflow, a step is an ordinary async function.
+
+    Parameters:
+        function: the function, if the decorator has no parentheses. Its parameters and its result need annotations.
+        name: the name in the journal. By default, the name of the function.
+        key: gets the arguments, without ``self``, and returns the value by which a replay finds the step in their place.
+
+    Other Parameters:
+        attempts: the number of failures after which it gives up; 16 by default, which last about ten minutes.
+            ``math.inf`` is no limit. A crash and a `RetryAfter` are no failures.
+        timeout: seconds or a `timedelta` after which an attempt is cancelled, and has failed; five minutes by default.
+        backoff: the delays between attempts, from one second to a minute by default. They are stored, so they may be long.
+        shield: whether the step finishes although its task is cancelled. The cancellation then comes at the next wait.
+        on_failure: after the last attempt, ``"pause"`` (the default) keeps the step open until ``resume()`` or a deploy.
+            With ``"raise"``, ``run`` gets a `StepFailedError`.
+
+    Raises:
+        SettingsError: a value is not allowed.
+
+    Examples:
+        >>> class Checkout(Workflow[Order, Receipt]):
+        ...     @step(attempts=5, timeout=30)
+        ...     async def charge(self, order: Order) -> Receipt:
+        ...         return await self.payments.charge(order, key=self.ctx.call_id)
+    """
+    checked = StepOptions.of(options)
+    if name is not None and not (isinstance(name, str) and name.isidentifier()):
+        refuse("the name of a step", name, "a name that a method could have")
+    if key is not None:
+        check_callable("the key of @step", key)
+
+    def decorate(function: Callable[..., Any]) -> Callable[..., Coroutine[Any, Any, Any]]:
+        check_callable("the function of @step", function)
+        has_self = next(iter(signature_of(function).parameters), "") in ("self", "cls")
+        owner = ["", *function.__qualname__.split(".")][-2] if has_self else ""
+        definition = StepDefinition(function, name or function.__name__, owner or "self" * has_self, checked, key)
+
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+            if (caller := step_caller.get()) is not None:
+                return caller(definition, args, kwargs)
+            return (
+                function(*args, **kwargs)
+                if is_async(function)
+                else anyio.to_thread.run_sync(lambda: function(*args, **kwargs))
+            )
+
+        vars(call)["_casty_step"] = definition
+        return call
+
+    return decorate if function is None else decorate(function)
+
+
+def step_of(member: object) -> StepDefinition | None:
+    """The step behind a member of a class; None if it is no step."""
+    attributes: Mapping[str, StepDefinition] = getattr(member, "__dict__", {})
+    return attributes.get("_casty_step")
+
+
+def is_async(function: Callable[..., Any]) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(inspect.unwrap(function))
+
+
+def as_seconds(time: float | timedelta) -> float:
+    return time.total_seconds() if isinstance(time, timedelta) else time
+
+
+class StepCodecs:
+    """Encodes the arguments and results of the steps of one workflow class. It reads each function once."""
+
+    def __init__(self, codec: StateCodec) -> None:
+        self._codec = codec
+        self._methods: dict[object, Method] = {}
+        self._results: dict[object, AnnotationCodec] = {}
+
+    def method_of(self, definition: StepDefinition) -> Method:
+        """Raises a `UsageError` if an annotation is missing, or its values cannot be stored."""
+        function = definition.function
+        code = getattr(inspect.unwrap(function), "__code__", function)  # `run` may define the function in each replay
+        if code not in self._methods:
+            self._methods[code] = Method(definition.owner, function.__name__, function, self._codec)
+        return self._methods[code]
+
+    def result_of(self, annotation: Any) -> AnnotationCodec:
+        """The codec for the result of a closure."""
+        if annotation not in self._results:
+            self._results[annotation] = AnnotationCodec(self._codec, "casty_trio", "step", "result", annotation)
+        return self._results[annotation]
+
+
+def encode_result(title: str, codec: AnnotationCodec, result: object) -> bytes:
+    """Encode the result of ``run`` or of a step.
+
+    Raises:
+        EncodeError: it does not fit the annotation, or is too large.
+    """
+    try:
+        return check_size(codec.encode(result, check=True))
+    except EncodeError as error:
+        raise EncodeError(f"the result of {title} cannot be stored, so correct it or its annotation: {error}") from error
+
+
+def encode_error(errors: ErrorCodec, error: ApplicationError) -> Raised:
+    """Encode the error of ``run`` or of a step.
+
+    Raises:
+        EncodeError: one of its attributes cannot be sent, or it is too large.
+    """
+    try:
+        raised = errors.encode(error)
+        check_size(b"".join([raised.text.encode(), raised.args, *raised.fields.values()]))
+    except (EncodeError, UnicodeError) as problem:
+        raise EncodeError(f"its {type(error).__name__} cannot be stored: {problem}") from problem
+    return raised
+
+
+def check_size(encoded: bytes) -> bytes:
+    """Return a value for the journal, or raise an `EncodeError` if it is too large."""
+    if len(encoded) > MAX_BYTES:
+        raise EncodeError(f"it has {len(encoded)} bytes, and the limit is {MAX_BYTES}: store it elsewhere, and pass its key")
+    return encoded

@@ -7,7 +7,6 @@ with open calls look for them. All workflows of a node share one list, which is 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -19,6 +18,7 @@ from casty_trio.durable.store_calls import BATCH, StoreCalls, checked_list
 from casty_trio.event_loop import current_time
 from casty_trio.serialization.state_codec import decode_row
 from casty_trio.stores.state_store import StoredMessage
+from casty_trio.workflows.journal import PREFIX_LENGTH
 
 LIST_AGE: Final = 2.0
 """Seconds for which the list is used, or ten times as long as it took to read."""
@@ -34,31 +34,30 @@ class _CallId(msgspec.Struct):
 
 
 class SetAsideCalls:
-    """The positions of the calls that are set aside, by their ids."""
+    """The positions of the calls that are set aside, by the `call_prefix` of their run."""
 
     def __init__(self, calls: StoreCalls) -> None:
         self._calls = calls
-        self._positions: dict[str, int] = {}
+        self._positions: dict[str, list[int]] = {}
         self._expires = -math.inf
         self._turn = anyio.Lock(fast_acquire=True)
 
-    async def contains(self, call_id: str) -> bool:
-        """Whether a call is set aside. The answer may be out of date."""
+    async def contains(self, prefix: str) -> bool:
+        """Whether a call of the run with this `call_prefix` is set aside. The answer may be out of date."""
         with anyio.move_on_after(READ_TIMEOUT):
             await self._refresh()
-        return call_id in self._positions
+        return prefix in self._positions
 
-    async def retry(self, call_ids: Iterable[str]) -> None:
-        """Send those calls again that are set aside. If the store is away, the next review pauses the workflow again."""
+    async def retry(self, prefix: str) -> None:
+        """Send the set-aside calls of a run again. If the store is away, the next review pauses the workflow again."""
         with anyio.move_on_after(READ_TIMEOUT):
-            for call_id in call_ids:
-                await self._refresh()
-                if (position := self._positions.pop(call_id, None)) is not None:
-                    await self._calls.retry(partial(self._calls.store.resolve, position, retry=True))
+            await self._refresh()
+            for position in self._positions.pop(prefix, ()):
+                await self._calls.retry(partial(self._calls.store.resolve, position, retry=True))
 
     async def _refresh(self) -> None:
         async with self._turn:
-            began, after, positions = current_time(), 0, dict[str, int]()
+            began, after, positions = current_time(), 0, dict[str, list[int]]()
             if began < self._expires:
                 return
             read = partial(checked_list, self._calls.store.set_aside, of=StoredMessage)
@@ -66,5 +65,6 @@ class SetAsideCalls:
                 for stored in page:
                     after = stored.position
                     with suppress(msgspec.MsgspecError):  # the message of a behaviour
-                        positions[msgspec.msgpack.decode(decode_row(stored.message)[2], type=_CallId).id] = after
+                        call = msgspec.msgpack.decode(decode_row(stored.message)[2], type=_CallId)
+                        positions.setdefault(call.id[:PREFIX_LENGTH], []).append(after)
             self._positions, self._expires = positions, current_time() + max(LIST_AGE, 10 * (current_time() - began))

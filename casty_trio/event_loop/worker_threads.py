@@ -1,0 +1,52 @@
+"""Finds the threads that a task has started and abandoned. No library offers that, and a thread cannot be cancelled.
+
+``anyio.to_thread``, ``trio.to_thread`` and ``asyncio.to_thread`` run their function in a copy of the task's context
+variables. So the outermost frames of such a thread refer to that copy, for as long as the function runs.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import threading
+from contextvars import Context, ContextVar
+from functools import partial
+from types import BuiltinMethodType, FrameType
+from typing import Any, Final
+
+LIBRARY_FRAMES: Final = 7
+"""The outermost frames of a worker thread that belong to `threading` and to the library."""
+
+LIBRARIES: Final = ("anyio.", "trio.", "concurrent.futures.")
+
+
+def has_worker_thread(variable: ContextVar[Any], value: object) -> bool:
+    """Whether another thread runs a function in a context in which a variable has this value."""
+    for thread, innermost in sys._current_frames().items():  # pyright: ignore[reportPrivateUsage] # it is documented
+        frames = [] if thread == threading.get_ident() else _stack(innermost)[-LIBRARY_FRAMES:]
+        held = [each for frame in frames if _is_library(frame) for each in list(frame.f_locals.values())]
+        if any(context.get(variable) is value for each in held for context in _contexts_in(each)):
+            return True
+    return False
+
+
+def _stack(innermost: FrameType) -> list[FrameType]:
+    frames = [innermost]
+    while frames[-1].f_back is not None:
+        frames.append(frames[-1].f_back)
+    return frames
+
+
+def _is_library(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith(LIBRARIES)
+
+
+def _contexts_in(value: Any, depth: int = 4) -> list[Context]:
+    """The contexts in a local variable. An executor has a work item with ``partial(context.run, function)``."""
+    if isinstance(value, Context):
+        return [value]
+    if type(value).__name__ == "_WorkItem":
+        parts = list(vars(value).values())
+    else:
+        parts = gc.get_referents(value) if type(value) in (partial, BuiltinMethodType, tuple) else []
+    return [context for part in parts if depth for context in _contexts_in(part, depth - 1)]

@@ -1,0 +1,741 @@
+"""A private asyncio loop without I/O, on which the ``run`` of one workflow executes. Temporal's Python SDK has a similar one.
+
+Its owner changes something from outside, and calls `WorkflowLoop.run`, which returns when all tasks wait. The clock moves and
+timers fire only when the owner requests it. So the same calls always lead to the same result.
+
+`WorkflowTask.cancel` adds three rules to asyncio. A request that cannot be delivered is *held* until the task waits again.
+
+| The task | A request to cancel it |
+| --- | --- |
+| waits for an `Outcome` | is passed on to the operation, and is delivered if that ends as cancelled |
+| is in a *clean-up*: it handles an exception, or its creator did | is held, unless the same clean-up has made it |
+| is in a shielded scope of anyio | is held if it is the cancellation of the workflow |
+
+This is the only module that uses private names of asyncio, anyio and Trio. asyncio exports four functions for other event
+loops. anyio has no public way to list the scopes of a task, and Trio has none to hide a run from the code inside it.
+"""
+
+# pyright: reportPrivateUsage=false
+# Reason: see the docstring.
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import heapq
+import inspect
+import math
+import sys
+import threading
+from collections import Counter, deque
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
+from contextlib import suppress
+from contextvars import Context, copy_context
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar, cast
+
+import anyio
+import sniffio
+from anyio._backends._asyncio import CancelScope as AsyncioCancelScope, _task_states
+from trio._core._run import GLOBAL_RUN_CONTEXT
+
+T = TypeVar("T")
+
+CancelledError = asyncio.CancelledError
+
+MAX_CALLBACKS: Final = 200_000
+"""Callbacks in one `WorkflowLoop.run` after which the loop counts as endless: about a second."""
+
+CALLBACKS_PER_TASK: Final = 20
+"""Further callbacks for each task, up to `MAX_TASKS` tasks."""
+
+MAX_TASKS: Final = 100_000
+
+MAX_DELIVERIES: Final = 50
+"""anyio repeats a cancellation until its tasks have ended. After so many repetitions in vain, it has to wait."""
+
+MAX_CLOSING_ROUNDS: Final = 100
+
+SCOPE_MESSAGE: Final = "Cancelled via cancel scope"
+
+USE_A_STEP: Final = "do that in a function with @step, or in self.ctx.step(...)"
+
+
+class LoopMistake(BaseException):
+    """Code on the loop has done something that a replay could not repeat. It is no `Exception`, so no compensation runs."""
+
+
+class Request(NamedTuple):
+    """A request to cancel a task.
+
+    Attributes:
+        message: the argument of ``Task.cancel``.
+        clean_up: the exception whose clean-up has made the request; None outside a clean-up.
+        is_from_outside: whether it is the cancellation of the workflow.
+    """
+
+    message: Any
+    clean_up: BaseException | None = None
+    is_from_outside: bool = False
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether it comes from a scope of anyio, which repeats it by itself."""
+        return isinstance(self.message, str) and self.message.startswith(SCOPE_MESSAGE)
+
+
+class Outcome:
+    """The end of an operation, for which one task waits.
+
+    Parameters:
+        on_cancel: called when the task is cancelled, with whether that interrupts its clean-up. The task still waits.
+        is_open_ended: whether the operation may never end. Then only the clean-up of a cancellation protects it.
+        is_group: whether it waits for other tasks. Then ``on_cancel`` also gets the repetitions of anyio.
+    """
+
+    __slots__ = ("_future", "_task", "is_group", "is_open_ended", "on_cancel", "request")
+
+    def __init__(self, on_cancel: Callable[[bool], None], *, is_open_ended: bool = False, is_group: bool = False) -> None:
+        self.is_group: bool = is_group
+        self.on_cancel: Callable[[bool], None] = on_cancel
+        self.is_open_ended: bool = is_open_ended
+        self.request: Request | None = None
+        self._task = cast("WorkflowTask[Any]", asyncio.current_task())
+        self._future: asyncio.Future[Any] = self._task.get_loop().create_future()
+
+    async def wait(self) -> Any:
+        """Return the value of `set`."""
+        self._task.outcome = self
+        try:
+            return await self._future
+        finally:
+            self._task.outcome = None
+
+    def set(self, value: object) -> None:
+        """Continue the task with a value. A cancellation comes at its next wait."""
+        if not self._future.done():
+            self._future.set_result(value)
+
+    def cancel(self) -> None:
+        """Continue the task with the cancellation that `on_cancel` has reported."""
+        assert self.request is not None
+        if not self._future.done():
+            self._task.deliver(self.request)
+
+    def count_as_delivered(self) -> None:
+        """The running task raises the cancellation itself."""
+        if self.request in self._task.held:
+            self._task.held.remove(self.request)
+
+    @property
+    def is_set(self) -> bool:
+        return self._future.done()
+
+
+class WorkflowTask(asyncio.Task[T]):
+    """A task on a `WorkflowLoop`. Its hash is its number, so that sets of tasks have the same order in each replay.
+
+    Attributes:
+        outcome: the operation for which it waits.
+        is_at_checkpoint: whether it waits only for its turn.
+        is_shielded: whether it was passed to ``asyncio.shield``.
+        was_cancelled: whether a cancellation has reached it.
+        is_observed: whether somebody has asked for its result.
+    """
+
+    outcome: Outcome | None = None
+    is_at_checkpoint: bool = False
+    is_shielded: bool = False
+    was_cancelled: bool = False
+    is_observed: bool = False
+    _ignored = 0
+
+    def __init__(self, coroutine: Coroutine[Any, Any, T], loop: WorkflowLoop, number: int, **options: Any) -> None:
+        self.number: int = number
+        self.creator: WorkflowTask[Any] | None = loop.running_task
+        self.held: list[Request] = []
+        self._owner = loop
+        self._inherited = loop.current_clean_up()
+        super().__init__(coroutine, loop=loop, **options)
+
+    def __hash__(self) -> int:
+        return self.number
+
+    # --- Cancellation -------------------------------------------------------------------------------------------------
+
+    def cancel(self, msg: Any | None = None) -> bool:
+        return self.request_cancel(Request(msg, self._owner.current_clean_up()))
+
+    def request_cancel(self, request: Request) -> bool:
+        """Cancel the task by the rules of the module. Returns False if it has ended."""
+        if self.done():
+            return False
+        if request.is_repeated:
+            self._ignored += 1
+            self._owner.scope_requests.append((self, request))
+        elif not (request.is_from_outside and any(each.is_from_outside for each in self.held)):
+            self.held.append(request)
+            self.offer(request)
+        return True
+
+    def offer_held(self) -> None:
+        """The task waits at a new place."""
+        for request in self.held[:]:
+            if self.offer(request):
+                return
+
+    def offer(self, request: Request) -> bool:
+        """Deliver a request, or pass it on to the operation. Returns False if the task is protected from it."""
+        if self.done() or self is self._owner.running_task or self._is_protected_from(request):
+            return False
+        outcome = self.outcome
+        if outcome is None:
+            self.deliver(request)
+        elif (outcome.request is None or (outcome.is_group and request.is_repeated)) and not outcome.is_set:
+            outcome.request, self.was_cancelled = request, True
+            outcome.on_cancel(False)
+        return True
+
+    def _is_protected_from(self, request: Request) -> bool:
+        if request.is_from_outside and any(scope.shield and scope not in self._owner.shields for scope in _scopes(self)):
+            return True
+        if request.is_repeated and self.is_at_checkpoint:
+            return False  # anyio would repeat the checkpoint until it raises
+        clean_up = self.clean_up()
+        if clean_up is None or clean_up is request.clean_up:
+            return False
+        return self.outcome is None or not self.outcome.is_open_ended or isinstance(clean_up, CancelledError)
+
+    @property
+    def holds_cancellation(self) -> bool:
+        return bool(self.held or self._ignored)
+
+    def interrupt_clean_up(self) -> None:
+        """Cancel the task although it is in a clean-up."""
+        self._ignored = 0
+        self.held[:] = [request := Request(None)]
+        if self.outcome is None:
+            self.deliver(request)
+        elif not self.outcome.is_set:
+            self.outcome.request = request
+            self.outcome.on_cancel(True)
+
+    def deliver(self, request: Request) -> None:
+        """Raise the cancellation in the task, as asyncio does."""
+        if request.is_repeated:
+            self._ignored = max(0, self._ignored - 1)
+        elif request in self.held:
+            self.held.remove(request)
+        self.was_cancelled = True
+        super().cancel(request.message)
+
+    def uncancel(self) -> int:
+        """A scope or a timeout has ended, and withdraws its request."""
+        inner = [each for each in self.held if not each.is_from_outside]
+        if self._ignored:
+            self._ignored -= 1
+        elif inner:
+            self.held.remove(inner[-1])
+        else:
+            super().uncancel()
+        return super().cancelling()
+
+    def cancelling(self) -> int:
+        """anyio calls this when it enters a scope. The first scope of a clean-up becomes a shield against outer scopes."""
+        clean_up = self.clean_up() if self is self._owner.running_task else None
+        if clean_up is not None and _is_called_by(AsyncioCancelScope.__enter__):
+            scope, *outer = _scopes(self)
+            is_first = not outer or self._owner.scope_clean_ups.get(outer[0]) is not clean_up
+            self._owner.scope_clean_ups[scope] = clean_up
+            if is_first and not scope.shield:
+                scope.shield = True
+                self._owner.shields.add(scope)
+        return super().cancelling()
+
+    def clean_up(self) -> BaseException | None:
+        """The exception that the task handles, or that its creator has handled; None outside a clean-up."""
+        if self is self._owner.running_task:
+            handled = self._owner.handled_exception()
+        else:
+            handled = _exception_handled_by(self.get_coro())
+        return self._inherited if handled is None else handled
+
+    # --- Observers ----------------------------------------------------------------------------------------------------
+
+    def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:
+        if isinstance(getattr(fn, "__self__", None), threading.Thread):  # anyio has started a worker, which is still idle
+            fn(self)
+            self._owner.refuse(f"run uses a thread: {USE_A_STEP}")
+        self.is_shielded = self.is_shielded or getattr(fn, "__qualname__", "").startswith("shield.")
+        super().add_done_callback(fn, context=context)
+
+    def exception(self) -> BaseException | None:
+        self.is_observed = True
+        return super().exception()
+
+    def result(self) -> T:
+        self.is_observed = True
+        return super().result()
+
+    def __await__(self) -> Generator[Any, None, T]:
+        self.is_observed = True
+        return super().__await__()
+
+    def failure(self) -> BaseException | None:
+        """The exception with which the task has ended, also a cancellation. This does not count as an observation."""
+        try:
+            return super().exception()
+        except CancelledError as error:
+            return error
+
+
+def _scopes(task: asyncio.Task[Any]) -> Iterator[anyio.CancelScope]:
+    """The cancel scopes around a task, the innermost first."""
+    scope = _task_states[task].cancel_scope if task in _task_states else None
+    while scope is not None:
+        yield scope
+        scope = scope._parent_scope
+
+
+def _is_called_by(function: Any) -> bool:
+    """Whether a function has called the caller of this one."""
+    return sys._getframe(2).f_code is function.__code__
+
+
+def _exception_handled_by(coroutine: object) -> BaseException | None:
+    """`sys.exception` for a suspended coroutine. CPython lists it last among the objects to which a coroutine refers."""
+    handled = None
+    while coroutine is not None:
+        parts = gc.get_referents(coroutine)
+        if inspect.iscoroutine(coroutine) or inspect.isasyncgen(coroutine) or inspect.isgenerator(coroutine):
+            handled = parts[-1] if isinstance(parts[-1], BaseException) else handled
+            names = ("cr_await", "ag_await", "gi_yieldfrom")
+            coroutine = next((getattr(coroutine, name) for name in names if hasattr(coroutine, name)), None)
+        else:  # such as the step of an async generator
+            coroutine = next((each for each in parts if inspect.isasyncgen(each) or inspect.iscoroutine(each)), None)
+    return handled
+
+
+class Handle:
+    """A scheduled callback. ``clean_up`` is that of the code that has scheduled it."""
+
+    __slots__ = ("args", "callback", "clean_up", "context", "time", "timers")
+
+    def __init__(
+        self, callback: Any, args: tuple[Any, ...], context: Context | None, clean_up: BaseException | None
+    ) -> None:
+        self.callback: Any = callback
+        self.args: tuple[Any, ...] = args
+        self.context: Context = copy_context() if context is None else context
+        self.clean_up: BaseException | None = clean_up
+        self.timers: Timers | None = None
+        self.time: float = 0.0
+
+    def cancel(self) -> None:
+        self.callback = None
+        if self.timers is not None:
+            self.timers.remove(self)
+
+    def cancelled(self) -> bool:
+        return self.callback is None
+
+    def when(self) -> float:
+        return self.time
+
+    @property
+    def owner(self) -> object:
+        """The task or the cancel scope whose method it calls."""
+        return getattr(self.callback, "__self__", None)
+
+
+class Timers:
+    """The timers of a loop, by their times.
+
+    Attributes:
+        count: the number of timers, without those that never fire.
+    """
+
+    def __init__(self) -> None:
+        self.count: int = 0
+        self._by_time: dict[float, dict[Handle, None]] = {}
+        self._times: list[float] = []
+
+    def __contains__(self, time: float) -> bool:
+        return time in self._by_time
+
+    def __bool__(self) -> bool:
+        return bool(self._by_time)
+
+    @property
+    def earliest(self) -> float:
+        """The time of the next timer; infinity without one."""
+        while self._times and self._times[0] not in self._by_time:
+            heapq.heappop(self._times)
+        return self._times[0] if self._times else math.inf
+
+    def add(self, time: float, handle: Handle) -> None:
+        if time not in self._by_time:
+            heapq.heappush(self._times, time)
+        self._by_time.setdefault(time, {})[handle] = None
+        handle.timers, handle.time = self, time
+        self.count += time < math.inf
+
+    def remove(self, handle: Handle) -> None:
+        handles, handle.timers = self._by_time[handle.time], None
+        del handles[handle]
+        self.count -= handle.time < math.inf
+        if not handles:
+            del self._by_time[handle.time]
+
+    def take(self, time: float) -> list[Handle]:
+        handles = list(self._by_time[time])
+        for handle in handles:
+            self.remove(handle)
+        return handles
+
+
+class WorkflowLoop(asyncio.AbstractEventLoop):
+    """See the module.
+
+    Parameters:
+        now: the time at its start, in seconds since 1970.
+
+    Attributes:
+        now: its time, which only the owner changes.
+        tasks: the tasks that have not ended.
+        failed_tasks: the tasks that have ended with an exception, which nobody had asked for by then.
+        mistake: the first mistake of the code on the loop. No callback runs after it.
+        running_task: the task whose code runs now.
+        scope_clean_ups: the scopes that were entered in a clean-up, with its exception.
+        shields: those of them that the loop has turned into shields.
+        scope_requests: the cancellations that anyio has made in the current callback. It takes the tasks from a set, so
+            the loop sorts them.
+    """
+
+    def __init__(self, now: float) -> None:
+        self.now: float = now
+        self.timers: Timers = Timers()
+        self.tasks: dict[WorkflowTask[Any], None] = {}
+        self.failed_tasks: list[WorkflowTask[Any]] = []
+        self.mistake: BaseException | None = None
+        self.running_task: WorkflowTask[Any] | None = None
+        self.scope_clean_ups: dict[anyio.CancelScope, BaseException] = {}
+        self.shields: set[anyio.CancelScope] = set()
+        self._ready: deque[Handle] = deque()
+        self._parked: list[Handle] = []  # deliveries of anyio that wait until a task runs
+        self.scope_requests: list[tuple[WorkflowTask[Any], Request]] = []
+        self._deliveries: Counter[object] = Counter()  # by scope, since the last end of a task
+        self._delivered_at: dict[object, int] = {}  # the value of `_steps`, by scope
+        self._steps = 0
+        self._handle: Handle | None = None
+        self._outer_exception: BaseException | None = None
+        self._generators: list[AsyncGenerator[Any, Any]] = []  # abandoned between two runs
+        self._cancelled_up_to = 0  # the number of the newest task that `cancel_all` has to reach
+        self._created = 0
+        self._budget = 0
+        self._thread = 0  # that runs the loop now
+
+    # --- For the owner ------------------------------------------------------------------------------------------------
+
+    def run(self, change: Callable[[], object]) -> None:
+        """Call a function inside the loop, and continue until all tasks wait. Then check `mistake`."""
+        outer, library, hooks = asyncio._get_running_loop(), sniffio.thread_local.name, sys.get_asyncgen_hooks()
+        outer_task = None if outer is None else asyncio.current_task(outer)
+        trio_run = vars(GLOBAL_RUN_CONTEXT).copy()
+        self._outer_exception, self._thread = sys.exception(), threading.get_ident()
+        try:
+            vars(GLOBAL_RUN_CONTEXT).clear()  # a nursery or a scope of Trio would become a part of the caller's task
+            if outer is not None and outer_task is not None:
+                asyncio._leave_task(outer, outer_task)
+            asyncio._set_running_loop(self)
+            sniffio.thread_local.name = "asyncio"
+            sys.set_asyncgen_hooks(None, self._finalize_generator)
+            self._budget = MAX_CALLBACKS + CALLBACKS_PER_TASK * min(len(self.tasks), MAX_TASKS)
+            change()
+            self._run_until_idle()
+        finally:
+            sys.set_asyncgen_hooks(*hooks)
+            sniffio.thread_local.name = library
+            asyncio._set_running_loop(outer)
+            if outer is not None and outer_task is not None:
+                asyncio._enter_task(outer, outer_task)
+            vars(GLOBAL_RUN_CONTEXT).update(trio_run)
+            self._outer_exception, self._thread, self._handle, self.running_task = None, 0, None, None
+
+    def fire(self, time: float) -> None:
+        """Schedule the timers for a time, also if that has not come yet. Call it inside `run`."""
+        for handle in self.timers.take(time):
+            if time > self.now and isinstance(handle.owner, anyio.CancelScope):  # it would look at the clock
+                handle.callback, handle.args = setattr, (handle.owner, "deadline", self.now)
+            self._ready.append(handle)
+
+    def cancel_all(self, *, interrupts_clean_up: bool = False) -> bool:
+        """Cancel all tasks, each after its creator. Call it inside `run`. Returns whether a clean-up was interrupted."""
+        tasks = list(self.tasks) if interrupts_clean_up else []
+        interrupted = [task for task in tasks if task.clean_up() is not None]
+        for task in self.tasks:
+            task.was_cancelled = task.outcome is not None and task.outcome.request is not None and bool(task.held)
+        for task in interrupted:
+            task.was_cancelled = True
+            task.interrupt_clean_up()
+        self._cancelled_up_to = self._created
+        return bool(interrupted)
+
+    def cancel_remaining(self) -> None:
+        """Cancel the tasks that no cancellation has reached so far. Call it inside `run`."""
+        self._cancelled_up_to = self._created
+
+    @property
+    def holds_cancellation(self) -> bool:
+        return any(task.holds_cancellation for task in self.tasks)
+
+    def release_held(self) -> None:
+        """Nothing can wake the tasks any more, so deliver the cancellations that their clean-ups have held back."""
+        for task in [task for task in self.tasks if task.holds_cancellation]:
+            task.interrupt_clean_up()
+
+    def close(self) -> None:
+        """End all tasks, so that the garbage collector finds no suspended code. The owner ignores what they do."""
+        for _ in range(MAX_CLOSING_ROUNDS):
+            if not (self.tasks or self._generators):
+                break
+            self.mistake, self._cancelled_up_to = None, 0
+            self.run(self._cancel_by_force)
+        for task in list(self.tasks):  # they swallow each cancellation
+            with suppress(BaseException):
+                self.run(cast("Coroutine[Any, Any, Any]", task.get_coro()).close)
+        for collection in (self.tasks, self.failed_tasks, self.scope_clean_ups, self.shields, self._ready, self._parked):
+            collection.clear()
+        self.mistake = None
+
+    def _cancel_by_force(self) -> None:
+        while self._generators:
+            self.create_task(self._generators.pop().aclose())
+        for task in list(self.tasks):
+            if inspect.getcoroutinestate(cast("Any", task.get_coro())) != inspect.CORO_CREATED or task.was_cancelled:
+                task.deliver(Request(None))
+            task.was_cancelled = True
+
+    # --- The run ------------------------------------------------------------------------------------------------------
+
+    def _run_until_idle(self) -> None:
+        self._deliveries.clear()
+        self._delivered_at.clear()
+        while self.mistake is None and (self._ready or self._spread_cancellation()):
+            if self._ready:
+                self._call(self._ready.popleft())
+
+    def _call(self, handle: Handle) -> None:
+        owner = handle.owner
+        if handle.callback is None or (isinstance(owner, anyio.CancelScope) and self._park(handle, owner)):
+            return
+        task = cast("WorkflowTask[Any]", owner) if isinstance(owner, WorkflowTask) and _is_step(handle.callback) else None
+        self._handle, self.running_task = handle, task
+        if task is not None:
+            task.is_at_checkpoint, self._steps = False, self._steps + 1
+            self._ready += self._parked  # the task may start a wait that a cancelled scope has to end
+            self._parked.clear()
+        try:
+            self._spend()
+            handle.context.run(handle.callback, *handle.args)
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:  # noqa: BLE001 - of a callback, or a `SystemExit` in a task
+            self.mistake = self.mistake or error
+        self._handle = self.running_task = None
+        if self.scope_requests:
+            requests, self.scope_requests = self.scope_requests, []
+            for each, request in sorted(requests, key=lambda pair: pair[0].number):
+                each.offer(request)
+        if task is not None and task.done():
+            self._on_task_ended(task)
+        elif task is not None and task.held:
+            task.offer_held()
+
+    def _park(self, handle: Handle, scope: anyio.CancelScope) -> bool:
+        """Put off a repeated cancellation of anyio that cannot have an effect until a task runs."""
+        if self._delivered_at.get(scope) == self._steps:  # no task has run since the last one
+            self._parked.append(handle)
+            return True
+        self._delivered_at[scope] = self._steps
+        self._deliveries[scope] += 1
+        if self._deliveries[scope] > MAX_DELIVERIES and not any(task.is_at_checkpoint for task in self.tasks):
+            self._parked.append(handle)  # a task, such as the host of a group of asyncio, swallows it and waits again
+            return True
+        return False
+
+    def _on_task_ended(self, task: WorkflowTask[Any]) -> None:
+        self.tasks.pop(task, None)
+        if not (task.is_observed or task.cancelled() or task.failure() is None):
+            self.failed_tasks.append(task)
+        self._deliveries.clear()
+
+    def _spread_cancellation(self) -> bool:
+        """Cancel the tasks that `cancel_all` has not reached through task groups. Returns whether there were any."""
+        if not self._cancelled_up_to:
+            return False
+        left = [t for t in self.tasks if t.number <= self._cancelled_up_to and not (t.was_cancelled or t.is_shielded)]
+        if not left:
+            self._cancelled_up_to = 0
+        due = [task for task in left if not any(each.is_from_outside for each in task.held) and _follows_creator(task)]
+        for task in due:
+            task.request_cancel(Request(None, is_from_outside=True))
+        return bool(due)
+
+    def _spend(self) -> None:
+        self._budget -= 1
+        if self._budget < 0 and self._thread:
+            self._budget = MAX_CALLBACKS
+            self.refuse(
+                "run loops without ever waiting: wait with anyio.sleep, an event or self.ctx.receive, and move long "
+                "computations into a step. The time of a workflow moves only while it waits"
+            )
+
+    def refuse(self, reason: str) -> NoReturn:
+        """Record a mistake, and interrupt the calling code."""
+        error = LoopMistake(reason)
+        self.mistake = self.mistake or error
+        raise error
+
+    def handled_exception(self) -> BaseException | None:
+        """`sys.exception`, without the exception that the caller of `run` handles."""
+        handled = sys.exception()
+        return None if handled is self._outer_exception else handled
+
+    def current_clean_up(self) -> BaseException | None:
+        """The clean-up to which the running code belongs."""
+        if self.running_task is not None:
+            return self.running_task.clean_up()
+        return None if self._handle is None else self._handle.clean_up
+
+    def _finalize_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+        if self._thread == threading.get_ident():
+            self.create_task(generator.aclose()).is_shielded = True
+        else:
+            self._generators.append(generator)
+
+    # --- For asyncio --------------------------------------------------------------------------------------------------
+
+    def time(self) -> float:
+        self._spend()  # the code may wait for the clock in a loop
+        return self.now
+
+    def create_future(self) -> asyncio.Future[Any]:
+        return asyncio.Future(loop=self)
+
+    def create_task(self, coro: Any, *, name: str | None = None, context: Any = None, **_: Any) -> WorkflowTask[Any]:  # type: ignore[override, unused-ignore] # differs between versions
+        self._created += 1
+        self._budget += CALLBACKS_PER_TASK if self._created <= MAX_TASKS else 0
+        task: WorkflowTask[Any] = WorkflowTask(coro, self, self._created, name=name, context=context)
+        self.tasks[task] = None
+        return task
+
+    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
+        handle = self._new_handle(callback, args, context)
+        owner = handle.owner
+        if self._thread != threading.get_ident():
+            self.mistake = self.mistake or LoopMistake(
+                "code outside the workflow has woken run, which a replay could not repeat: do not share locks, events or "
+                "queues with other code, and use send() and self.ctx.receive"
+            )
+        elif owner is self.running_task and self.running_task is not None:
+            self.running_task.is_at_checkpoint = True
+        self._ready.append(handle)
+        return handle
+
+    def call_later(self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
+        return self.call_at(self.now + delay, callback, *args, context=context)
+
+    def call_at(self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
+        if math.isnan(when):
+            raise ValueError("the time of a timer must not be NaN")
+        handle = self._new_handle(callback, args, context)
+        self.timers.add(max(float(when), self.now), handle)
+        return handle
+
+    def _new_handle(self, callback: object, args: tuple[Any, ...], context: Context | None) -> Handle:
+        owner = getattr(callback, "__self__", None)
+        clean_up = self.scope_clean_ups.get(owner) if isinstance(owner, anyio.CancelScope) else self.current_clean_up()
+        return Handle(callback, args, context, clean_up)
+
+    def get_debug(self) -> bool:
+        return False
+
+    def is_running(self) -> bool:
+        return True
+
+    def is_closed(self) -> bool:
+        return False
+
+    def get_task_factory(self) -> None:
+        return None
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        """asyncio reports lost exceptions when the garbage collector runs, which a replay does not repeat."""
+
+
+def _is_step(callback: object) -> bool:
+    """Whether a method of a task continues its coroutine. Those are implemented in C."""
+    return not inspect.ismethod(callback)
+
+
+def _follows_creator(task: WorkflowTask[Any]) -> bool:
+    """Whether the nearest creator that still runs was cancelled. Otherwise, the task may be a part of a protected block."""
+    creator = task.creator
+    while creator is not None and creator.done():
+        creator = creator.creator
+    return creator is None or creator.was_cancelled
+
+
+def _refusing(what: str) -> Callable[..., NoReturn]:
+    def refuse(loop: WorkflowLoop, *args: object, **kwargs: object) -> NoReturn:
+        loop.refuse(f"run uses {what}: {USE_A_STEP}")
+
+    return refuse
+
+
+_FORBIDDEN: Final = {
+    "a thread": "run_in_executor set_default_executor call_soon_threadsafe",
+    "a subprocess": "subprocess_exec subprocess_shell connect_read_pipe connect_write_pipe",
+    "a signal handler": "add_signal_handler remove_signal_handler",
+    "a socket": (
+        "getaddrinfo getnameinfo create_connection create_server create_unix_connection create_unix_server start_tls "
+        "create_datagram_endpoint connect_accepted_socket add_reader add_writer remove_reader remove_writer sendfile "
+        "sock_accept sock_connect sock_recv sock_recv_into sock_recvfrom sock_recvfrom_into sock_sendall sock_sendfile "
+        "sock_sendto"
+    ),
+}
+for _what, _names in _FORBIDDEN.items():
+    for _name in _names.split():
+        setattr(WorkflowLoop, _name, _refusing(_what))
+
+
+async def wait_for_all(awaitables: Iterable[Awaitable[T]]) -> list[WorkflowTask[T]]:
+    """Await each one in a task, and return the tasks when all have ended. A cancellation is passed on to them."""
+    tasks = [cast("WorkflowTask[T]", asyncio.ensure_future(each)) for each in awaitables]
+    running = dict.fromkeys(tasks)
+
+    def pass_on(is_again: bool) -> None:
+        assert outcome.request is not None
+        for task in [] if is_again else list(running):  # `cancel_all` interrupts their clean-ups itself
+            task.request_cancel(outcome.request)
+
+    def on_done(task: WorkflowTask[T]) -> None:
+        task.is_observed = True
+        running.pop(task)
+        if not running:
+            outcome.set(None)
+
+    outcome = Outcome(pass_on, is_group=True)
+    for task in running:
+        task.add_done_callback(on_done)
+    if running:
+        await outcome.wait()
+    if outcome.request is not None and any(task.cancelled() for task in tasks):
+        outcome.count_as_delivered()
+    return tasks
+
+
+def running_workflow_loop() -> WorkflowLoop | None:
+    """The `WorkflowLoop` on which the calling code runs; None for code on any other loop."""
+    loop = asyncio._get_running_loop()
+    return loop if isinstance(loop, WorkflowLoop) else None

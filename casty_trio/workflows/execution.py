@@ -1,0 +1,546 @@
+"""One pass through the program's ``run``, as a state machine without I/O: entries go in; operations and one timer come out.
+
+`Execution.apply` changes something on the private loop, and lets it run until all tasks wait. Then it looks at the `Request`s
+that the tasks have made. Each one is found in the journal, or is *wanted*: the host stores it with `Execution.open_wanted`.
+
+| Phase | Meaning | Next phases |
+| --- | --- | --- |
+| `REPLAYING` | applies stored entries | all |
+| `RUNNING` | has found all stored operations, and takes new entries | `ENDED`, `PAUSED`, `CLOSED` |
+| `ENDED` | ``run`` and all its tasks have ended | `PAUSED` in a replay, `CLOSED` |
+| `PAUSED` | cannot continue; only a new execution can | `CLOSED` |
+| `CLOSED` | has left the memory | none |
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import re
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
+from contextvars import Context, ContextVar
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import partial
+from itertools import accumulate, islice
+from typing import Any, Final, NamedTuple, NoReturn
+
+from casty_trio.entities.application_errors import ErrorCodec, application_error_in
+from casty_trio.entities.messages import Raised, Returned
+from casty_trio.errors import CastyError, EncodeError, StepFailedError, UsageError
+from casty_trio.event_loop.workflow_loop import CancelledError, LoopMistake, Outcome, WorkflowLoop, WorkflowTask
+from casty_trio.model.failures import describe_error, leaf_errors
+from casty_trio.model.workflow import WorkflowStatus
+from casty_trio.serialization.type_names import wire_name
+from casty_trio.workflows.journal import Journal
+from casty_trio.workflows.matching import Arguments, StoredOperations, is_retired
+from casty_trio.workflows.records import CANCELLED, JournalEntry, Operation, OperationKind, cancelled, decode_error
+from casty_trio.workflows.steps import encode_error
+
+MAX_SKIPPED: Final = 100
+"""The number of timers that a replay fires early to find one operation."""
+
+REMEDY: Final = (
+    "If a deploy has changed run, put the change under 'if self.ctx.patched(\"name\")', name a removed step in retired=, or "
+    "roll back. Otherwise, take the time and random values from self.ctx, and sort sets. resume(force=True) continues anyway"
+)
+
+TRIO_ERRORS: Final = re.compile("must be called from async context|Task got bad yield|can't be called outside of a trio")
+
+last_operation: Final[ContextVar[int]] = ContextVar("casty_trio.last_operation", default=0)
+"""The number of the last operation of the task. A new task starts with that of its creator."""
+
+
+class ExecutionPhase(Enum):
+    REPLAYING = auto()
+    RUNNING = auto()
+    ENDED = auto()
+    PAUSED = auto()
+    CLOSED = auto()
+
+
+REPLAYING, RUNNING, ENDED, PAUSED, CLOSED = ExecutionPhase
+
+NEXT_PHASES: Final = {
+    REPLAYING: {RUNNING, ENDED, PAUSED, CLOSED},
+    RUNNING: {ENDED, PAUSED, CLOSED},
+    ENDED: {CLOSED},
+    PAUSED: {CLOSED},
+    CLOSED: {CLOSED},
+}
+
+
+class PauseReason(NamedTuple):
+    """The reason why a workflow cannot continue, and the exception for the log."""
+
+    reason: str
+    error: BaseException | None = None
+
+
+class End(NamedTuple):
+    """The status and the outcome with which ``run`` has ended."""
+
+    status: WorkflowStatus
+    outcome: Returned | Raised
+    reason: str = ""
+
+
+@dataclass(eq=False, slots=True)
+class Request:
+    """An operation for which a task waits.
+
+    Attributes:
+        work: tells the host how to perform it. The execution does not look at it.
+        target: the type and the id of a child; the id is empty if it is derived.
+        number: that of its `Operation`; 0 until it is stored or found.
+        cancels: 0 until its task is cancelled; then 1, and one more for each interruption of a clean-up.
+    """
+
+    kind: OperationKind
+    name: str
+    arguments: Arguments = field(default_factory=Arguments)
+    work: Any = None
+    target: tuple[str, str] | None = None
+    number: int = 0
+    after: int = 0
+    cancels: int = 0
+    outcome: Outcome = field(init=False)
+
+
+class Execution:
+    """See the module.
+
+    Parameters:
+        journal: the stored entries. The host appends further ones, and then calls `apply`.
+        main: calls ``run`` with the encoded argument, and returns the encoded result.
+        errors: encodes and decodes errors.
+        retired: see `Workflow`.
+
+    Attributes:
+        open: the requests whose operations are stored and have not ended, by number.
+        wanted: the requests that are not stored yet.
+        cancelled: the open requests that were cancelled since the host has last cleared this.
+        end: how ``run`` has ended, in the phase `ENDED`.
+        pause: the reason, in the phase `PAUSED`.
+        warnings: lines for the log, which the host takes.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        main: Callable[[Execution, bytes], Awaitable[bytes]],
+        errors: ErrorCodec,
+        retired: Collection[str] = (),
+    ) -> None:
+        self.journal: Journal = journal
+        self.phase: ExecutionPhase = REPLAYING
+        self.loop: WorkflowLoop = WorkflowLoop(journal.entries[0].at)
+        self.open: dict[int, Request] = {}
+        self.wanted: dict[Request, None] = {}
+        self.cancelled: dict[Request, None] = {}
+        self.end: End | None = None
+        self.pause: PauseReason | None = None
+        self.warnings: list[str] = []
+        self.unawaited: dict[object, Coroutine[Any, Any, Any]] = {}
+        self._main, self._errors, self._retired = main, errors, retired
+        self._stored = StoredOperations(journal.entries, retired)
+        self._task: WorkflowTask[bytes] | None = None
+        self._fresh: dict[Request, None] = {}  # made since the loop was last idle
+        self._early: dict[int, tuple[int, JournalEntry]] = {}  # ends that no task has taken yet, with their order
+        self._deliverable: list[tuple[int, int]] = []  # a heap of the order and the number of some of them
+        self._patches: dict[str, bool] = {}
+        self._new_patches: list[str] = []
+        self._in_doubt: dict[tuple[str, bytes], list[int]] = {}  # steps that have ended with an unknown outcome
+        self._applied = self._cancels = self._missed_timers = 0
+        self._seen = 0  # the number of entries that an earlier execution has applied
+        self._has_skipped = self._is_finishing = self._is_forced = False
+        self._may_skip = True
+        self._unknown_errors: list[int] = []
+
+    def _enter(self, phase: ExecutionPhase) -> None:
+        assert phase in NEXT_PHASES[self.phase], (self.phase, phase)
+        self.phase = phase
+
+    @property
+    def timer(self) -> float:
+        """The time of the next timer; infinity without one."""
+        return self.loop.timers.earliest
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the code that runs now has run before, or does not count."""
+        return self.phase is CLOSED or (self.phase is REPLAYING and self._applied <= self._seen)
+
+    # --- The replay ---------------------------------------------------------------------------------------------------
+
+    def replay(self, now: float, *, is_new: bool = False, force: bool = False) -> Iterator[None]:
+        """Apply the stored entries, and leave the phase `REPLAYING`. It yields after each one, so that others can run.
+
+        Parameters:
+            now: the time of the next entry. ``run`` sees the entries of a pause at the end of that pause, so that a timeout
+                which starts after them does not expire at once.
+            is_new: whether the journal has only the start, which ``run`` has not seen yet.
+            force: fire no timer early, and pause for no difference. `left_over` then has the differences.
+        """
+        entries, opened = list(self.journal.entries), 0
+        self._seen = max((place for place, entry in enumerate(entries, 1) if entry.timers >= 0), default=0)
+        self._is_forced, self._may_skip = force, not force
+        if is_new:
+            self._enter(RUNNING)
+        times = accumulate(reversed(entries), lambda later, each: later if each.timers < 0 else each.at, initial=now)
+        for place, (entry, at) in enumerate(zip(entries, list(times)[:0:-1], strict=True), 1):
+            self.apply(entry, at)
+            if entry.kind == "deploy":
+                self._skip_waits(partial(self._misses_one_of, opened))
+                self._repeat_cancelled()
+                self._has_skipped = False  # an earlier replay has accepted it
+            opened += len(entry.opened)
+            if place == len(entries):
+                self._skip_waits(partial(self._misses_one_of, opened))
+            if place == self._seen and not (force or is_new):
+                self._check_timers(entry)
+            yield
+        if self.phase is REPLAYING and self._stored.missing and not force:
+            self._pause_for_difference(self._describe_left_over())
+        if self.phase is REPLAYING:
+            self._has_skipped |= self._repeat_cancelled()
+        if self.phase is REPLAYING:
+            self._enter(RUNNING)
+            self._settle(lambda: None)
+
+    @property
+    def left_over(self) -> tuple[int, ...]:
+        """The operations that the replay has not found, or whose error class it has not found."""
+        return (*self._stored.missing, *self._unknown_errors)
+
+    @property
+    def moved(self) -> tuple[int, ...] | None:
+        """The `JournalEntry.numbers` of an entry ``deploy``, which later replays need; None if there is no such need."""
+        return tuple(self._stored.moved) if self._stored.moved or self._has_skipped else None
+
+    def _misses_one_of(self, count: int) -> bool:
+        """Whether one of the first operations is not found yet."""
+        return next(iter(self._stored.missing), math.inf) <= count
+
+    def _skip_waits(self, is_needed: Callable[[], bool]) -> None:
+        """Fire timers early: a deploy has added or lengthened a wait that is over."""
+        for _ in range(MAX_SKIPPED):
+            if not (self.phase is REPLAYING and self._may_skip and self.timer < math.inf and is_needed()):
+                return
+            self._has_skipped = True
+            self._settle(partial(self.loop.fire, self.timer))
+
+    def _repeat_cancelled(self) -> bool:
+        """Request those operations again that were cancelled before a deploy, and are not any more."""
+        numbers = [number for number in self._early if number in self.open]
+        for number in numbers:
+            request, _ = self.open.pop(number), self._early.pop(number)
+            self._note_doubt(request)
+            request.number, request.after, self._fresh[request] = 0, number, None
+        if numbers:
+            self._settle(lambda: None)
+        return bool(numbers)
+
+    def _check_timers(self, entry: JournalEntry) -> None:
+        """A running wait has to be found again like an operation. Otherwise, it would be cut short or start again."""
+        self._may_skip = not entry.timers
+        if self.phase is not REPLAYING or self._stored.missing or not entry.timers:
+            return
+        has_lost_timer = self.loop.timers.count < entry.timers
+        has_other_timer = has_lost_timer or entry.next_timer not in self.loop.timers
+        if (self._has_skipped and has_other_timer) or (has_lost_timer and (self.wanted or self._is_finishing)):
+            self._pause_for_difference("waits for a timer")
+
+    def _pause_for_difference(self, stored: str) -> None:
+        wanted = _names([request.name for request in islice(self.wanted, 4)])
+        now = f"wants {wanted}" if wanted else "has ended" if self._is_finishing else "waits elsewhere"
+        is_same_name = any(request.name == each.name for request in islice(self.wanted, 4) for each in self._first_missing())
+        how = " with other arguments, or at another place," if is_same_name else ","
+        self._set_pause(PauseReason(f"run {now}{how} but its journal {stored}. {REMEDY}"))
+
+    def _first_missing(self) -> list[Operation]:
+        return list(islice(self._stored.missing.values(), 4))
+
+    def _describe_left_over(self) -> str:
+        return f"has {_names([each.name for each in self._first_missing()])}"
+
+    # --- Entries ------------------------------------------------------------------------------------------------------
+
+    def apply(self, entry: JournalEntry, at: float) -> None:
+        """Let ``run`` see an entry. The clock moves first, so an outage does not expire a timeout that starts after it."""
+        if self.phase not in (REPLAYING, RUNNING):
+            return
+        self._applied += 1
+        if entry.number and self.phase is REPLAYING:
+            self._skip_waits(partial(self._is_behind, entry))
+        self.loop.now = at
+        self._settle(partial(self._change, entry))
+
+    def _is_behind(self, entry: JournalEntry) -> bool:
+        """Whether only a timer keeps ``run`` from taking the end of an operation."""
+        if entry.number in self._stored.missing:
+            return not self.open
+        request = self.open.get(entry.number)
+        if entry.kind == "cancelled" and request is not None and not request.cancels and self._missed_timers:
+            self._missed_timers -= 1  # a deploy has lengthened a timeout that has expired
+            return True
+        return False
+
+    def _change(self, entry: JournalEntry) -> None:
+        loop = self.loop
+        if entry.kind == "start":
+            self._task = loop.create_task(self._main(self, entry.value), name="run", context=Context())
+        elif entry.kind == "timer" and entry.due in loop.timers:
+            loop.fire(entry.due)
+        elif entry.kind == "timer":  # a deploy has changed the wait
+            self._missed_timers += self.timer > entry.due
+            if self.timer <= entry.due:
+                loop.fire(self.timer)
+        elif entry.kind == "cancel":
+            self._cancels += 1
+            if loop.cancel_all(interrupts_clean_up=self._cancels > 1) and not self.is_silent:
+                self.warnings.append("cancel() was called again, and has interrupted the clean-up of run")
+        elif entry.number and entry.kind != "refused":
+            self._early[entry.number] = self._applied, entry
+            self._offer(entry.number)
+
+    def _offer(self, number: int) -> None:
+        """Queue the end of an operation, if its task can take it. Only a cancelled task takes a cancellation."""
+        request, (order, entry) = self.open.get(number), self._early.get(number, (0, None))
+        if request is not None and entry is not None and (entry.kind != "cancelled" or request.cancels):
+            heapq.heappush(self._deliverable, (order, number))
+
+    def _deliver(self, number: int) -> None:
+        if number not in self._early:
+            return
+        request, (_, entry) = self.open.pop(number), self._early.pop(number)
+        self.cancelled.pop(request, None)
+        is_cancelled = entry.kind == "cancelled" or (entry.error is not None and entry.error.classes == CANCELLED)
+        if is_cancelled or (entry.error is not None and entry.error.classes[0] == wire_name(StepFailedError)):
+            self._note_doubt(request)
+        if is_cancelled and request.outcome.request is not None:
+            request.outcome.cancel()
+        else:
+            request.outcome.set(entry)
+
+    def _note_doubt(self, request: Request) -> None:
+        """The outcome of a step is unknown, so the next equal one gets its call id."""
+        if request.kind == "step":
+            first = self.journal.operations[request.number].repeats or request.number
+            self._in_doubt.setdefault((request.name, request.arguments.key), []).append(first)
+
+    def _settle(self, change: Callable[[], object] | None) -> None:
+        """Run the loop, and give the tasks the ends that are known already, until nothing more happens."""
+        while change is not None and self.phase in (REPLAYING, RUNNING):
+            self.loop.run(change)
+            self._find_fresh()
+            change = self._next_change()
+
+    def _find_fresh(self) -> None:
+        """Look the new requests up. Those that were cancelled before the loop became idle have never existed."""
+        fresh, self._fresh = self._fresh, {}
+        for request in fresh:
+            operation = self._stored.take(request.name, request.arguments, request.after)
+            if operation is None:
+                self.wanted[request] = None
+                continue
+            request.number, self.open[operation.number] = operation.number, request
+            doubts = self._in_doubt.get((request.name, request.arguments.key), []) if operation.repeats else []
+            if operation.repeats in doubts:
+                doubts.remove(operation.repeats)
+            self._offer(operation.number)
+
+    def _next_change(self) -> Callable[[], object] | None:
+        loop, task = self.loop, self._task
+        if loop.mistake is not None:
+            self._set_pause(_pause_for(loop.mistake))
+        elif task is not None and task.done() and not self._is_finishing:
+            self._is_finishing = True
+            return self._finish(task)
+        elif self._deliverable:
+            return partial(self._deliver, heapq.heappop(self._deliverable)[1])
+        elif self.phase is RUNNING and self._is_finishing and not loop.tasks:
+            self._end()
+        elif self.phase is RUNNING or self._applied < len(self.journal.entries):
+            return self._check_stuck()
+        return None
+
+    def _check_stuck(self) -> Callable[[], object] | None:
+        if self.open or self.wanted or self.loop.timers or not self.loop.tasks:
+            return None
+        if self.loop.holds_cancellation:
+            return self.loop.release_held
+        if self.phase is RUNNING:
+            self._set_pause(
+                PauseReason(
+                    "run waits for something that nothing can bring about, such as an event or a lock of other code: wait "
+                    "with self.ctx.receive or anyio.sleep, and do I/O in a step"
+                )
+            )
+        return None
+
+    # --- The end ------------------------------------------------------------------------------------------------------
+
+    def _finish(self, task: WorkflowTask[bytes]) -> Callable[[], object] | None:
+        """``run`` has ended. Cancel its remaining tasks, unless it has failed with a bug."""
+        ending = self._ending_of(task)
+        if isinstance(ending, PauseReason):
+            self._set_pause(ending)
+            return None
+        self.end = ending
+        if ending.status == "completed" and not self.is_silent and any(not each.was_cancelled for each in self.loop.tasks):
+            self.warnings.append("run has returned while some of its tasks still ran, so they are cancelled: await them")
+        return self.loop.cancel_remaining
+
+    def _ending_of(self, task: WorkflowTask[bytes]) -> End | PauseReason:
+        error = task.failure()
+        if error is None:
+            return End("completed", Returned(task.result()))
+        if self._cancels and all(isinstance(each, CancelledError) for each in leaf_errors(error)):
+            return End("cancelled", cancelled("the workflow was cancelled"))
+        if (answer := application_error_in(error)) is None:
+            return _pause_for(error)
+        try:
+            return End("failed", encode_error(self._errors, answer), describe_error(answer))
+        except EncodeError as problem:
+            return PauseReason(str(problem), problem)
+
+    def _end(self) -> None:
+        lost = [task.failure() for task in self.loop.failed_tasks if not task.is_observed and task is not self._task]
+        bugs = [error for error in lost if error is not None and application_error_in(error) is None]
+        forgotten = [each for each in self.unawaited.values() if getattr(each, "cr_frame", None) is not None]
+        if bugs:
+            self._set_pause(PauseReason(f"a task that run has never awaited has raised {describe_error(bugs[0])}", bugs[0]))
+        elif forgotten and self.end is not None and self.end.status == "completed":
+            self._set_pause(PauseReason(f"{forgotten[0].__qualname__}(...) was never awaited: await it"))
+        else:
+            self._enter(ENDED)
+
+    def _set_pause(self, pause: PauseReason) -> None:
+        self.pause = pause
+        self._enter(PAUSED)
+
+    def close(self) -> None:
+        """End all tasks. Nothing that they do from now on is stored (F5)."""
+        self._enter(CLOSED)
+        self.loop.close()
+        for coroutine in self.unawaited.values():
+            coroutine.close()
+        for collection in (self.unawaited, self.open, self.wanted, self.cancelled, self._fresh):
+            collection.clear()
+        self._task = None
+
+    # --- For the host -------------------------------------------------------------------------------------------------
+
+    def open_wanted(self, at: float, child_id: Callable[[str], str]) -> list[Operation]:
+        """Add the wanted operations to the journal's index. ``child_id`` derives the id of a child from its call id."""
+        try:
+            stored_forms = [request.arguments.stored_form() for request in self.wanted]
+        except CastyError as error:
+            self._set_pause(PauseReason(str(error), error))
+            return []
+        journal, opened = self.journal, list[Operation]()
+        for name in self._new_patches:
+            opened.append(Operation(len(journal.operations) + 1, "patch", name))
+            journal.add_operation(opened[-1], at)
+        for request, (arguments, digest) in zip(self.wanted, stored_forms, strict=True):
+            doubts = self._in_doubt and self._in_doubt.get((request.name, request.arguments.key))
+            number, repeats = len(journal.operations) + 1, doubts.pop(0) if doubts else 0
+            new = partial(Operation, number, request.kind, request.name, arguments, digest, request.after, repeats)
+            target = request.target and (request.target[0], request.target[1] or child_id(journal.next_call_id(new())))
+            opened.append(new(target))
+            journal.add_operation(opened[-1], at)
+            request.number, self.open[number] = number, request
+            if is_retired(opened[-1], self._retired):
+                self._stored.optional.add(number)
+        self.wanted.clear()
+        self._new_patches.clear()
+        return opened
+
+    @property
+    def wants_something(self) -> bool:
+        return bool(self.wanted or self._new_patches)
+
+    # --- For the code on the loop -------------------------------------------------------------------------------------
+
+    def refuse(self, reason: str, error: BaseException | None = None) -> NoReturn:
+        """Pause the workflow because of a mistake of the calling code. An `Exception` might start its compensation."""
+        try:
+            self.loop.refuse(reason)
+        except LoopMistake as mistake:
+            raise mistake from error
+
+    def patched(self, name: str) -> bool:
+        """See `WorkflowContext.patched`."""
+        if name not in self._patches:
+            is_new = not self.is_silent and name not in self._stored.patches
+            self._patches[name] = is_new or name in self._stored.patches
+            self._new_patches += [name] if is_new else []
+        return self._patches[name]
+
+    async def perform(self, request: Request, what: str, decode: Callable[[bytes], Any], deadline: float = math.inf) -> Any:
+        """Wait for the end of an operation. Returns its decoded result, or raises its error. ``what`` names the result.
+
+        At the deadline, the operation is cancelled, and the result is None.
+        """
+        request.after = last_operation.get()
+        request.outcome = Outcome(partial(self._on_cancel, request), is_open_ended=request.kind in ("receive", "result"))
+        self._fresh[request] = None
+        timer = None if deadline == math.inf else self.loop.call_at(deadline, self._on_cancel, request, False)
+        try:
+            entry: JournalEntry | None = await request.outcome.wait()
+        finally:
+            if timer is not None:
+                timer.cancel()
+            if request.number and request.number not in self._stored.optional:
+                last_operation.set(request.number)
+        if entry is None or entry.kind == "cancelled":
+            return None
+        if entry.error is not None:
+            raise self._error_of(entry.number, entry.error)
+        try:
+            return decode(entry.value)
+        except CastyError as error:
+            self.refuse(f"{what} cannot be read, so let the annotation allow the stored value: {error}", error)
+
+    def _error_of(self, number: int, raised: Raised) -> Exception:
+        error = decode_error(self._errors, raised)
+        if raised.classes in (CANCELLED, ()) or wire_name(type(error)) == raised.classes[0]:
+            return error
+        if self._is_forced:
+            self._unknown_errors.append(number)
+        elif number not in self._stored.optional:
+            self.refuse(
+                f"the class {raised.classes[0]} of a stored error is not found, so run could not catch it: import it, or "
+                'keep its name with @message("..."). resume(force=True) raises its nearest base class'
+            )
+        return error
+
+    def _on_cancel(self, request: Request, is_again: bool) -> None:
+        request.cancels += 1 + (is_again and not request.cancels)
+        if request.number:
+            self.cancelled[request] = None
+            self._offer(request.number)
+        else:  # nobody else has seen it
+            self._fresh.pop(request, None)
+            self.wanted.pop(request, None)
+            if request.outcome.request is None:
+                request.outcome.set(None)
+            else:
+                request.outcome.cancel()
+
+
+def _names(names: list[str]) -> str:
+    return ", ".join(names[:3]) + (" and more" if len(names) > 3 else "")
+
+
+def _pause_for(error: BaseException) -> PauseReason:
+    """Describe a bug or a mistake in ``run``."""
+    if isinstance(error, LoopMistake | UsageError):
+        return PauseReason(str(error), error)
+    text = f"run has raised {describe_error(error)}"
+    if TRIO_ERRORS.search(text):
+        text += ". Trio's own functions do not work in run: use anyio.sleep, anyio.create_task_group and so on, or a step"
+    elif isinstance(error, CancelledError):
+        text += ", although nobody has cancelled the workflow. It may have awaited a task that it had cancelled"
+    return PauseReason(text, error)
