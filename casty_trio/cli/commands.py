@@ -38,6 +38,7 @@ from casty_trio.cli.state import add_state_commands
 from casty_trio.cli.state_deletion import add_deletion_commands
 from casty_trio.cli.state_messages import add_message_commands
 from casty_trio.cli.top import add_top_arguments, top
+from casty_trio.cli.workflow_check import add_check_command, join_check_command
 from casty_trio.cli.workflows import add_workflow_arguments, cancel, list_workflows, resume
 from casty_trio.client.client import ClusterClient
 from casty_trio.discovery import from_text
@@ -81,7 +82,7 @@ def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
     """
     replacements = dict(OPTIONS)
     try:
-        options = _parser().parse_args(arguments)
+        options = _parser().parse_args(join_check_command(sys.argv[1:] if arguments is None else arguments))
         replacements = check_passwords(options) | OPTIONS
         options.arguments = sys.argv[1:] if arguments is None else arguments  # for --workers
         code: int = options.run(options, env if env is not None else RealEnv()) or 0
@@ -122,9 +123,10 @@ def _parser() -> argparse.ArgumentParser:
     inspect.add_argument("entity", metavar="TYPE/ID", help="the type and the id of the entity")
     add_workflow_arguments(
         client_command("workflows", list_workflows, "list the workflows of a type"),
-        client_command("resume", resume, "continue a paused workflow"),
+        client_command("resume", resume, "continue a paused workflow, or all of a type"),
         client_command("cancel", cancel, "cancel a workflow"),
     )
+    add_check_command(commands)
     add_removal_arguments(
         client_command("drain", drain, "let a member hand over its work and leave the cluster"),
         client_command("down", down, "declare a member down, for example one that stays unreachable"),

@@ -37,13 +37,13 @@ def entity_lines(entity: EntityDetail, width: int | None = None) -> list[str]:
     """Facts with labels, followed by the tables that have rows."""
     workflow = entity.workflow
     facts = _facts(entity) if workflow is None else _workflow_facts(entity, workflow)
-    operations = () if workflow is None else (*workflow.journal, *workflow.running, *workflow.waits)
+    operations = () if workflow is None else (*workflow.journal, *workflow.open)
     lines = [line for label, text in facts for line in wrapped_lines(f"{label:10}", text, width)]
     events = [[str(each.number), time_text(each.at), _value(each.value)] for each in entity.events]
     timers = [[each.timer, _due(each), each.text] for each in entity.timers]
     messages = [[str(each.number), _status(each), each.text] for each in entity.messages]
     for header, rows in (
-        (["BEGAN", "OPERATION", "OUTCOME", ">TOOK", "VALUE"], list(map(_operation_row, operations))),
+        (["STARTED", "OPERATION", "STATUS", ">TOOK", "VALUE", "ARGUMENTS"], list(map(_operation_row, operations))),
         (["MAILBOX"], [[text] for text in entity.mailbox]),
         (["TIMER", "DUE", "MESSAGE"], timers),
         (["STORED", "STATUS", "MESSAGE"], messages),
@@ -83,25 +83,32 @@ def _facts(entity: EntityDetail) -> Iterator[tuple[str, str]]:
 def _workflow_facts(entity: EntityDetail, workflow: WorkflowDetail) -> Iterator[tuple[str, str]]:
     summary = workflow.summary
     yield "workflow", f"{entity.type}/{entity.id}"
+    if summary.parent:
+        yield "parent", "/".join(summary.parent)
     yield "node", entity.node or "none"
     yield "status", summary.status + (", cancelling" if summary.is_cancelling else "")
-    if summary.reason:
-        yield "reason", summary.reason
+    texts = ("reason", summary.reason), ("remedy", summary.remedy), ("failure", workflow.last_failure)
+    yield from ((label, text) for label, text in texts if text)
     yield "started", time_text(summary.started)
     yield "changed", time_text(summary.changed)
     values = [("input", workflow.argument), ("result", workflow.result), *(("message", each) for each in workflow.inbox)]
     yield from ((label, _value(value).strip()) for label, value in values if value is not None)
     if entity.silent:
-        yield "silent", f"{', '.join(entity.silent)} did not answer, so running steps may be missing"
+        yield "silent", f"{', '.join(entity.silent)} did not answer"
     if workflow.omitted:
         yield "journal", f"its first {workflow.omitted:,} entries are not shown"
+    if workflow.omitted_open:
+        yield "open", f"{workflow.omitted_open:,} further open operations are not shown"
 
 
 def _operation_row(each: OperationDetail) -> list[str]:
-    name = each.name + (f", attempt {each.attempt}" if each.attempt > 1 else "")
-    outcome = each.outcome or ("running" if each.kind == "step" else "waiting")
-    text = f"until {time_text(each.until)}" if each.until else _value(each.value).strip() if each.value else each.error
-    return [time_text(each.began), name, outcome, duration(each.ended and max(0.0, each.ended - each.began)), text]
+    name = f"child {'/'.join(each.child)}" if each.child else each.name
+    name += f", attempt {each.attempt}" if each.attempt > 1 else ""
+    text = f"due at {time_text(each.until)}" if each.until else _value(each.value).strip() if each.value else each.error
+    time = each.started or each.ended
+    took = duration(each.started and each.ended and each.ended - each.started)
+    arguments = _value(each.arguments).strip() if each.arguments else ""
+    return [time_text(time) if time else "-", name, each.status, took, text, arguments]
 
 
 def _value(value: Value) -> str:

@@ -275,12 +275,12 @@ class SyncWorkflowHandle(Generic[A, R]):
         return f"<SyncWorkflowHandle {self._cls.__name__}/{self.id}>"
 
     @overload
-    def start(self: SyncWorkflowHandle[None, Any], /) -> bool: ...
+    def start(self: SyncWorkflowHandle[None, Any], /, *, reuse_id: bool = False) -> bool: ...
     @overload
-    def start(self, argument: A, /) -> bool: ...
-    def start(self, argument: Any = None, /) -> bool:
+    def start(self, argument: A, /, *, reuse_id: bool = False) -> bool: ...
+    def start(self, argument: Any = None, /, *, reuse_id: bool = False) -> bool:
         """Start the workflow, and return False if it exists already; see `WorkflowHandle.start`."""
-        return self._call(lambda handle: handle.start(argument))
+        return self._call(lambda handle: handle.start(argument, reuse_id=reuse_id))
 
     def send(self, message: object, /) -> None:
         """Store a message for the workflow; see `WorkflowHandle.send`."""
@@ -313,9 +313,9 @@ class SyncWorkflowHandle(Generic[A, R]):
         """Request the cancellation of the workflow; see `WorkflowHandle.cancel`."""
         self._call(lambda handle: handle.cancel(force=force))
 
-    def resume(self) -> None:
+    def resume(self, *, force: bool = False) -> None:
         """Continue a paused workflow; see `WorkflowHandle.resume`."""
-        self._call(lambda handle: handle.resume())
+        self._call(lambda handle: handle.resume(force=force))
 
     def _call(self, function: Callable[[WorkflowHandle[A, R]], Awaitable[T]]) -> T:
         def call(client: ClusterClient) -> Awaitable[T]:

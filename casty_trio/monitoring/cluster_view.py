@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from casty_trio.cluster_runtime.runtime import ClusterRuntime
 from casty_trio.entities.messages import Call, Returned
-from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError
+from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError, StoreUnavailableError
 from casty_trio.model.address import ActorAddress, format_address
-from casty_trio.model.failures import escaped
+from casty_trio.model.failures import describe_error, escaped, shortened
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.details import (
@@ -26,6 +26,7 @@ from casty_trio.monitoring.details import (
     FailedMessages,
     History,
     MemberDetail,
+    Resumed,
     StoreDetail,
     Top,
     Tree,
@@ -49,6 +50,9 @@ UNREACHABLE_TIMEOUT: Final = 0.1
 
 WORKFLOW_TIMEOUT: Final = 4.0
 """Seconds for which an action waits for its workflow."""
+
+RESUMED_TOGETHER: Final = 20
+"""The number of workflows that one request resumes concurrently. Each of them replays its journal."""
 
 
 class Parts(NamedTuple, Generic[T]):
@@ -104,7 +108,7 @@ class ClusterView:
             case requests.GetWorkflows():
                 return await self._workflows(request)
 
-    async def act(self, request: requests.Action, asker: str) -> None:
+    async def act(self, request: requests.SingleAction, asker: str) -> None:
         """Carry out an action, and log it together with ``asker``.
 
         Raises:
@@ -113,7 +117,7 @@ class ClusterView:
         """
         self._node.cluster_log.info("%s %s", asker, await self._carry_out(request, asker))
 
-    async def _carry_out(self, request: requests.Action, asker: str) -> str:
+    async def _carry_out(self, request: requests.SingleAction, asker: str) -> str:
         match request:
             case requests.Resolve():
                 if self._store is None:
@@ -121,10 +125,10 @@ class ClusterView:
                 await self._store.resolve(request.number, retry=request.retry)
                 return f"{'retries' if request.retry else 'discards'} the stored message {request.number}"
             case requests.Resume():
-                await self._call_workflow(request, "resume", {})
-                return f"resumes {escaped(request.type)}/{escaped(request.id)}"
+                await self._call_workflow(request, "resume")
+                return f"resumes {escaped(request.type)}/{escaped(request.id)}{' by force' * request.force}"
             case requests.Cancel():
-                await self._call_workflow(request, "cancel", {"force": encode(request.force)})
+                await self._call_workflow(request, "cancel")
                 return f"cancels {escaped(request.type)}/{escaped(request.id)}{' by force' * request.force}"
             case requests.Drain():
                 await self._drain(request)
@@ -251,9 +255,7 @@ class ClusterView:
         if best.shard is None and not parts.silent and stored == EntityDetail(request.type, request.id):
             known = ", ".join(sorted({name for part in parts.of.values() for name in part.types})) or "none"
             raise RequestRefusedError(f"no member has the sharded type {escaped(request.type)}: the types are {known}")
-        if stored.workflow is not None:
-            stored = replace(stored, workflow=replace(stored.workflow, running=best.steps))
-        elif best.state is not None:
+        if stored.workflow is None and best.state is not None:
             stored = replace(stored, state=best.state, revision=best.revision, state_revision=best.revision)
         live = {name: getattr(best, name) for name in ("shard", "node", "activity", "message", "stack", "mailbox")}
         return replace(stored, **live, silent=parts.silent)
@@ -296,13 +298,30 @@ class ClusterView:
             raise RequestRefusedError(f"no member has the type of workflows {escaped(request.type)}: these are {known}")
         return page
 
-    async def _call_workflow(
-        self, request: requests.Resume | requests.Cancel, method: str, arguments: dict[str, bytes]
-    ) -> None:
+    async def resume_page(self, request: requests.ResumePage, asker: str) -> Resumed:
+        """Resume the next paused workflows, and log each one together with ``asker``."""
+        page = await self._workflows(requests.GetWorkflows(request.type, "paused", request.after, RESUMED_TOGETHER))
+        if page.store_error:
+            raise StoreUnavailableError(page.store_error)
+        ids = [each.id for each in page.workflows if request.reason in each.reason]
+        unconfirmed: dict[str, str] = {}
+
+        async def resume(workflow_id: str) -> None:
+            try:
+                await self.act(requests.Resume(request.type, workflow_id, request.force), asker)
+            except AskError as error:
+                unconfirmed[workflow_id] = shortened(describe_error(error))
+
+        async with anyio.create_task_group() as tasks:
+            for workflow_id in ids:
+                tasks.start_soon(resume, workflow_id)
+        return Resumed(len(ids) - len(unconfirmed), unconfirmed, page.after)
+
+    async def _call_workflow(self, request: requests.Resume | requests.Cancel, method: str) -> None:
         if self._store is None:
             raise RequestRefusedError(f"{self._runtime.node_id} has no store, so it has no workflows")
         await self._store.check_open_workflow(request.type, request.id)  # another entity may have such a method, too
-        ref = self._gateway.entity_ref(request.type, request.id)
+        ref, arguments = self._gateway.entity_ref(request.type, request.id), {"force": encode(request.force)}
         reply = await self._gateway.ask(ref, lambda reply_to: Call(method, arguments, reply_to), WORKFLOW_TIMEOUT, False)
         if not isinstance(reply, Returned):
             raise RequestRefusedError(f"there is no workflow {escaped(request.type)}/{escaped(request.id)} any more")

@@ -211,6 +211,8 @@ class WorkflowRow(msgspec.Struct, frozen=True):
         reason: why it is paused, has failed or was cancelled.
         waits_for: the names of its first three waits.
         is_cancelling: whether it was cancelled, and has not ended yet.
+        remedy: how a paused workflow can continue; otherwise empty.
+        parent: the type and the id of the workflow whose child it is.
     """
 
     id: str
@@ -220,6 +222,8 @@ class WorkflowRow(msgspec.Struct, frozen=True):
     reason: str = ""
     waits_for: tuple[str, ...] = ()
     is_cancelling: bool = False
+    remedy: str = ""
+    parent: tuple[str, str] | None = None
 
 
 class Workflows(msgspec.Struct, frozen=True):
@@ -236,30 +240,52 @@ class Workflows(msgspec.Struct, frozen=True):
     store_error: str | None = None
 
 
-class OperationDetail(msgspec.Struct, frozen=True):
-    """One attempt of a step, one call or one wait of a workflow.
+class Resumed(msgspec.Struct, frozen=True):
+    """The result of `Inspector.resume_all`.
 
     Attributes:
-        key: its place in the journal, such as ``charge#1``.
-        kind: ``start``, ``step``, ``backoff``, ``call``, ``result``, ``sleep``, ``receive`` or ``value``.
+        count: the number of workflows that have got the request. Each one pauses again if the cause is still there.
+        unconfirmed: the errors of the requests that were not confirmed, by the id of the workflow.
+        after: the id after which no workflow was tried; None if all were tried.
+    """
+
+    count: int = 0
+    unconfirmed: dict[str, str] = {}
+    after: str | None = None
+
+
+class OperationDetail(msgspec.Struct, frozen=True):
+    """A step, a call, a child or a wait of a workflow, or an event such as its start.
+
+    In a long journal, only the operations that have started near its start or its end have arguments and a child.
+
+    Attributes:
+        key: identifies it within its workflow.
+        kind: ``step``, ``call``, ``child``, ``result`` or ``receive``, or empty if that is not known. Events have
+            ``start``, ``timer``, ``cancel``, ``resume`` or ``deploy``.
         name: describes it, such as ``charge`` or ``receive Approval``.
-        began: the time of its beginning.
-        attempt: the number of a step's attempt; 0 for other kinds.
-        until: the time at which an open wait is over; None if it has no limit.
+        status: ``running``, ``waiting``, ``retrying`` or ``paused`` while it is open; then ``ok``, ``error``,
+            ``cancelled`` or ``refused``.
+        started: the time of its start; None for an event, and if it is not known.
         ended: the time of its end; None while it is open.
-        outcome: ``ok``, ``error``, ``retry``, ``timeout`` or ``cancelled``; empty while it is open.
+        attempt: the number of a step's current attempt, or of its next one if it is ``retrying``; otherwise of its last one.
+        until: the time of the next attempt, or at which a timer fires.
+        arguments: its arguments by name, with secrets masked.
+        child: the type and the id of a child.
         value: its result, or the received message.
-        error: its error, for the outcomes ``error`` and ``retry``.
+        error: its error, or the reason why it is paused.
     """
 
     key: str
     kind: str
     name: str
-    began: float
+    status: str
+    started: float | None = None
+    ended: float | None = None
     attempt: int = 0
     until: float | None = None
-    ended: float | None = None
-    outcome: str = ""
+    arguments: Value | None = None
+    child: tuple[str, str] | None = None
     value: Value | None = None
     error: str = ""
 
@@ -271,10 +297,11 @@ class WorkflowDetail(msgspec.Struct, frozen=True):
         summary: its status.
         argument: the argument of its start.
         result: its result; None unless it has completed.
-        journal: its latest finished operations, the oldest one first, without the delays between attempts.
+        journal: its latest finished operations and events, in the order of their ends.
         omitted: the number of earlier entries.
-        running: the steps that run at present.
-        waits: its open sleeps, receives and calls.
+        open: its oldest open operations, its failing steps, and its next timer.
+        omitted_open: the number of its other open operations.
+        last_failure: the last failure of a step that is still open.
         inbox: the first messages that it has not received yet.
     """
 
@@ -283,8 +310,9 @@ class WorkflowDetail(msgspec.Struct, frozen=True):
     result: Value | None = None
     journal: tuple[OperationDetail, ...] = ()
     omitted: int = 0
-    running: tuple[OperationDetail, ...] = ()
-    waits: tuple[OperationDetail, ...] = ()
+    open: tuple[OperationDetail, ...] = ()
+    omitted_open: int = 0
+    last_failure: str = ""
     inbox: tuple[Value, ...] = ()
 
 

@@ -14,6 +14,7 @@ from casty_trio.monitoring.details import (
     EntityDetail,
     FailedMessages,
     History,
+    Resumed,
     StoreDetail,
     Top,
     Tree,
@@ -33,8 +34,8 @@ class Inspector:
     Each question is answered within a second. Members that do not answer in time are named in ``silent``. A question
     starts no entity and changes nothing. The results are the records of `casty_trio.monitoring.details`.
 
-    A client needs ``AccessSettings(client_inspect=...)`` on the nodes. For `retry`, `discard`, `resume`, `cancel`, `drain`
-    and `down`, it needs ``client_operate``.
+    A client needs ``AccessSettings(client_inspect=...)`` on the nodes. For `retry`, `discard`, `resume`, `resume_all`,
+    `cancel`, `drain` and `down`, it needs ``client_operate``.
 
     All methods raise:
 
@@ -145,10 +146,45 @@ class Inspector:
         check_count("limit", limit, 1, MOST_ROWS)
         return await self._ask(requests.GetWorkflows(type, status, after, limit), Workflows)
 
-    async def resume(self, type: str, id: str) -> None:  # noqa: A002 - as in the records
+    async def resume(self, type: str, id: str, *, force: bool = False) -> None:  # noqa: A002 - as in the records
         """Continue a paused workflow, as `WorkflowHandle.resume` does. One that has ended is refused."""
         _check_entity(type, id)
-        await self._send(requests.Resume(type, id))
+        check_flag("force", force)
+        await self._send(requests.Resume(type, id, force))
+
+    async def resume_all(
+        self,
+        type: str,  # noqa: A002 - as in the records
+        *,
+        reason: str = "",
+        force: bool = False,
+        after: str = "",
+    ) -> Resumed:
+        """Resume the paused workflows of a type, 20 at a time, in the order of their ids.
+
+        It stops early once 100 requests were not confirmed. It may be repeated after an error.
+
+        Parameters:
+            type: the name of the type.
+            reason: only those whose `WorkflowRow.reason` contains this string.
+            force: see `WorkflowHandle.resume`.
+            after: only those with a greater id, such as `Resumed.after`.
+
+        Examples:
+            >>> resumed = await system.inspector.resume_all("Checkout", reason="ConnectionError")
+            >>> resumed.count, resumed.unconfirmed
+            (212, {})
+        """
+        check_text("type", type)
+        check_flag("force", force)
+        for name, text in (("reason", reason), ("after", after)):
+            if text != "":
+                check_text(name, text)
+        total = Resumed(after=after)
+        while total.after is not None and len(total.unconfirmed) < MOST_ROWS:
+            page = await self._ask(requests.ResumePage(type, reason, force, total.after), Resumed)
+            total = Resumed(total.count + page.count, total.unconfirmed | page.unconfirmed, page.after)
+        return total
 
     async def cancel(self, type: str, id: str, *, force: bool = False) -> None:  # noqa: A002 - as in the records
         """Cancel a workflow, as `WorkflowHandle.cancel` does. One that has ended is refused."""

@@ -12,13 +12,11 @@ from casty_trio.durable.durable_actor import DurableActor
 from casty_trio.model.address import quote_name
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.activities import Activities, first_messages, message_text, stack_of
-from casty_trio.monitoring.details import Activity, DeadLetterDetail, OperationDetail, Value
+from casty_trio.monitoring.details import Activity, DeadLetterDetail, Value
 from casty_trio.monitoring.history import STEP, Sample, Samples
 from casty_trio.monitoring.reports import NodeReport
 from casty_trio.monitoring.stored_values import LONGEST_STATE, bounded_value
-from casty_trio.monitoring.stored_workflows import MOST_OPEN, open_operation
 from casty_trio.open_sockets import sockets_at
-from casty_trio.workflows.host import running_steps
 
 
 class MemberPart(msgspec.Struct, frozen=True):
@@ -41,7 +39,6 @@ class EntityPart(msgspec.Struct, frozen=True):
     mailbox: tuple[str, ...] = ()
     state: Value | None = None
     revision: int = 0
-    steps: tuple[OperationDetail, ...] = ()
 
     @property
     def rank(self) -> tuple[bool, bool, float, bool]:
@@ -144,7 +141,6 @@ class NodeView:
             mailbox=first_messages(cell.mailbox.items),
             state=None if state is None else bounded_value(state, LONGEST_STATE),
             revision=durable.changes.revision if isinstance(durable, DurableActor) else 0,
-            steps=tuple(map(open_operation, running_steps(cell)[:MOST_OPEN])),
         )
 
 

@@ -90,6 +90,16 @@ class GetWorkflows(_Request, frozen=True):
 class Resume(_Request, frozen=True):
     type: str
     id: str
+    force: bool
+
+
+class ResumePage(_Request, frozen=True):
+    """Resumes some of the paused workflows after an id, if their reasons contain ``reason``. The reply is `Resumed`."""
+
+    type: str
+    reason: str
+    force: bool
+    after: str
 
 
 class Cancel(_Request, frozen=True):
@@ -123,7 +133,8 @@ Question: TypeAlias = (
     | GetStore
     | GetWorkflows
 )
-Action: TypeAlias = Resume | Cancel | Resolve | Drain | Down
+SingleAction: TypeAlias = Resume | Cancel | Resolve | Drain | Down
+Action: TypeAlias = SingleAction | ResumePage
 Request: TypeAlias = Question | Action
 
 

@@ -69,6 +69,8 @@ class InspectionService:
         self._runtime.check_running()
         self._runtime.check_loop()
         await checkpoint()
+        if isinstance(request, requests.ResumePage):
+            return requests.pack(await self._view.resume_page(request, asker))
         if isinstance(request, requests.Action):
             await self._view.act(request, asker)
             return requests.pack(None)

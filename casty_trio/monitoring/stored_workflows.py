@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import AsyncIterator, Iterator
+from itertools import islice
+from typing import Final, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Raised, Returned
@@ -16,14 +19,35 @@ from casty_trio.serialization.state_codec import encode, stored_name
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.stores.state_index import StatePage, StateQuery
 from casty_trio.stores.state_store import StateStore, is_storable
+from casty_trio.workflows.execution import REMEDY
 from casty_trio.workflows.host import WorkflowHost
-from casty_trio.workflows.records import START, JournalEntry, Operation, WorkflowState
+from casty_trio.workflows.records import (
+    MAX_CHARACTERS,
+    JournalEntry,
+    OpenOperation,
+    Operation,
+    Phase,
+    StepFailure,
+    WorkflowState,
+)
 
-MOST_ENTRIES: Final = 50
-MOST_OPEN: Final = 20
-"""The number of waits that are shown, and again of running steps and of messages."""
+MAX_ENTRIES: Final = 50
+MAX_OPEN: Final = 20
+"""The number of open operations that are shown, and again of failing steps and of messages."""
 
-LONGEST_REASON: Final = 2_000
+PAGE_ENTRIES: Final = 1_000
+PAGE_BYTES: Final = 512 * 1024
+
+EVENT_NAMES: Final = {
+    "start": "start",
+    "timer": "timer has fired",
+    "cancel": "cancellation was requested",
+    "resume": "resumed",
+    "deploy": "continued with changed code",
+}
+
+Openings: TypeAlias = dict[int, tuple[Operation, float]]
+"""Operations with the times of their starts, by number."""
 
 
 class StoredWorkflows:
@@ -50,60 +74,144 @@ class StoredWorkflows:
         """See `Inspector.workflows`."""
         if not (is_storable(request.type) and is_storable(request.after)):
             return Workflows()
-        wanted = {} if request.status is None else {"status": request.status}
-        values = self._gateway.type_of(WorkflowHost).index.wanted_values(wanted)
-        query = StateQuery(request.type, values, after=request.after, limit=request.limit)
-        page = await self._store.find(query) or StatePage()
+        page = await self._find(request.type, request.status, request.after, request.limit)
         rows = tuple(_row(workflow_id, state) for workflow_id, stored in page.states if (state := self.decode(stored)))
         return Workflows(rows, page.after)
 
+    async def unfinished(self, kind: str) -> AsyncIterator[tuple[str, WorkflowState]]:
+        """The ids and the states of the workflows of a type that are running or paused."""
+        for status in ("running", "paused"):
+            after: str | None = ""
+            while after is not None:
+                page = await self._find(kind, status, after, PAGE_ENTRIES)
+                after = page.after
+                for workflow_id, stored in page.states:
+                    if state := self.decode(stored):
+                        yield workflow_id, state
+
+    async def _find(self, kind: str, status: str | None, after: str, limit: int) -> StatePage:
+        values = self._gateway.type_of(WorkflowHost).index.wanted_values({} if status is None else {"status": status})
+        return await self._store.find(StateQuery(kind, values, after=after, limit=limit)) or StatePage()
+
+    async def journal(self, kind: str, workflow_id: str, state: WorkflowState) -> list[JournalEntry] | None:
+        """The entries that belong to a state; None if the workflow has ended since."""
+        entries, after = list[JournalEntry](), 0
+        while len(entries) < state.entries:
+            events = (await self._store.history(kind, workflow_id, after, PAGE_ENTRIES, PAGE_BYTES)).events
+            if not events:
+                break
+            entries += [self._gateway.codec.decode(event) for _, event in events]
+            after = events[-1][0]
+        current = await self.state(kind, workflow_id)  # an ended run may have been deleted or replaced between the reads
+        return None if current is None or current.has_ended or current.run_id != state.run_id else entries[: state.entries]
+
     async def detail(self, kind: str, workflow_id: str, state: WorkflowState) -> WorkflowDetail:
-        """All that is stored about one workflow. Only its node has the running steps."""
+        """The progress of one workflow. Of a long journal, it reads only the start and the end."""
         decode = self._gateway.codec.decode
-        last: list[JournalEntry] = [
-            decode(each.event) for each in await self._store.last_events(kind, workflow_id, MOST_ENTRIES)
-        ]
-        first = last[-1:]
-        if first and first[0].operation.key != START:
-            first = [decode(each) for _, each in (await self._store.history(kind, workflow_id, 0, 1, 1)).events]
-        waits = list(state.waits.values())[:MOST_OPEN]
+        events = await self._store.last_events(kind, workflow_id, MAX_ENTRIES)
+        last: list[JournalEntry] = [decode(each.event) for each in events[::-1]]
+        first = last
+        if last and last[0].kind != "start":
+            history = await self._store.history(kind, workflow_id, 0, PAGE_ENTRIES, PAGE_BYTES)
+            first = [decode(event) for _, event in history.events]
+        openings = {each.number: (each, entry.at) for entry in (*first, *last) for each in entry.opened}
+        omitted, ended = max(0, state.entries - len(last)), {entry.number for entry in last}
+        shown = _shown_operations(state, openings)
+        # The journal was read after the state, so it may have the end of an operation that the state lists as open.
+        still_open = [_open_detail(each, state, openings) for each in shown if each.number not in ended]
+        if state.timer and not state.has_ended:
+            still_open.append(OperationDetail("timer", "timer", "timer", "waiting", until=state.timer))
         return WorkflowDetail(
             _row(workflow_id, state),
             argument=_value(first[0].value, LONGEST_STATE) if first else None,
             result=_value(state.outcome.value, LONGEST_STATE) if isinstance(state.outcome, Returned) else None,
-            journal=tuple(
-                _entry_detail(each) for each in last[::-1] if (each.operation.kind, each.outcome) != ("backoff", "ok")
-            ),
-            omitted=max(0, state.entries - len(last)),
-            waits=tuple(open_operation(wait.operation, wait.until) for wait in waits),
-            inbox=tuple(bounded_value(message, LONGEST_MESSAGE) for _, message in state.inbox[:MOST_OPEN]),
+            journal=tuple(_entry_details(last, omitted, openings)),
+            omitted=omitted,
+            open=tuple(still_open),
+            omitted_open=max(0, state.open_count - len(shown)),
+            last_failure=shortened(state.last_failure, MAX_CHARACTERS) if state.failures else "",
+            inbox=tuple(bounded_value(each.encoded, LONGEST_MESSAGE) for each in state.inbox[:MAX_OPEN]),
         )
 
 
-def open_operation(operation: Operation, until: float | None = None) -> OperationDetail:
-    """A running step, or a wait."""
-    number = operation.key.rpartition("@")[2]
-    attempt = 0 if operation.kind != "step" else int(number) if number.isdigit() else 1
-    name = shortened(operation.name, LONGEST_MESSAGE)
-    return OperationDetail(shortened(operation.key), operation.kind, name, operation.began, attempt, until)
+def split_remedy(reason: str) -> tuple[str, str]:
+    """Return the cause and the remedy for the reason why ``run`` cannot continue."""
+    if reason.endswith(REMEDY):
+        return reason.removesuffix(REMEDY).rstrip(". "), REMEDY
+    return reason, "Correct the code, and deploy it. A new node tries again by itself; resume() tries immediately"
 
 
-def _entry_detail(entry: JournalEntry) -> OperationDetail:
-    kind, value = entry.operation.kind, None
-    if entry.value and kind != "start":
-        value = (bounded_value if kind == "receive" else _value)(entry.value, LONGEST_MESSAGE)
-    error = "" if entry.error is None else _error_text(entry.error)
-    detail = open_operation(entry.operation)
-    return msgspec.structs.replace(detail, ended=entry.ended, outcome=entry.outcome, value=value, error=error)
+def _reason_and_remedy(state: WorkflowState) -> tuple[str, str]:
+    if state.status == "cancelled" and isinstance(state.outcome, Raised):
+        return state.outcome.text, ""
+    if state.status != "paused":
+        return state.reason, ""
+    if state.phase is Phase.PAUSED and state.paused_on:
+        return split_remedy(state.reason)
+    return state.reason, "Remove the cause, and resume the workflow. Its finished steps do not run again"
 
 
 def _row(workflow_id: str, state: WorkflowState) -> WorkflowRow:
-    waits_for = tuple(shortened(name) for name in state.info().waits_for[:3])
-    reason = state.outcome.text if state.status == "cancelled" and isinstance(state.outcome, Raised) else state.reason
-    is_cancelling = state.is_cancelled and not state.has_ended
+    reason, remedy = _reason_and_remedy(state)
     return WorkflowRow(
-        workflow_id, state.status, state.started, state.changed, shortened(reason, LONGEST_REASON), waits_for, is_cancelling
+        workflow_id,
+        state.status,
+        state.started,
+        state.changed,
+        shortened(reason, MAX_CHARACTERS),
+        waits_for=tuple(shortened(name) for name in state.info().waits_for[:3]),
+        is_cancelling=bool(state.cancels) and not state.has_ended,
+        remedy=remedy,
+        parent=None if state.parent is None else (state.parent.type_name, state.parent.workflow_id),
     )
+
+
+def _shown_operations(state: WorkflowState, openings: Openings) -> list[OpenOperation]:
+    """The oldest open operations, and the failing steps, which may be younger."""
+    shown = {each.number: each for each in state.open[:MAX_OPEN]}
+    for number in islice((number for number in state.failures if number in openings), MAX_OPEN):
+        operation, started = openings[number]
+        shown[number] = OpenOperation(number, operation.kind, operation.name, started)
+    return sorted(shown.values(), key=lambda each: each.number)
+
+
+def _operation_detail(number: int, name: str, status: str, openings: Openings) -> OperationDetail:
+    detail = OperationDetail(f"operation {number}", "", shortened(name, LONGEST_MESSAGE), status)
+    if number not in openings:
+        return detail
+    operation, started = openings[number]
+    arguments = _value(operation.arguments, LONGEST_MESSAGE) if operation.arguments else None
+    if operation.digest:
+        arguments = Value("", "(large arguments are not stored)", is_cut=True)
+    return replace(detail, kind=operation.kind, started=started, arguments=arguments, child=operation.target)
+
+
+def _open_detail(operation: OpenOperation, state: WorkflowState, openings: Openings) -> OperationDetail:
+    detail = _operation_detail(operation.number, operation.name, "waiting", openings)
+    detail = replace(detail, kind=operation.kind, started=operation.started)
+    if operation.kind != "step":
+        return detail
+    failure = state.failures.get(operation.number, StepFailure())
+    if failure.reason:
+        return replace(detail, status="paused", attempt=failure.attempts, error=shortened(failure.reason, LONGEST_MESSAGE))
+    status = "paused" if state.phase is Phase.PAUSED else "retrying" if failure.due else "running"
+    return replace(detail, status=status, attempt=failure.attempts + 1, until=failure.due if status == "retrying" else None)
+
+
+def _entry_details(entries: list[JournalEntry], omitted: int, openings: Openings) -> Iterator[OperationDetail]:
+    for place, entry in enumerate(entries, omitted + 1):
+        if entry.kind in EVENT_NAMES:
+            yield OperationDetail(f"entry {place}", entry.kind, EVENT_NAMES[entry.kind], "ok", ended=entry.at)
+        elif entry.number:
+            detail = _operation_detail(entry.number, entry.name, entry.kind, openings)
+            decode = bounded_value if detail.kind == "receive" else _value
+            yield replace(
+                detail,
+                ended=entry.at,
+                attempt=entry.attempts or int(detail.kind == "step"),
+                value=decode(entry.value, LONGEST_MESSAGE) if entry.value else None,
+                error="" if entry.error is None else _error_text(entry.error),
+            )
 
 
 def _value(encoded: bytes, longest: int) -> Value:

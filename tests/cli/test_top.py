@@ -17,11 +17,12 @@ import anyio
 import pytest
 import trio
 
-from casty_trio import ClusteredActorSystem, Entity, Workflow, WorkflowCancelled
+from casty_trio import AwaitedWorkflowCancelledError, ClusteredActorSystem, Entity, Workflow
 from casty_trio.cli.commands import main
 from casty_trio.cli.entity_details import entity_lines
 from casty_trio.cli.output import json_text, table_lines, width_of
 from casty_trio.cli.top import Overview, overview_lines
+from casty_trio.errors import WorkflowPausedError
 from casty_trio.monitoring.details import Activity, ClusterDetail, EntityDetail, History, MemberDetail, Top, Value
 from casty_trio.monitoring.reports import NodeReport, StoreReport, TypeReport
 from casty_trio.settings import AccessSettings
@@ -41,6 +42,14 @@ class Oven(Entity[int], num_shards=2):
 class Baking(Workflow[int, None]):
     async def run(self, seconds: int) -> None:
         await self.ctx.sleep(seconds)
+
+
+class Cooling(Workflow[str, None]):
+    def __init__(self, rooms: set[str]) -> None:
+        self.rooms = rooms
+
+    async def run(self, room: str) -> None:
+        self.rooms.remove(room)
 
 
 def troubled_cluster() -> Overview:
@@ -107,7 +116,7 @@ async def test_commands_show_a_cluster_and_an_entity_but_may_not_act(run: Run, t
         code, text = await run("inspect", "Oven/a/b")
         assert (code, " 220\n" in text, "heat(degrees=0)" in text) == (0, True, True)
         assert json.loads((await run("inspect", "Oven/a/b", "--json"))[1])["state"]["json"] == 220
-        for action in (("down", "n1"), ("cancel", "Oven/a/b")):
+        for action in (("down", "n1"), ("cancel", "Oven/a/b"), ("resume", "Oven", "--all")):
             code, text = await run(*action)
             assert (code, "--client-operate" in text) == (1, True)
 
@@ -120,8 +129,27 @@ async def test_commands_list_resume_and_cancel_a_workflow(run: Run, tmp_path: Pa
         assert (await run("workflows", "Baking"))[1].splitlines()[1].split()[:2] == ["a/b", "running"]
         assert (await run("resume", "Baking/a/b"))[0] == 0
         assert (await run("cancel", "Baking/a/b", "--force"))[0] == 0
-        with pytest.raises(WorkflowCancelled, match="by force"):
+        with pytest.raises(AwaitedWorkflowCancelledError, match="by force"):
             await system.workflow(Baking, "a/b").result()
+
+
+@pytest.mark.slow
+async def test_command_resumes_all_paused_workflows_with_a_reason(run: Run, tmp_path: Path) -> None:
+    async with open_node(tmp_path / "db", "n1", AccessSettings(client_operate=True)) as system:
+        system.serve(Cooling, rooms := set[str]())
+        for room in ("cellar", "attic"):
+            await system.workflow(Cooling, room).start(room)
+            with pytest.raises(WorkflowPausedError):
+                await system.workflow(Cooling, room).result()
+        rooms.update(["cellar", "attic"])
+        code, text = await run("resume", "Cooling", "--all", "--reason=cellar", "--force")
+        assert (code, text.startswith("resumed 1 workflow;"), rooms) == (0, True, {"attic"})
+
+
+@pytest.mark.parametrize("arguments", [["Baking"], ["Baking/a", "--all"], ["Baking/a", "--reason=bank"]])
+async def test_resume_takes_either_an_id_or_all(run: Run, arguments: list[str]) -> None:
+    code, text = await run("resume", *arguments)
+    assert (code, "--all" in text) == (1, True)
 
 
 @pytest.mark.long

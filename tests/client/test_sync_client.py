@@ -19,6 +19,7 @@ import pytest
 from casty_trio import ClusterClient, SyncClient
 from casty_trio.errors import (
     AskTimeoutError,
+    AwaitedWorkflowCancelledError,
     ConnectError,
     HandshakeError,
     InvalidCallError,
@@ -29,7 +30,6 @@ from casty_trio.errors import (
     UnknownWorkflowError,
     UsageError,
     WaitTimeoutError,
-    WorkflowCancelled,
 )
 from tests.client.sync_shop import ENVIRONMENT, Added, Cart, Contents, Greeting, SoldOutError, node
 from tests.monitoring.traces import Till, Traces
@@ -125,7 +125,7 @@ def test_workflow_can_be_cancelled(client: SyncClient) -> None:
     greeting.start("hello")
     greeting.resume()
     greeting.cancel()
-    with pytest.raises(WorkflowCancelled):
+    with pytest.raises(AwaitedWorkflowCancelledError):
         greeting.result()
 
 

@@ -17,7 +17,8 @@ from prometheus_client import CollectorRegistry
 from casty_trio import ApplicationError, Entity, MemoryStore, Workflow, step, web
 from casty_trio.cli.entity_details import entity_lines
 from casty_trio.errors import RequestRefusedError, WorkflowPausedError
-from casty_trio.monitoring.details import WorkflowDetail
+from casty_trio.model.workflow import WorkflowStatus
+from casty_trio.monitoring.details import Resumed, WorkflowDetail
 from casty_trio.monitoring.problems import find_problems
 from casty_trio.testing import TestSystem
 from tests.monitoring.traces import Till, Traces
@@ -77,9 +78,33 @@ class Bundle(Workflow[int, str]):
 
 
 class Counting(Workflow[int, None]):
+    @step
+    async def count(self, number: int) -> None:
+        pass
+
     async def run(self, count: int) -> None:
-        for _ in range(count):
-            self.ctx.random()
+        for number in range(count):
+            await self.count(number)
+
+
+class Split(Workflow[list[int], None]):
+    async def run(self, amounts: list[int]) -> None:
+        await self.ctx.gather(*(self.ctx.child(Purchase, each, id=f"part/{each}") for each in amounts))
+
+
+class Payment(Workflow[int, None]):
+    """Pauses after one failure of the bank. The delay of the bank stands for a deploy that changes the arguments."""
+
+    def __init__(self, bank: Bank) -> None:
+        self.bank = bank
+
+    @step(attempts=1)
+    async def charge(self, amount: float) -> None:
+        if self.bank.failures:
+            raise ConnectionError(f"no bank for {amount:g}")
+
+    async def run(self, amount: int) -> None:
+        await self.charge(amount + self.bank.delay)
 
 
 class Booking(Entity[bool]):
@@ -105,10 +130,27 @@ async def buy(system: TestSystem, name: str = "ann", amount: int = 7) -> None:
         await purchase.result()
 
 
-async def detail(system: TestSystem, type_name: str = "Purchase") -> WorkflowDetail:
-    found = (await system.inspector.entity(type_name, "ann")).workflow
+async def detail(system: TestSystem, type_name: str = "Purchase", name: str = "ann") -> WorkflowDetail:
+    found = (await system.inspector.entity(type_name, name)).workflow
     assert found is not None
     return found
+
+
+@asynccontextmanager
+async def paused_payments(count: int) -> AsyncGenerator[tuple[TestSystem, Bank]]:
+    """The ids are the amounts, from 0. The bank works again, and the workflows have left the memory."""
+    async with TestSystem() as system:
+        system.serve(Payment, bank := Bank(failures=1))
+        for amount in range(count):
+            await system.workflow(Payment, str(amount)).start(amount)
+        await anyio.sleep(10)
+        bank.failures = 0
+        yield system, bank
+
+
+async def payments(system: TestSystem, status: WorkflowStatus) -> list[str]:
+    await anyio.sleep(1)
+    return [each.id for each in (await system.inspector.workflows("Payment", status=status)).workflows]
 
 
 def browser(system: TestSystem, *, actions: bool) -> httpx.AsyncClient:
@@ -124,7 +166,7 @@ async def test_inspect_prints_input_attempts_and_result_but_nothing_internal() -
         await buy(system)
         text = "\n".join(entity_lines(await system.inspector.entity("Purchase", "ann")))
     assert re.search(r'(?s)status +completed.*input +7\nresult +"receipt 7"', text)
-    assert re.search(r'(?s)charge +retry .*no bank.*charge, attempt 2 +ok .*"by": "bob".*Till/shop.add +ok', text)
+    assert re.search(r'(?s)charge, attempt 2 +ok .*"amount": 7.*"by": "bob".*Till/shop.add +ok', text)
     assert "review" not in text
 
 
@@ -133,10 +175,9 @@ async def test_inspector_shows_a_running_step_and_then_the_wait() -> None:
     async with shop(Bank(delay=10)) as system:
         await system.workflow(Purchase, "ann").start(7)
         await anyio.sleep(5)
-        assert [(each.name, each.attempt) for each in (await detail(system)).running] == [("charge", 1)]
+        assert [(each.name, each.status, each.attempt) for each in (await detail(system)).open] == [("charge", "running", 1)]
         await anyio.sleep(20)
-        later = await detail(system)
-        assert (later.running, [each.name for each in later.waits]) == ((), ["receive Approval"])
+        assert [each.name for each in (await detail(system)).open] == ["receive Approval", "timer"]
         assert system.report().type("Purchase").running == 0
 
 
@@ -147,6 +188,78 @@ async def test_long_journal_is_cut_and_keeps_its_input() -> None:
         await system.workflow(Counting, "ann").result()
         found = await detail(system, "Counting")
     assert (len(found.journal), found.omitted, found.argument and found.argument.json) == (50, 11, 60)
+    assert [each.arguments and each.arguments.json for each in found.journal] == [{"number": n} for n in range(10, 60)]
+
+
+async def test_failing_step_has_its_next_attempt_and_its_last_failure() -> None:
+    async with shop(Bank(failures=9)) as system, browser(system, actions=True) as http:
+        await system.workflow(Purchase, "ann").start(7)
+        await anyio.sleep(0.1)
+        found, page = await detail(system), await http.get("entity?type=Purchase&id=ann")
+    [charge] = found.open
+    assert (charge.status, charge.attempt, "no bank" in found.last_failure) == ("retrying", 2, True)
+    assert charge.until == pytest.approx(found.summary.started + 1, abs=0.6)
+    assert re.search(r"(?s)Retry now.*no bank.*charge.*attempt 2.*Failing.*next attempt", page.text)
+
+
+async def test_concurrent_children_and_their_parent_link_to_each_other() -> None:
+    async with shop(Bank()) as system, browser(system, actions=False) as http:
+        system.serve(Split)
+        await system.workflow(Split, "ann").start([1, 2])
+        await anyio.sleep(1)
+        assert [each.child for each in (await detail(system, "Split")).open] == [("Purchase", f"part/{n}") for n in (1, 2)]
+        assert "parent    Split/ann" in entity_lines(await system.inspector.entity("Purchase", "part/1"))
+        page = (await http.get("entity?type=Split&id=ann")).text
+        assert ('href="entity?type=Purchase&amp;id=part%2F2"' in page, page.count("meter strip")) == (True, 2)
+        assert 'href="entity?type=Split&amp;id=ann"' in (await http.get("entity?type=Purchase&id=part/2")).text
+
+
+async def test_many_open_operations_are_counted_but_not_all_shown() -> None:
+    async with TestSystem() as system:
+        system.serve(Split)  # nobody serves its children, so they stay open
+        await system.workflow(Split, "ann").start(list(range(30)))
+        found = await detail(system, "Split")
+    assert (len(found.open), found.omitted_open) == (20, 10)
+
+
+async def test_paused_step_has_a_reason_and_a_remedy() -> None:
+    async with paused_payments(1) as (system, _):
+        text = "\n".join(entity_lines(await system.inspector.entity("Payment", "0")))
+    assert re.search(r"(?s)status +paused\nreason .*no bank for 0.*\nremedy +Remove the cause.*charge +paused", text)
+
+
+async def test_resume_all_resumes_more_workflows_than_one_request_does() -> None:
+    async with paused_payments(21) as (system, _):
+        assert await system.inspector.resume_all("Payment") == Resumed(21)
+        assert len(await payments(system, "completed")) == 21
+
+
+async def test_resume_all_with_a_reason_leaves_other_workflows_paused() -> None:
+    async with paused_payments(3) as (system, _), browser(system, actions=True) as http:
+        response = await http.post("api/resume-all?type=Payment&reason=bank for 1")
+        assert response.json() == {"count": 1, "unconfirmed": {}, "after": None}
+        assert await payments(system, "paused") == ["0", "2"]
+
+
+async def test_resume_all_names_the_workflows_that_have_not_confirmed() -> None:
+    store = MemoryStore()
+    async with shop(Bank(has_bug=True), store=store) as system:
+        await buy(system)
+    async with TestSystem(store=store) as system:  # does not serve the type
+        resumed = await system.inspector.resume_all("Purchase")
+    assert (resumed.count, list(resumed.unconfirmed)) == (0, ["ann"])
+
+
+@pytest.mark.parametrize("action", ["resume?id=0&", "resume-all?", "api/resume?id=0&", "api/resume-all?"])
+async def test_only_force_resumes_a_workflow_whose_code_has_changed(action: str) -> None:
+    async with paused_payments(1) as (system, bank), browser(system, actions=True) as http:
+        bank.delay = 0.5
+        await http.post(f"{action}type=Payment")
+        assert await payments(system, "paused") == ["0"]
+        summary = (await detail(system, "Payment", "0")).summary
+        assert ("other arguments" in summary.reason, "patched" in summary.remedy) == (True, True)
+        await http.post(f"{action}type=Payment&force=true")
+        assert await payments(system, "completed") == ["0"]
 
 
 @pytest.mark.long
@@ -266,9 +379,14 @@ async def test_overview_leads_to_a_paused_workflow_and_its_buttons() -> None:
         await anyio.sleep(11)
         assert 'href="workflows?type=Purchase&amp;status=paused"' in (await http.get("")).text
         assert "entity?type=Purchase&amp;id=ann" in (await http.get("workflows?type=Purchase&status=paused")).text
-        assert re.search(r"(?s)Resume.*KeyError.*&lt;bug&gt;.*Time line.*charge.*receipt 7", (await http.get(page)).text)
+        assert 'action="resume-all?type=Purchase"' in (await http.get("workflows?type=Purchase&status=paused")).text
+        assert re.search(
+            r"(?s)Resume.*KeyError.*&lt;bug&gt;.*Remedy.*Time line.*charge.*receipt 7", (await http.get(page)).text
+        )
         async with browser(system, actions=False) as visitor:
             assert "Resume" not in (await visitor.get(page)).text
+            assert "Resume" not in (await visitor.get("workflows?type=Purchase&status=paused")).text
+            assert (await visitor.post("resume-all?type=Purchase")).status_code == 403
             assert (await visitor.post(cancel)).status_code == 403
         bank.has_bug = False
         assert "Running" in (await http.post("resume?type=Purchase&id=ann")).text

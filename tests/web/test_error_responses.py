@@ -50,7 +50,7 @@ ASK_ERRORS = {
 }
 OTHER_ERRORS = {
     404: ["UnknownWorkflowError"],
-    409: ["WorkflowCancelled", "WorkflowEndedError"],
+    409: ["AwaitedWorkflowCancelledError", "WorkflowEndedError", "WorkflowExistsError"],
     413: ["MessageTooLargeError"],
     422: ["EncodeError", "InvalidCallError"],
     500: ["DecodeError", "StateVersionError", "UnsupportedTypeError", "WorkflowPausedError"],

@@ -32,7 +32,7 @@ QUESTIONS: Final = (
     "store",
     "workflows",
 )
-ACTIONS: Final = ("retry", "discard", "resume", "cancel", "drain", "down")
+ACTIONS: Final = ("retry", "discard", "resume", "resume_all", "cancel", "drain", "down")
 
 
 def api_routes(admin: Admin) -> list[BaseRoute]:

@@ -14,8 +14,9 @@ from casty_trio.model.workflow import WorkflowStatus
 from casty_trio.monitoring.details import Top
 from casty_trio.monitoring.inspector import Inspector
 from casty_trio.monitoring.problems import find_problems
+from casty_trio.monitoring.wording import count
 from casty_trio.web.dashboard.formats import link
-from casty_trio.web.dashboard.summaries import branches_of, methods_of, steps_of, types_of
+from casty_trio.web.dashboard.summaries import branches_of, methods_of, spans_of, steps_of, types_of
 
 Variables: TypeAlias = dict[str, Any]
 
@@ -81,7 +82,9 @@ async def entities(visit: Visit) -> Variables:
 
 async def entity(visit: Visit) -> Variables:
     found = await visit.inspector.entity(visit.text("type"), visit.text("id"))
-    return {"entity": found} if found.workflow is None else {"entity": found, "template": "workflow.html"}
+    if found.workflow is None:
+        return {"entity": found}
+    return {"entity": found, "template": "workflow.html", "spans": spans_of([*found.workflow.journal, *found.workflow.open])}
 
 
 async def workflows(visit: Visit) -> Variables:
@@ -138,8 +141,17 @@ async def discard(visit: Visit) -> str:
 
 
 async def resume(visit: Visit) -> str:
-    await visit.inspector.resume(visit.text("type"), visit.text("id"))
+    await visit.inspector.resume(visit.text("type"), visit.text("id"), force=visit.query.get("force") == "true")
     return link("entity", type=visit.text("type"), id=visit.text("id"))
+
+
+async def resume_all(visit: Visit) -> str:
+    resumed = await visit.inspector.resume_all(visit.text("type"), force=visit.query.get("force") == "true")
+    if resumed.unconfirmed:
+        workflow_id, error = next(iter(resumed.unconfirmed.items()))
+        others = f"{len(resumed.unconfirmed)} have not confirmed it, such as {workflow_id}"
+        raise HTTPException(503, f"{count(resumed.count, 'workflow')} got the request to resume, but {others}: {error}")
+    return link("workflows", type=visit.text("type"), status="paused")
 
 
 async def cancel(visit: Visit) -> str:

@@ -29,7 +29,8 @@ _PAGES: Final = {
     "/store": ("store.html", pages.store),
 }
 _ACTIONS: Final = {
-    f"/{each.__name__}": each for each in (pages.retry, pages.discard, pages.resume, pages.cancel, pages.drain, pages.down)
+    f"/{each.__name__.replace('_', '-')}": each
+    for each in (pages.retry, pages.discard, pages.resume, pages.resume_all, pages.cancel, pages.drain, pages.down)
 }
 _FILES: Final = {"dashboard.css": "text/css", "dashboard.js": "text/javascript", "logo.svg": "image/svg+xml"}
 

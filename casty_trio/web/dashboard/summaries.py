@@ -1,12 +1,14 @@
 """Adds up the reports of the members, and arranges records for the pages."""
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from statistics import fmean
 from typing import Final
 
-from casty_trio.monitoring.details import ClusterDetail, Point, Tree, TreeRow
+from casty_trio.monitoring.details import ClusterDetail, OperationDetail, Point, Tree, TreeRow
 from casty_trio.monitoring.reports import MethodReport, StepReport, TypeReport, WorkflowReport
 
 RECENT_SECONDS: Final = 15.0
@@ -34,6 +36,18 @@ def methods_of(reports: Iterable[TypeReport]) -> list[MethodReport]:
             committing=total.committing + method.committing,
         )
     return sorted(methods.values(), key=lambda method: -sum(method.calls.values()))
+
+
+def spans_of(operations: Sequence[OperationDetail]) -> dict[str, range]:
+    """The places of the operations on a common axis, by key; empty unless some have run concurrently.
+
+    The axis counts the starts and ends, and not seconds. Otherwise, one long wait would hide all steps.
+    """
+    times = {each.key: (each.started, each.ended or math.inf) for each in operations if each.started is not None}
+    if not any(later[0] < earlier[1] for earlier, later in pairwise(sorted(times.values()))):
+        return {}
+    places = {time: place for place, time in enumerate(sorted({time for pair in times.values() for time in pair}))}
+    return {key: range(places[start], max(places[end], places[start] + 1)) for key, (start, end) in times.items()}
 
 
 def steps_of(reports: Iterable[WorkflowReport]) -> list[StepReport]:

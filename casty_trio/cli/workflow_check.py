@@ -1,0 +1,202 @@
+"""The command ``workflows check``: replays the unfinished workflows of a store with new code, before it is deployed.
+
+No system runs, and the store is opened only for reading. Steps and calls are found in the journals, and never executed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import inspect
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, NamedTuple, NoReturn
+
+import anyio
+
+from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.cli.imports import import_object, with_traceback
+from casty_trio.cli.output import printable, terminal_width, wrapped_lines, write_json, write_lines
+from casty_trio.cli.state import STORE, use_store
+from casty_trio.entities.gateway import EntityGateway
+from casty_trio.entities.service import constructor_of
+from casty_trio.env import Env
+from casty_trio.errors import SettingsError, UsageError
+from casty_trio.model.address import ActorAddress
+from casty_trio.model.message_types import signature_of
+from casty_trio.model.ref import ActorRef
+from casty_trio.monitoring.stored_workflows import StoredWorkflows, split_remedy
+from casty_trio.monitoring.wording import count
+from casty_trio.serialization import refs
+from casty_trio.serialization.codec import Codec
+from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.stores.state_store import StateStore
+from casty_trio.workflows.check import pause_after_replay
+from casty_trio.workflows.handle import hosted_type
+from casty_trio.workflows.workflow import is_workflow
+from casty_trio.workflows.workflow_type import WorkflowType
+
+COMMAND: Final = "workflows check"
+
+PASS_ARGUMENTS: Final = "In place of the class, name a function that takes the system, and passes the arguments to serve"
+
+
+def add_check_command(commands: Any) -> None:
+    parser = commands.add_parser(COMMAND, help="list the workflows that would pause with this code; exit with 1 if any")
+    parser.set_defaults(run=_check)
+    program = "a workflow class, or a function that takes the system and only calls its method serve"
+    parser.add_argument("program", nargs="+", metavar="MODULE:NAME", help=program)
+    parser.add_argument("--store", required=True, help=f"is only read: {STORE}")
+    parser.add_argument("--json", action="store_true", help="as JSON, for programs")
+
+
+def join_check_command(arguments: Sequence[str]) -> Sequence[str]:
+    """Make one argument of the two words: argparse cannot give ``workflows`` both a positional argument and a command."""
+    return [COMMAND, *arguments[2:]] if list(arguments[:2]) == COMMAND.split() else arguments
+
+
+class Finding(NamedTuple):
+    """A workflow that would pause, or that cannot be checked. ``status`` is its current one."""
+
+    type: str
+    id: str
+    status: str
+    reason: str
+    remedy: str
+
+
+@dataclass
+class _CheckedType:
+    """A workflow class with its constructor. ``used`` collects the parameters whose placeholders a replay has used."""
+
+    workflow: WorkflowType
+    construct: Callable[[object], None]
+    used: list[str] = field(default_factory=list[str])
+
+
+def _check(options: argparse.Namespace, env: Env) -> int:
+    program = _Program(_offline_gateway(env))
+    for name in options.program:
+        program.add(name)
+    checked, findings = use_store(options, partial(_replay_all, program))
+    if options.json:
+        write_json({"checked": checked, "workflows": [each._asdict() for each in findings]})
+        return int(bool(findings))
+    width = terminal_width()
+    for each in findings:
+        write_lines([printable(f"{each.type}/{each.id}") + " (paused already)" * (each.status == "paused")])
+        write_lines([*wrapped_lines("  reason  ", each.reason, width), *wrapped_lines("  remedy  ", each.remedy, width), ""])
+    for name, total in checked.items():
+        continuing = total - sum(each.type == name for each in findings)
+        summary = f"{continuing:,} of {count(total, 'unfinished workflow')} would continue"
+        write_lines([f"{name}: {summary if total else 'the store has no unfinished workflow of this type'}"])
+    return int(bool(findings))
+
+
+async def _replay_all(program: _Program, store: StateStore) -> tuple[dict[str, int], list[Finding]]:
+    """Return the number of replayed workflows for each type, and the findings."""
+    stored, checked, findings = StoredWorkflows(store, program.gateway), dict.fromkeys(program.types, 0), list[Finding]()
+    for name, each in program.types.items():
+        async for workflow_id, state in stored.unfinished(name):
+            entries = await stored.journal(name, workflow_id, state)
+            if entries is None:
+                continue
+            checked[name] += 1
+            each.used.clear()
+            reason = pause_after_replay(each.workflow, each.construct, program.gateway, workflow_id, state, entries)
+            if each.used:  # also if run has caught the error, because it may then have taken another way
+                reason = f"cannot be checked, because the replay uses the argument {each.used[0]!r} of the constructor"
+                findings.append(Finding(name, workflow_id, state.status, reason, PASS_ARGUMENTS))
+            elif reason:
+                findings.append(Finding(name, workflow_id, state.status, *split_remedy(reason)))
+    return checked, findings
+
+
+class _Program:
+    """Collects the workflow classes that the command line names. A function of the program gets it as its system."""
+
+    def __init__(self, gateway: EntityGateway) -> None:
+        self.gateway = gateway
+        self.types: dict[str, _CheckedType] = {}
+
+    def add(self, name: str) -> None:
+        found, known = import_object(name), len(self.types)
+        if is_workflow(found):
+            used = list[str]()
+            self._add_class(found, *_placeholders(found, used), used)
+        elif callable(found) and not isinstance(found, type):
+            anyio.run(self._call, name, found, backend="trio")
+        if len(self.types) == known:
+            raise SettingsError(f"{name} adds no type of workflows: name a workflow class, or a function that serves one")
+
+    async def _call(self, name: str, function: Callable[[Any], object]) -> None:
+        with with_traceback(name):
+            if inspect.isawaitable(result := function(self)):
+                await result
+
+    def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
+        """See `ClusteredActorSystem.serve`. Entity classes are ignored."""
+        if is_workflow(cls):
+            self._add_class(cls, args, kwargs, [])
+
+    def _add_class(self, cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any], used: list[str]) -> None:
+        workflow = hosted_type(self.gateway, cls).workflow
+        if workflow.options.name in self.types:
+            raise SettingsError(f"the type {workflow.options.name} is named twice: check one class at a time")
+        self.types[workflow.options.name] = _CheckedType(workflow, constructor_of(cls, args, kwargs), used)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise UsageError(f"a check runs no system, so it has no system.{name}: name a function that only calls serve")
+
+
+def _placeholders(cls: Any, used: list[str]) -> tuple[tuple[object, ...], dict[str, object]]:
+    """The positional and the keyword arguments for the parameters of a constructor that have no default."""
+    required = [each for each in signature_of(cls).parameters.values() if each.default is each.empty]
+    positional = [each.name for each in required if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+    keywords = [each.name for each in required if each.kind is each.KEYWORD_ONLY]
+    return tuple(_placeholder(name, used) for name in positional), {name: _placeholder(name, used) for name in keywords}
+
+
+def _placeholder(parameter: str, used: list[str]) -> object:
+    """An object that may only be passed around. Usually, only steps use the arguments, and a replay runs no step."""
+
+    def refuse(*arguments: object, **keywords: object) -> NoReturn:
+        used.append(parameter)
+        raise UsageError(f"a check has no value for {parameter}")
+
+    # Python looks these methods up in the class, without `__getattribute__`.
+    operators = "add radd sub rsub mul rmul truediv rtruediv floordiv rfloordiv mod rmod eq ne lt le gt ge"
+    protocols = "getattribute call bool hash repr str format int float index len iter contains getitem enter exit"
+    return type("Placeholder", (), {f"__{name}__": refuse for name in f"{operators} {protocols}".split()})()
+
+
+class _StoredRef(ActorRef[Any]):
+    """A ref in a journal. It is encoded again as it was stored, so that the arguments of operations are found."""
+
+    def __init__(self, code: int, payload: memoryview) -> None:
+        self.encoded = code, bytes(payload)
+
+    @property
+    def address(self) -> ActorAddress:
+        return ActorAddress("check", f"/{self.encoded[1].hex()}")
+
+    def _tell_now(self, message: object) -> None:
+        _refuse_io()
+
+    async def send(self, message: object) -> None:
+        _refuse_io()
+
+
+def _refuse_io(*arguments: object) -> NoReturn:
+    raise UsageError("run sends a message to an actor, which each replay would repeat: send it in a step")
+
+
+def _offline_gateway(env: Env) -> EntityGateway:
+    """A gateway that encodes and decodes, but reaches no entity."""
+
+    def entity_ref(type_name: str, entity_id: str) -> _StoredRef:
+        code, payload = refs.pack_entity(type_name, entity_id)
+        return _StoredRef(code, memoryview(payload))
+
+    codec = StateCodec(Codec(), lambda ref: ref.encoded if isinstance(ref, _StoredRef) else None, _StoredRef)
+    return EntityGateway(ActorRuntime("check", None, env), codec, _refuse_io, entity_ref)
