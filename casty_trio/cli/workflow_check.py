@@ -56,7 +56,12 @@ def join_check_command(arguments: Sequence[str]) -> Sequence[str]:
 
 
 class Finding(NamedTuple):
-    """A workflow that would pause, or that cannot be checked. ``status`` is its current one."""
+    """A workflow that would pause, or that cannot be checked.
+
+    Attributes:
+        status: its current status.
+        reason: its future `WorkflowInfo.reason`, which may end with the remedy.
+    """
 
     type: str
     id: str
@@ -85,7 +90,8 @@ def _check(options: argparse.Namespace, env: Env) -> int:
     width = terminal_width()
     for each in findings:
         write_lines([printable(f"{each.type}/{each.id}") + " (paused already)" * (each.status == "paused")])
-        write_lines([*wrapped_lines("  reason  ", each.reason, width), *wrapped_lines("  remedy  ", each.remedy, width), ""])
+        cause = each.reason.removesuffix(each.remedy).rstrip()
+        write_lines([*wrapped_lines("  reason  ", cause, width), *wrapped_lines("  remedy  ", each.remedy, width), ""])
     for name, total in checked.items():
         continuing = total - sum(each.type == name for each in findings)
         summary = f"{continuing:,} of {count(total, 'unfinished workflow')} would continue"
@@ -108,7 +114,7 @@ async def _replay_all(program: _Program, store: StateStore) -> tuple[dict[str, i
                 reason = f"cannot be checked, because the replay uses the argument {each.used[0]!r} of the constructor"
                 findings.append(Finding(name, workflow_id, state.status, reason, PASS_ARGUMENTS))
             elif reason:
-                findings.append(Finding(name, workflow_id, state.status, *split_remedy(reason)))
+                findings.append(Finding(name, workflow_id, state.status, reason, split_remedy(reason)[1]))
     return checked, findings
 
 

@@ -123,10 +123,19 @@ def test_workflow_continues_after_the_wait_for_its_result_has_timed_out(client: 
 def test_workflow_can_be_cancelled(client: SyncClient) -> None:
     greeting = client.workflow(Greeting, "cancelled")
     greeting.start("hello")
-    greeting.resume()
+    greeting.resume(force=True)
     greeting.cancel()
     with pytest.raises(AwaitedWorkflowCancelledError):
         greeting.result()
+
+
+def test_id_of_an_ended_workflow_can_be_reused(client: SyncClient) -> None:
+    greeting = client.workflow(Greeting, "reused")
+    greeting.start("hello")
+    greeting.cancel(force=True)
+    assert (greeting.start("hi"), greeting.start("hi", reuse_id=True)) == (False, True)
+    greeting.send(Added("Ann"))
+    assert greeting.result() == "hi Ann"
 
 
 def test_states_and_events_are_plain_iterators(client: SyncClient) -> None:
