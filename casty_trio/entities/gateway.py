@@ -45,7 +45,7 @@ class EntityGateway:
         self.log: ThrottledLogger = ThrottledLogger(runtime.log, runtime.env.now)
         self.local_queries: dict[tuple[str, type], QueryHandler] = {}
         self.wrapped_types: dict[type, object] = {}
-        self.runtime: BaseRuntime = runtime
+        self.runtime: ActorRuntime = runtime
         self._types: dict[type, EntityType] = {}
 
     async def query(
