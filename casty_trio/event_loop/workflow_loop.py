@@ -1,7 +1,7 @@
-"""A private asyncio loop without I/O, on which the ``run`` of one workflow executes. Temporal's Python SDK has a similar one.
+"""A private asyncio loop without I/O, on which the ``run`` of one workflow executes, as in Temporal's Python SDK.
 
-Its owner changes something from outside, and calls `WorkflowLoop.run`, which returns when all tasks wait. The clock moves and
-timers fire only when the owner requests it. So the same calls always lead to the same result.
+Its owner changes something from outside, and calls `WorkflowLoop.run`, which returns when all tasks wait. The clock moves
+and timers fire only when the owner requests it. So the same calls always lead to the same result.
 
 `WorkflowTask.cancel` adds three rules to asyncio. A request that cannot be delivered is *held* until the task waits again.
 

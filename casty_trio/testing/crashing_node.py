@@ -23,10 +23,10 @@ from casty_trio.stores.sqlite_store import MemoryClock, MemoryStore, reach_memor
 from casty_trio.stores.state_store import StateCommit
 from casty_trio.testing.simulation import SimulatedHost
 from casty_trio.testing.system import OfflineEnv, TestSystem
+from casty_trio.workflows.attempts import current_step
+from casty_trio.workflows.execution import Request
 from casty_trio.workflows.host import REVIEW
-from casty_trio.workflows.journal import Request
 from casty_trio.workflows.records import JournalEntry, WorkflowState
-from casty_trio.workflows.replay import current_branch, current_step
 
 NEXT_TIMER: Final = "SELECT min(due) FROM casty_message WHERE set_aside = 0 AND due > now()"
 
@@ -224,7 +224,7 @@ class _RepeatableEnv(OfflineEnv):
 
     def _place(self) -> str:
         """Identifies the code of the program that runs now; empty for the node's own tasks."""
-        step, branch, method, task = current_step.get(), current_branch.get(), current_method.get(), running_task()
+        step, branch, method, task = current_step.get(), None, current_method.get(), running_task()
         if step is not None:
             self._course.drawing_steps.add(step[1])
             return f"{step[1]} {self._course.attempts[step] - self._course.repeats.get(step[1], 0)}"

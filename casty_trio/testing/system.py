@@ -27,6 +27,8 @@ from casty_trio.entities.entity import Entity
 from casty_trio.env import LOOPBACK, Env, RealEnv
 from casty_trio.errors import UnknownActorError, WaitTimeoutError
 from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
+from casty_trio.serialization.state_codec import stored_name
+from casty_trio.serialization.type_names import wire_name
 from casty_trio.settings import Settings, SettingsSection
 from casty_trio.stores.sqlite_store import MemoryClock, MemoryStore
 from casty_trio.stores.state_store import DueMessage
@@ -35,6 +37,8 @@ from casty_trio.testing.event_loops import is_on_real_time
 from casty_trio.testing.failures import LivelockError
 from casty_trio.validation import check_instance, check_seconds
 from casty_trio.workflows.handle import ProxyHandle
+from casty_trio.workflows.host import ALARM
+from casty_trio.workflows.records import WorkflowState
 from casty_trio.workflows.workflow import Workflow
 
 A = TypeVar("A")
@@ -62,7 +66,7 @@ ROUNDING: Final = 1e-5
 
 NEXT_DUE: Final = "SELECT min(due) - now() FROM casty_message WHERE set_aside = 0 AND due > ?"
 
-NEXT_ATTEMPT: Final = "SELECT min(due) - now() FROM casty_message WHERE name LIKE '%#%/backoff'"
+ALARMS: Final = "SELECT state FROM casty_message JOIN casty_entity USING (kind, id) WHERE name = ?"
 
 RESULT_INTERVAL: Final = 0.005
 """Seconds of real time between two looks at a workflow whose result a test awaits."""
@@ -235,9 +239,12 @@ class TestSystem(ClusteredActorSystem):
         await self.settle()
 
     async def _skip_backoff(self) -> None:
-        [(delay,)] = self._database.execute(NEXT_ATTEMPT)
-        if delay is not None:
-            await self.advance(max(0.0, delay))
+        stored = [
+            state for (state,) in self._database.execute(ALARMS, (ALARM,)) if stored_name(state) == wire_name(WorkflowState)
+        ]
+        states: list[WorkflowState] = [self._entities.codec.decode(each) for each in stored]
+        if times := [failure.due for state in states for failure in state.failures.values() if failure.due]:
+            await self.advance(max(0.0, min(times) - self._runtime.env.wall_time()) + 0.001)
 
     async def _due_messages(self) -> list[DueMessage]:
         """The first due message of each entity, unless it waits behind a message that has failed."""

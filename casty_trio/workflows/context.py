@@ -103,7 +103,7 @@ class ReplayLog(logging.LoggerAdapter[Any]):
         super().__init__(log)
         self._execution = execution
 
-    def isEnabledFor(self, level: int) -> bool:
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802 - the name in `logging`
         return (current_step.get() is not None or not self._execution.is_silent) and super().isEnabledFor(level)
 
     def process(self, msg: Any, kwargs: Any) -> tuple[Any, Any]:

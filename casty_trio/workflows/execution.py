@@ -1,7 +1,7 @@
 """One pass through the program's ``run``, as a state machine without I/O: entries go in; operations and one timer come out.
 
-`Execution.apply` changes something on the private loop, and lets it run until all tasks wait. Then it looks at the `Request`s
-that the tasks have made. Each one is found in the journal, or is *wanted*: the host stores it with `Execution.open_wanted`.
+`Execution.apply` changes something on the private loop, and lets it run until all tasks wait. Then it looks at the new
+`Request`s of the tasks. Each one is found in the journal, or is *wanted*: the host stores it with `Execution.open_wanted`.
 
 | Phase | Meaning | Next phases |
 | --- | --- | --- |

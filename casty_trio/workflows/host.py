@@ -434,24 +434,12 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         state, run, before = self.state, ledger.run, self._review_reasons()
         self._take_results(ledger)
         ledger.respond()
-        execution = run.execution
-        pause = run.pause or (None if execution is None else execution.pause)
-        while execution is not None and execution.warnings:
-            hold(self.ctx.log.warning, execution.warnings.pop())
-        if execution is not None and execution.phase is ENDED and not self._waits_for_children(run):
-            end = execution.end
-        must_retry = False
-        if end is not None:
-            self._end(end)
-        elif pause is not None:
-            self._pause(pause)
-        elif execution is not None:
-            must_retry = self._start_steps(ledger)
-        state.has_attempts = end is None and bool(self._attempts.active)
+        must_retry = self._enter_next_phase(ledger, end)
+        state.has_attempts = not state.has_ended and bool(self._attempts.active)
         ledger.summarize()
-        if end is not None or pause is not None:
+        if state.phase in (Phase.PAUSED, Phase.ENDED):
             run.close()
-        if end is not None:
+        if state.has_ended:
             state.open, state.open_count, state.calls, state.timer = [], 0, 0, 0.0
         for entry in ledger.entries:
             running_method(self.ctx, type(self), "emit").events.append(self._gateway.codec.encode(entry, check=False))
@@ -459,11 +447,27 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         self._set_alarm()
         if is_review or must_retry or before != self._review_reasons():
             self._schedule_review(SOON if must_retry else math.inf)
-        state.turn += bool(ledger.entries or self._attempts.ended or ledger.has_started_steps or pause)
+        state.turn += bool(
+            ledger.entries or self._attempts.ended or ledger.has_started_steps or state.phase is not before[0]
+        )
         self._turn = state.turn
         hold(self._on_stored, state.phase, state.crashes)
         if state.status != "running":
             hold(self._served.results.publish, self.ctx.id, state)
+
+    def _enter_next_phase(self, ledger: Ledger, end: End | None) -> bool:
+        """End or pause the workflow, or start its steps. Returns the result of `_start_steps`."""
+        run, execution = ledger.run, ledger.run.execution
+        pause = run.pause or (None if execution is None else execution.pause)
+        while execution is not None and execution.warnings:
+            hold(self.ctx.log.warning, execution.warnings.pop())
+        if execution is not None and execution.phase is ENDED and not self._waits_for_children(run):
+            end = execution.end
+        if end is not None:
+            self._end(end)
+        elif pause is not None:
+            self._pause(pause)
+        return end is None and pause is None and execution is not None and self._start_steps(ledger)
 
     def _start_steps(self, ledger: Ledger) -> bool:
         """Start the steps that are ready, and enter the phase. Returns whether they have to wait for a possible move."""

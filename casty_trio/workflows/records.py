@@ -236,9 +236,8 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
     def info(self) -> WorkflowInfo:
         started, changed = datetime.fromtimestamp(self.started, UTC), datetime.fromtimestamp(self.changed, UTC)
         waits_for = [each.name for each in self.open if each.kind != "step"]
-        for each in self.open:
-            if (failure := self.failures.get(each.number)) is not None and failure.due:
-                waits_for.append(f"attempt {failure.attempts + 1} of {each.name}")
+        delayed = [(each.name, self.failures[each.number]) for each in self.open if each.number in self.failures]
+        waits_for += [f"attempt {failure.attempts + 1} of {name}" for name, failure in delayed if failure.due]
         if self.timer and all(each.kind in ("step", "call", "child") for each in self.open):
             waits_for.append("sleep" if not self.open else "timer")
         parent = None if self.parent is None else f"{self.parent.type_name}/{self.parent.workflow_id}"

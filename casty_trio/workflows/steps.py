@@ -7,15 +7,15 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from datetime import timedelta
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Final, Literal, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 
-import anyio.to_thread
 import msgspec
 
 from casty_trio.entities.application_errors import ErrorCodec
 from casty_trio.entities.entity_type import Method
 from casty_trio.entities.messages import Raised
+from casty_trio.env import default_env
 from casty_trio.errors import ApplicationError, EncodeError, SettingsError
 from casty_trio.model.message_types import signature_of
 from casty_trio.model.restart_strategies import Backoff
@@ -156,7 +156,7 @@ def step(
             return (
                 function(*args, **kwargs)
                 if is_async(function)
-                else anyio.to_thread.run_sync(lambda: function(*args, **kwargs))
+                else default_env.get()().run_sync(partial(function, *args, **kwargs))
             )
 
         vars(call)["_casty_step"] = definition

@@ -31,7 +31,7 @@ A = TypeVar("A")
 R = TypeVar("R")
 
 WorkflowCancelled: TypeAlias = CancelledError
-"""Raised in ``run`` and its tasks after ``cancel()``, or by a cancel scope. It is ``asyncio.CancelledError`` on every node."""
+"""Raised in ``run`` and its tasks by ``cancel()`` or a cancel scope. It is ``asyncio.CancelledError`` on every node."""
 
 
 class WorkflowOptions(msgspec.Struct, frozen=True):
