@@ -1,24 +1,49 @@
-"""The invariants of workflows, F1 to F7. They compare what all runs of the trips see with each other and with the store."""
+"""The invariants of workflows, F1 to F11. They compare the confirmed observations of trips with each other and with the store."""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from math import inf
 from typing import Any, Final
 
+import msgspec
 import trio
 
 from casty_trio import AskError
 from casty_trio.errors import CircularAskError, HandlerTimeoutError, KeyReusedError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
 from casty_trio.testing import Invariant, Life
+from casty_trio.testing.simulation import WALL_TIME_AT_START
 from tests.sim.method_invariants import decode
 from tests.sim.store_server import StoreServer
 from tests.sim.tills import PlannedBugError
-from tests.sim.trips import ATTEMPTS, CANCELLED, FAILED, INTERRUPTED, Action, Bookings, child_of, flatten, script_of
+from tests.sim.trips import (
+    ATTEMPTS,
+    CANCELLED,
+    EXPIRED,
+    FAILED,
+    PAUSING,
+    Bookings,
+    Observation,
+    actions_of,
+    count_of,
+    root_of,
+    script_of,
+    started_by,
+    starter_of,
+    trip_of,
+)
 
 ENDED: Final = ("completed", "failed", "cancelled")
+
+ROUNDING: Final = 0.001
+"""Seconds by which two times may differ, because ``ctx.now()`` rounds."""
+
+
+def wall_time() -> float:
+    """The time on all hosts. The plans do not change their clocks."""
+    return WALL_TIME_AT_START + trio.current_time()
 
 
 class Tables:
@@ -45,40 +70,53 @@ class Tables:
                 elif kind == "Desk":
                     self.bookings[entity_id] = decode(state, Bookings).places
 
-    def journal_has(self, trip: str, text: str) -> bool:
-        query = f"SELECT 1 FROM casty_event WHERE kind = 'Trip' AND id = '{trip}' AND instr(event, x'{text.encode().hex()}')"
+    def has_operation(self, place: str) -> bool:
+        """Whether the journal has an operation with this place among its arguments."""
+        return self._journal_has(trip_of(place), msgspec.msgpack.encode(place))
+
+    def has_result(self, place: str, start: str) -> bool:
+        return self._journal_has(trip_of(place), start.encode())
+
+    def _journal_has(self, trip: str, part: bytes) -> bool:
+        query = f"SELECT 1 FROM casty_event WHERE kind = 'Trip' AND id = '{trip}' AND instr(event, x'{part.hex()}')"
         return bool(self._server.select(query))
 
 
 class Replays(Invariant):
-    """All runs of a trip get the same outcome from an action, also if it is a timeout, a failure or the cancellation.
+    """All runs of a trip that start a step have seen the same outcomes, in the same order and at the same times.
 
     Attributes:
-        outcomes: the outcome of each place.
-        entered_at: the time at which the first run has reached each place.
+        outcomes: the confirmed outcome of each place.
     """
 
-    name = "F1, F3, F4, F6 a replay takes the same way"
+    name = "F4, F8 a replay takes the same way"
 
     def __init__(self) -> None:
         self.outcomes: dict[str, str] = {}
-        self.entered_at: dict[str, float] = {}
+        self._confirmed: defaultdict[str, list[Observation]] = defaultdict(list)
         self._figures = Counter[str]()
 
-    def saw(self, action: Action, outcome: str) -> bool:
-        """Returns whether the action had no outcome before."""
-        is_new = action.place not in self.outcomes
-        if self.outcomes.setdefault(action.place, outcome) != outcome:
-            self.fail(f"{action} has got {self.outcomes[action.place]!r}, and then {outcome!r}")
-        self._figures[action.kind.split()[-1] if is_new else "replayed actions"] += 1
-        return is_new
+    def confirm(self, host: str, trip: str, observations: Sequence[Observation]) -> Sequence[Observation]:
+        """Returns the observations that are new."""
+        confirmed = self._confirmed[trip]
+        for earlier, current in zip(confirmed, observations, strict=False):
+            if earlier != current:
+                self.fail(f"one run has seen {earlier}, and another one {current}", host)
+            self._figures["replayed actions"] += earlier is not current
+        new = observations[len(confirmed) :]
+        confirmed[: len(observations)] = observations  # so each replayed action counts once
+        for action, outcome, _, _ in new:
+            self.outcomes[action.place] = outcome
+            self._figures[f"{'cancelled ' * (outcome == CANCELLED)}{action.kind.split()[-1]}"] += 1
+            self._figures["compensating actions"] += action.is_clean_up
+        return new
 
     def report(self) -> Mapping[str, float]:
         return self._figures
 
 
 class Steps(Invariant):
-    """A result is stored before a run sees it, and then its step never runs again. Each step has one call id of its own.
+    """A step starts after its commit, and never after its result is stored. Each step has one call id of its own.
 
     Attributes:
         runs: the number of runs of the step at each place.
@@ -92,22 +130,66 @@ class Steps(Invariant):
         self._call_ids: dict[str, str] = {}
         self._places: dict[str, str] = {}
 
-    def began(self, host: str, place: str, call_id: str) -> int:
-        if self._tables.journal_has(place.partition(":")[0], f"<{place}, run "):
+    def started(self, host: str, place: str, call_id: str) -> int:
+        if not self._tables.has_operation(place):
+            self.fail(f"the step {place} starts before its commit", host)
+        if self._tables.has_result(place, f"<{place}, run "):
             self.fail(f"the step {place} runs although its result is stored", host)
         if self._call_ids.setdefault(place, call_id) != call_id or self._places.setdefault(call_id, place) != place:
             self.fail(f"the step {place} has the call id {call_id}, which is new or belongs to another step", host)
         self.runs[place] += 1
         return self.runs[place]
 
-    def saw(self, action: Action, outcome: str) -> None:
-        if outcome.startswith("<") and not self._tables.journal_has(action.trip, outcome):
-            self.fail(f"a run has got {outcome}, which is not stored")
-        if outcome == FAILED and action.kind != "gather" and self.runs[action.place] < ATTEMPTS:
-            self.fail(f"{action} has failed after {self.runs[action.place]} runs")
+    def saw(self, seen: Observation) -> None:
+        action, outcome = seen.action, seen.outcome
+        is_result = "step" in action.kind and outcome not in (CANCELLED, FAILED)
+        if is_result and not (outcome.startswith(f"<{action.place},") and self._tables.has_result(action.place, outcome)):
+            self.fail(f"{action} has got {outcome}, which is not its stored result")
 
     def report(self) -> Mapping[str, float]:
         return {"repeated steps": self.runs.total() - len(self.runs)}
+
+
+class Cancellations(Invariant):
+    """Only `cancel` or a scope cancels an action, and only a second `cancel` a compensation. No cancellation gets lost.
+
+    Attributes:
+        requests: the number of calls of `cancel` for each trip.
+        accepted_at: the time at which it has first returned.
+        forced: the trips for which it was called with ``force=True``.
+    """
+
+    name = "F5, F6 only a cancellation starts the clean-up, which then finishes"
+
+    def __init__(self, replays: Replays, steps: Steps) -> None:
+        self.requests = Counter[str]()
+        self.accepted_at: dict[str, float] = {}
+        self.forced: set[str] = set()
+        self._replays, self._steps = replays, steps
+
+    def is_interrupted(self, trip: str) -> bool:
+        """Whether the clean-up of a trip may be cancelled."""
+        return self.requests[root_of(trip)] > 1 or root_of(trip) in self.forced
+
+    def may_cancel(self, place: str) -> bool:
+        trip = trip_of(place)
+        action = actions_of(trip).get(place, script_of(trip))
+        is_requested = self.requests[root_of(trip)] > 0 or script_of(trip).is_in_scope
+        return action.is_in_scope or self.is_interrupted(trip) or (is_requested and not action.is_clean_up)
+
+    def saw(self, seen: Observation) -> None:
+        action, outcome = seen.action, seen.outcome
+        waits = not (action.branches or action.kind in ("values", "bug", "mistake"))
+        if outcome != CANCELLED:
+            if waits and not action.is_clean_up and seen.started > self.accepted_at.get(action.trip, inf) + ROUNDING:
+                self.fail(f"{action} has started after the cancellation, and has got {outcome}")
+        elif not self.may_cancel(action.place):
+            self.fail(f"{action} is cancelled after {self.requests[root_of(action.trip)]} requests")
+        elif not self.is_interrupted(action.trip):
+            if action.kind == "shielded step" and self._steps.runs[action.place]:
+                self.fail(f"{action} has run, and is cancelled")
+            if action.kind == "saga" and any(each.place not in self._replays.outcomes for each in action.branches[1]):
+                self.fail(f"{action} has skipped its compensation")
 
 
 class Endings(Invariant):
@@ -115,8 +197,8 @@ class Endings(Invariant):
 
     name = "F2 a started workflow ends"
 
-    def __init__(self, tables: Tables, replays: Replays) -> None:
-        self._tables, self._replays = tables, replays
+    def __init__(self, tables: Tables, replays: Replays, cancellations: Cancellations) -> None:
+        self._tables, self._replays, self._cancellations = tables, replays, cancellations
         self._inputs: dict[str, str] = {}
         self._ends: dict[str, str] = {}
 
@@ -138,20 +220,24 @@ class Endings(Invariant):
                 self.fail(f"{trip} was {self._ends[trip]}, and is {status}")
             if status in ENDED and trip not in self._ends:
                 self._ends[trip] = status
-                if status != self._expected(trip)[0] or f"{trip}:end" not in self._replays.outcomes:
-                    self.fail(f"{trip} is {status}, and its runs have seen {self._expected(trip)}")
+                if not self._may_end(trip, status):
+                    self.fail(f"{trip} is {status}, and its runs have seen {self._replays.outcomes.get(f'{trip}:')}")
 
-    def result_returned(self, host: str, trip: str, status: str, result: list[str] | None = None) -> None:
-        if (status, result) != self._expected(trip) or self._ends.get(trip) != status:
-            self.fail(f"{trip} is {status} with {result}, and its runs have seen {self._expected(trip)}", host)
+    def _may_end(self, trip: str, status: str) -> bool:
+        outcome = self._replays.outcomes.get(f"{trip}:")
+        if status == CANCELLED and outcome not in (
+            CANCELLED,
+            FAILED,
+        ):  # its last step may be cancelled, even before it starts
+            return self._cancellations.may_cancel(f"{trip}:")
+        if status == CANCELLED:
+            return outcome == CANCELLED or self._cancellations.is_interrupted(trip)
+        return outcome == FAILED if status == FAILED else outcome not in (None, CANCELLED, FAILED)
 
-    def _expected(self, trip: str) -> tuple[str, list[str] | None]:
-        outcomes = [self._replays.outcomes.get(action.place, "") for action in script_of(trip)]
-        cleanup = [self._replays.outcomes.get(f"{trip}:{name}") for name in ("refund", "undo", "end")]
-        for status in (CANCELLED, FAILED):
-            if status in outcomes or status in cleanup:
-                return status, None
-        return ("completed", outcomes) if all(outcomes) else ("running", None)
+    def result_returned(self, host: str, trip: str, status: str, result: str | None = None) -> None:
+        expected = self._ends.get(trip), self._replays.outcomes.get(f"{trip}:") if status == "completed" else None
+        if (status, result) != expected:
+            self.fail(f"the caller of {trip} has got {(status, result)}, and not {expected}", host)
 
     def unfinished(self) -> Iterator[str]:
         return (f"{trip} is {status}" for trip, status in self._tables.statuses.items() if status not in ENDED)
@@ -161,37 +247,37 @@ class Endings(Invariant):
 
 
 class Calls(Invariant):
-    """A desk books each place once, and the caller gets that answer. A parent starts its child and gets its result."""
+    """A desk books each place once and after the caller's commit. The caller gets that reply, also if it is cancelled."""
 
     name = "F3 calls take effect once"
 
-    def __init__(self, tables: Tables, replays: Replays) -> None:
-        self._tables, self._replays = tables, replays
+    def __init__(self, tables: Tables, replays: Replays, cancellations: Cancellations) -> None:
+        self._tables, self._replays, self._cancellations = tables, replays, cancellations
 
-    def booked(self, place: str, answer: str) -> None:
+    def called(self, place: str) -> None:
+        if not self._tables.has_operation(place):
+            self.fail(f"the call {place} arrives before its commit")
+
+    def booked(self, place: str, reply: str) -> None:
         stored = [
             f"{desk} {number}"
             for desk, places in self._tables.bookings.items()
             for number, each in enumerate(places, 1)
             if each == place
         ]
-        if stored != [answer]:
-            self.fail(f"the call {place} has got {answer!r}, and the desks have {stored}")
+        if stored != [reply]:
+            self.fail(f"the call {place} has got {reply!r}, and the desks have {stored}")
 
-    def saw(self, action: Action, outcome: str) -> None:
-        if action.kind in ("call", "jammed call") and outcome != CANCELLED:
-            self.booked(action.place, outcome)
-        if action.kind == "child" and outcome != CANCELLED:
-            result = [self._replays.outcomes.get(each.place) for each in script_of(child_of(action))]
-            if outcome != f"True {result}":
-                self.fail(f"{action} has got {outcome}, and the child has seen {result}")
+    def saw(self, seen: Observation) -> None:
+        if seen.action.kind in ("call", "jammed call") and seen.outcome != CANCELLED:
+            self.booked(seen.action.place, seen.outcome)
 
     def finish(self) -> None:
-        booked = Counter(place for places in self._tables.bookings.values() for place in places)
-        calls = {each.place for trip in self._tables.statuses for each in flatten(script_of(trip)) if "call" in each.kind}
-        for place, count in booked.items():
-            if count > 1 or (place in calls and self._replays.outcomes.get(place, CANCELLED) == CANCELLED):
-                self.fail(f"{place} is booked {count} times, and its run has got {self._replays.outcomes.get(place)}")
+        for place, count in Counter(place for places in self._tables.bookings.values() for place in places).items():
+            trip, outcome = trip_of(place), self._replays.outcomes.get(place)
+            has_to_know = "call" in actions_of(trip)[place].kind and not self._cancellations.is_interrupted(trip)
+            if count > 1 or (has_to_know and outcome == CANCELLED):
+                self.fail(f"{place} is booked {count} times, and its run has got {outcome}")
 
 
 class Waits(Invariant):
@@ -199,20 +285,22 @@ class Waits(Invariant):
 
     name = "F4 messages arrive once and in order"
 
-    def __init__(self, replays: Replays) -> None:
-        self._replays = replays
+    def __init__(self) -> None:
         self._unread: defaultdict[str, dict[int, float]] = defaultdict(dict)  # the times at which `send` has returned
         self._read: set[tuple[str, int]] = set()
 
     def sent(self, trip: str, number: int) -> None:
         if (trip, number) not in self._read:
-            self._unread[trip][number] = trio.current_time()
+            self._unread[trip][number] = wall_time()
 
-    def saw(self, action: Action, outcome: str) -> None:
-        unread, entered_at = self._unread[action.trip], self._replays.entered_at[action.place]
-        if outcome in ("slept", "timeout") and trio.current_time() < entered_at + action.seconds - 0.01:
-            self.fail(f"{action} has begun at {entered_at}, and has already ended")
-        if outcome == "timeout" and min(unread.values(), default=inf) < entered_at + action.seconds - 0.01:
+    def saw(self, seen: Observation) -> None:
+        action, outcome = seen.action, seen.outcome
+        unread, deadline = self._unread[action.trip], seen.started + action.seconds - ROUNDING
+        if not seen.started <= seen.ended <= wall_time() + ROUNDING:
+            self.fail(f"the times of {seen} are wrong at {wall_time()}")
+        if outcome == EXPIRED and seen.ended < deadline:
+            self.fail(f"{action} has ended after {seen.ended - seen.started} of {action.seconds} seconds")
+        if action.kind == "receive" and outcome == EXPIRED and min(unread.values(), default=inf) < deadline:
             self.fail(f"{action} has timed out although these notes were stored: {unread}")
         if outcome.startswith("note"):
             number = int(outcome.split()[1])
@@ -226,68 +314,64 @@ class Waits(Invariant):
 
 
 class Moves(Invariant):
-    """The ``finally`` block of an interrupted run starts no step. If nodes only leave, no step is interrupted."""
+    """If nodes only leave, no step is interrupted."""
 
     name = "F5 a move changes nothing"
 
     def __init__(self, cancellations: Cancellations, *, is_planned: bool) -> None:
         self._cancellations, self._is_planned = cancellations, is_planned
 
-    def step_began(self, host: str, place: str) -> None:
-        if place.endswith(INTERRUPTED):
-            self.fail(f"the step {place} runs", host)
-
-    def saw(self, action: Action, outcome: str) -> None:
-        if action.place.endswith(INTERRUPTED):
-            self.fail(f"{action} has got {outcome}")
-
     def step_was_interrupted(self, host: str, place: str) -> None:
-        if self._is_planned and place.partition(":")[0] not in self._cancellations.requested:
+        if self._is_planned and not self._cancellations.may_cancel(place):
             self.fail(f"the step {place} is interrupted although no node has failed", host)
 
 
-class Cancellations(Invariant):
-    """Only a requested cancellation is raised, and only once. After `cancel` has returned, no further action succeeds.
+class Children(Invariant):
+    """A child has ended when its parent continues or ends, unless that is forced. The parent gets the result of the child."""
 
-    Attributes:
-        requested: the trips for which `cancel` was called.
-        accepted_at: the time at which it has first returned.
-    """
+    name = "F10 no child outlives its parent"
 
-    name = "F6 a cancellation is raised once"
+    def __init__(self, tables: Tables, replays: Replays, cancellations: Cancellations) -> None:
+        self._tables, self._replays, self._cancellations = tables, replays, cancellations
 
-    def __init__(self, replays: Replays, steps: Steps) -> None:
-        self.requested: set[str] = set()
-        self.accepted_at: dict[str, float] = {}
-        self._replays, self._steps = replays, steps
+    def on_store_changed(self) -> None:
+        statuses = self._tables.statuses
+        for trip, status in statuses.items():
+            if status not in ENDED and root_of(trip) not in (trip, *self._cancellations.forced):
+                action = starter_of(trip)
+                if statuses[action.trip] in ENDED or action.place in self._replays.outcomes:
+                    self.fail(f"{trip} is {status}, and its parent no longer waits for it")
 
-    def saw(self, action: Action, outcome: str) -> None:
-        script = list(flatten(script_of(action.trip)))
-        is_late = self._replays.entered_at[action.place] > self.accepted_at.get(action.trip, inf)
-        if outcome != CANCELLED:
-            if is_late and action in script and action.kind not in ("values", "bug", "gather"):
-                self.fail(f"{action} has begun after the cancellation, and has got {outcome}")
-        elif action.trip not in self.requested:
-            self.fail(f"{action} is cancelled without a request")
-        elif action not in script and any(self._replays.outcomes.get(each.place) == CANCELLED for each in script):
-            self.fail(f"the compensation {action} is cancelled, too")
-        elif action.kind == "shielded step" and self._steps.runs[action.place]:
-            self.fail(f"{action} has run, and is cancelled")
+    def saw(self, seen: Observation) -> None:
+        action, outcome = seen.action, seen.outcome
+        if action.kind == "child":
+            self.on_store_changed()
+        if action.kind in ("child", "successor") and outcome != CANCELLED:
+            other = started_by(action)
+            ending = self._tables.statuses.get(other), self._replays.outcomes.get(f"{other}:")
+            if ending != ("completed", outcome):
+                self.fail(f"{action} has got {outcome}, and {other} is {ending}")
 
 
 class Pauses(Invariant):
-    """Only a planted mistake pauses a trip, and no actor fails by a mistake of the package."""
+    """Only its own mistake pauses a trip, a failing step ends it only on request, and no actor fails by a bug of the package."""
 
-    name = "F7 a bug pauses"
+    name = "F7, F9, F11 a bug pauses its workflow"
 
-    def __init__(self, tables: Tables) -> None:
-        self._tables = tables
+    def __init__(self, steps: Steps) -> None:
+        self._steps = steps
         self._paused: set[str] = set()
 
     def paused(self, trip: str, reason: str | None) -> None:
         self._paused.add(trip)
-        if not any(action.kind in ("bug", "drift", "jammed call") for action in script_of(trip)):
+        has_failing_step = any(runs >= ATTEMPTS and trip_of(place) == trip for place, runs in self._steps.runs.items())
+        if not (count_of(trip, *PAUSING) or (has_failing_step and "attempts" in (reason or ""))):
             self.fail(f"{trip} is paused: {reason}")
+
+    def saw(self, seen: Observation) -> None:
+        action, runs = seen.action, self._steps.runs[seen.action.place]
+        if seen.outcome == FAILED and action.kind != "saga" and (action.kind != "broken step" or runs < ATTEMPTS):
+            self.fail(f"{action} has failed after {runs} runs")
 
     def on_event(self, life: Life, event: Event) -> None:
         if isinstance(event, ActorFailed):

@@ -7,7 +7,7 @@ The faults are those of `tests.sim.methods`. In every fifth plan, nodes only lea
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterator, Mapping
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from math import inf
@@ -15,13 +15,25 @@ from typing import Final
 
 import trio
 
-from casty_trio import AskError, ClusteredActorSystem, StepFailedError, WorkflowCancelled
+from casty_trio import AskError, AwaitedWorkflowCancelledError, ClusteredActorSystem, StepFailedError
 from casty_trio.errors import WorkflowEndedError, WorkflowPausedError
 from casty_trio.testing import Bench, Invariant, NodeProgram, Plan, faults
 from tests.sim.methods import KINDS, Access, MethodSwarm, nodes_and_client
 from tests.sim.store_server import Caller, StoreServer
-from tests.sim.trips import CANCELLED, DESKS, FAILED, Action, Desk, Note, Trip, script_of
-from tests.sim.workflow_invariants import Calls, Cancellations, Endings, Moves, Pauses, Replays, Steps, Tables, Waits
+from tests.sim.trips import CANCELLED, DESKS, FAILED, Desk, Note, Observation, Trip, count_of
+from tests.sim.workflow_invariants import (
+    Calls,
+    Cancellations,
+    Children,
+    Endings,
+    Moves,
+    Pauses,
+    Replays,
+    Steps,
+    Tables,
+    Waits,
+    wall_time,
+)
 
 __all__ = ["SWARM", "workflows"]
 
@@ -55,9 +67,10 @@ class Oracles:
         add, tables = bench.observer.add, Tables(server)
         self.repaired: set[str] = set()
         self.tables, self.replays, self.steps = tables, add(Replays()), add(Steps(tables))
-        self.endings, self.calls = add(Endings(tables, self.replays)), add(Calls(tables, self.replays))
-        self.waits, self.pauses = add(Waits(self.replays)), add(Pauses(tables))
         self.cancellations = add(Cancellations(self.replays, self.steps))
+        known = tables, self.replays, self.cancellations
+        self.endings, self.calls, self.children = add(Endings(*known)), add(Calls(*known)), add(Children(*known))
+        self.waits, self.pauses = add(Waits()), add(Pauses(self.steps))
         self.moves = add(Moves(self.cancellations, is_planned=not bench.plan.seed % PLANNED_EVERY))
         self._observer = bench.observer
         server.on_change = self._on_store_changed
@@ -65,33 +78,30 @@ class Oracles:
     def _on_store_changed(self, caller: Caller) -> None:
         self.tables.read()
         self.endings.on_store_changed()
+        self.children.on_store_changed()
 
-    def run_began(self, host: str, trip: str, by: str) -> None:
-        self._observer.note(host, f"{trip} runs")
+    def has_started(self, place: str) -> bool:
+        return place in self.steps.runs
+
+    def confirm(self, host: str, trip: str, by: str, observations: Sequence[Observation]) -> None:
         self.endings.has_input(host, trip, by)
+        for seen in self.replays.confirm(host, trip, observations):
+            self._observer.note(host, f"{seen.action}: {seen.outcome}")
+            for invariant in (self.steps, self.calls, self.waits, self.cancellations, self.children, self.pauses):
+                invariant.saw(seen)
 
-    def has_seen(self, action: Action) -> bool:
-        return action.place in self.replays.outcomes
-
-    def entered(self, action: Action) -> None:
-        self.replays.entered_at.setdefault(action.place, trio.current_time())
-
-    def saw(self, action: Action, outcome: str) -> None:
-        if self.replays.saw(action, outcome):
-            self._observer.note("", f"{action.kind} {action.place}: {outcome}")
-            for invariant in (self.steps, self.calls, self.waits, self.moves, self.cancellations):
-                invariant.saw(action, outcome)
-
-    def step_began(self, host: str, place: str, call_id: str) -> int:
-        self._observer.note(host, f"the step {place} begins")
-        self.moves.step_began(host, place)
-        return self.steps.began(host, place, call_id)
+    def step_started(self, host: str, place: str, call_id: str) -> int:
+        self._observer.note(host, f"the step {place} starts")
+        return self.steps.started(host, place, call_id)
 
     def step_was_interrupted(self, host: str, place: str) -> None:
         self.moves.step_was_interrupted(host, place)
 
-    def step_booked(self, place: str, answer: str) -> None:
-        self.calls.booked(place, answer)
+    def step_booked(self, place: str, reply: str) -> None:
+        self.calls.booked(place, reply)
+
+    def desk_was_called(self, place: str) -> None:
+        self.calls.called(place)
 
 
 class Traffic(Invariant):
@@ -125,7 +135,7 @@ class Traffic(Invariant):
             if self._trips and self._rng.random() < 0.2:
                 nursery.start_soon(self._start, access, host, self._rng.choice(self._trips[-3:]))
             self._trips.append(trip)
-            if self._rng.random() < 0.2 or any(action.kind == "wait" for action in script_of(trip)):
+            if self._rng.random() < 0.3 or count_of(trip, "wait"):
                 self._to_cancel[trip] = trio.current_time() + self._rng.uniform(0.0, 8.0)
             nursery.start_soon(self._accompany, access, host, trip)
             await trio.sleep(self._rng.expovariate(self._rate))
@@ -133,7 +143,7 @@ class Traffic(Invariant):
     async def _accompany(self, access: Access, host: str, trip: str) -> None:
         if not await self._start(access, host, trip):
             return
-        for number in range(sum(action.kind == "receive" for action in script_of(trip)) + self._rng.randint(-1, 1)):
+        for number in range(count_of(trip, "receive") + self._rng.randint(-1, 1)):
             await trio.sleep(self._rng.choice((0.0, 0.3, 2.0, 6.0)) * self._rng.uniform(0.9, 1.1))
             with suppress(AskError, WorkflowEndedError):
                 await access.workflow(Trip, trip).send(Note(number))
@@ -160,8 +170,8 @@ class Traffic(Invariant):
         self._awaited.add(trip)
         try:
             returned(host, trip, "completed", await access.workflow(Trip, trip).result())
-        except (WorkflowCancelled, StepFailedError) as error:
-            returned(host, trip, CANCELLED if isinstance(error, WorkflowCancelled) else FAILED)
+        except (AwaitedWorkflowCancelledError, StepFailedError) as error:
+            returned(host, trip, FAILED if isinstance(error, StepFailedError) else CANCELLED)
         except WorkflowPausedError as error:
             self._oracles.pauses.paused(trip, str(error))
         finally:
@@ -184,10 +194,13 @@ class Traffic(Invariant):
             self._busy.discard(trip)
 
     async def _cancel(self, access: Access, trip: str) -> None:
-        self._oracles.cancellations.requested.add(trip)
-        await access.workflow(Trip, trip).cancel()
-        self._oracles.cancellations.accepted_at.setdefault(trip, trio.current_time())
-        self._to_cancel[trip] = trio.current_time() if self._rng.random() < 0.3 else inf
+        cancellations, force = self._oracles.cancellations, self._rng.random() < 0.1
+        cancellations.requests[trip] += 1
+        if force:
+            cancellations.forced.add(trip)
+        await access.workflow(Trip, trip).cancel(force=force)
+        cancellations.accepted_at.setdefault(trip, wall_time())
+        self._to_cancel[trip] = trio.current_time() if self._rng.random() < 0.25 else inf
 
     async def _repair(self, access: Access, trip: str) -> None:
         info = await access.workflow(Trip, trip).info()
