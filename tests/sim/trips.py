@@ -1,7 +1,7 @@
 """The workflows of the simulated runs of `tests.sim.workflows`: trips that follow a script, and desks that they call.
 
-The id of a trip decides its script, which is a tree of actions. Each action has a place of its own, such as ``trip 7:2a0``, and
-each run of a step returns another string. So the invariants can tell which run a replay has got its result from.
+The id of a trip decides its script, which is a tree of actions. Each action has a place of its own, such as ``trip 7:2a0``.
+Each run of a step returns another string. So the invariants can tell which run a replay has got its result from.
 
 ``run`` is ahead of the commit, so it may see outcomes that are never stored. It therefore only collects its observations. A
 step starts after its commit, so its start confirms the observations that ``run`` had made before it called the step.
@@ -127,9 +127,8 @@ def script_of(trip: str) -> Action:
     rng, generation = random.Random(trip), trip.count("/") + trip.count("+")
     kinds = SIMPLE + (("receive",) * 3 + TRIPS, TRIPS[:1], ())[generation]
     whole = Action(f"{trip}:", "saga", is_in_scope=root_of(trip) != trip and starter_of(trip).is_in_scope)
-    body = list(
-        _branch(whole, "", rng.randint(1, 2) if generation else rng.randint(2, 4), kinds, 1 if generation else 2, rng)
-    )
+    length, depth = (rng.randint(1, 2), 1) if generation else (rng.randint(2, 4), 2)
+    body = list(_branch(whole, "", length, kinds, depth, rng))
     if not generation and rng.random() < 0.5:
         rare, at = Action(f"{trip}:rare", rng.choice(RARE)), rng.randint(1, len(body))
         body[at:at] = [rare, Action(f"{trip}:rest", "sleep", LONG_SLEEP)] if rare.kind in DEPLOYS else [rare]
@@ -321,8 +320,7 @@ class Trip(Workflow[str, str], num_shards=6):
         return results
 
     async def _perform(self, action: Action) -> str:
-        ctx, is_repaired = self.ctx, action.trip in self._witness.repaired
-        is_changed = not is_repaired and self._witness.has_started(action.place)
+        ctx = self.ctx
         match action.kind:
             case "call" | "refused call" | "jammed call":
                 return await self._book(action.place, action.kind)
@@ -341,6 +339,13 @@ class Trip(Workflow[str, str], num_shards=6):
             case "successor":
                 successor = ctx.workflow(Trip, started_by(action))
                 return await successor.result() if await successor.start(action.place) else "started twice"
+            case _:
+                return await self._perform_unless_planted(action)
+
+    async def _perform_unless_planted(self, action: Action) -> str:
+        is_repaired = action.trip in self._witness.repaired
+        is_changed = not is_repaired and self._witness.has_started(action.place)
+        match action.kind:
             case "bug" if not is_repaired:
                 raise PlannedBugError(action.place)
             case "mistake" if not is_repaired:

@@ -1,4 +1,4 @@
-"""The invariants of workflows, F1 to F11. They compare the confirmed observations of trips with each other and with the store."""
+"""The invariants of workflows, F1 to F11. They compare what the trips have seen with each other and with the store."""
 
 from __future__ import annotations
 
@@ -225,10 +225,7 @@ class Endings(Invariant):
 
     def _may_end(self, trip: str, status: str) -> bool:
         outcome = self._replays.outcomes.get(f"{trip}:")
-        if status == CANCELLED and outcome not in (
-            CANCELLED,
-            FAILED,
-        ):  # its last step may be cancelled, even before it starts
+        if status == CANCELLED and outcome not in (CANCELLED, FAILED):  # its last step may never have started
             return self._cancellations.may_cancel(f"{trip}:")
         if status == CANCELLED:
             return outcome == CANCELLED or self._cancellations.is_interrupted(trip)
@@ -327,7 +324,7 @@ class Moves(Invariant):
 
 
 class Children(Invariant):
-    """A child has ended when its parent continues or ends, unless that is forced. The parent gets the result of the child."""
+    """A child has ended when its parent continues or ends, unless that is forced. The parent gets its result."""
 
     name = "F10 no child outlives its parent"
 
@@ -354,7 +351,7 @@ class Children(Invariant):
 
 
 class Pauses(Invariant):
-    """Only its own mistake pauses a trip, a failing step ends it only on request, and no actor fails by a bug of the package."""
+    """Only its own mistake pauses a trip, and a failing step ends it only on request. No other actor fails."""
 
     name = "F7, F9, F11 a bug pauses its workflow"
 
