@@ -31,7 +31,6 @@ from casty_trio.errors import (
     SystemClosedError,
     UnknownWorkflowError,
     UnsupportedTypeError,
-    WorkflowCancelled,
     WorkflowInboxFullError,
     WorkflowPausedError,
 )
@@ -41,7 +40,6 @@ from casty_trio.web.json_values import to_json
 STATUSES: Final[dict[type[Exception], int]] = {
     UnknownWorkflowError: 404,
     ApplicationError: 409,
-    WorkflowCancelled: 409,
     MessageTooLargeError: 413,
     EncodeError: 422,
     InvalidCallError: 422,
