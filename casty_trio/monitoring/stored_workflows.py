@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Raised, Returned
+from casty_trio.errors import IndexNotReadyError
 from casty_trio.model.failures import shortened
 from casty_trio.monitoring.details import OperationDetail, Value, WorkflowDetail, WorkflowRow, Workflows
 from casty_trio.monitoring.requests import GetWorkflows
@@ -33,7 +34,7 @@ from casty_trio.workflows.records import (
 
 MAX_ENTRIES: Final = 50
 MAX_OPEN: Final = 20
-"""The number of open operations that are shown, and again of failing steps and of messages."""
+"""The number of failing steps that are shown, and again of messages."""
 
 PAGE_ENTRIES: Final = 1_000
 PAGE_BYTES: Final = 512 * 1024
@@ -74,7 +75,7 @@ class StoredWorkflows:
         """See `Inspector.workflows`."""
         if not (is_storable(request.type) and is_storable(request.after)):
             return Workflows()
-        page = await self._find(request.type, request.status, request.after, request.limit)
+        page = await self._find(request.type, request.status, request.after, request.limit) or StatePage()
         rows = tuple(_row(workflow_id, state) for workflow_id, stored in page.states if (state := self.decode(stored)))
         return Workflows(rows, page.after)
 
@@ -84,14 +85,16 @@ class StoredWorkflows:
             after: str | None = ""
             while after is not None:
                 page = await self._find(kind, status, after, PAGE_ENTRIES)
+                if page is None:
+                    raise IndexNotReadyError(f"the stored states of {kind} have no index of their status: is it a workflow?")
                 after = page.after
                 for workflow_id, stored in page.states:
                     if state := self.decode(stored):
                         yield workflow_id, state
 
-    async def _find(self, kind: str, status: str | None, after: str, limit: int) -> StatePage:
+    async def _find(self, kind: str, status: str | None, after: str, limit: int) -> StatePage | None:
         values = self._gateway.type_of(WorkflowHost).index.wanted_values({} if status is None else {"status": status})
-        return await self._store.find(StateQuery(kind, values, after=after, limit=limit)) or StatePage()
+        return await self._store.find(StateQuery(kind, values, after=after, limit=limit))
 
     async def journal(self, kind: str, workflow_id: str, state: WorkflowState) -> list[JournalEntry] | None:
         """The entries that belong to a state; None if the workflow has ended since."""
@@ -168,7 +171,7 @@ def _row(workflow_id: str, state: WorkflowState) -> WorkflowRow:
 
 def _shown_operations(state: WorkflowState, openings: Openings) -> list[OpenOperation]:
     """The oldest open operations, and the failing steps, which may be younger."""
-    shown = {each.number: each for each in state.open[:MAX_OPEN]}
+    shown = {each.number: each for each in state.open}
     for number in islice((number for number in state.failures if number in openings), MAX_OPEN):
         operation, started = openings[number]
         shown[number] = OpenOperation(number, operation.kind, operation.name, started)

@@ -168,7 +168,7 @@ class Caller(msgspec.Struct, frozen=True):
 
 
 @message("casty_trio.WorkflowState")
-class WorkflowState(msgspec.Struct, omit_defaults=True):
+class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack the status "running"
     """The state of a workflow's entity. Times are seconds since 1970.
 
     Attributes:

@@ -219,7 +219,7 @@ async def test_many_open_operations_are_counted_but_not_all_shown() -> None:
         system.serve(Split)  # nobody serves its children, so they stay open
         await system.workflow(Split, "ann").start(list(range(30)))
         found = await detail(system, "Split")
-    assert (len(found.open), found.omitted_open) == (20, 10)
+    assert (len(found.open), found.omitted_open) == (10, 20)
 
 
 async def test_paused_step_has_a_reason_and_a_remedy() -> None:
@@ -228,6 +228,7 @@ async def test_paused_step_has_a_reason_and_a_remedy() -> None:
     assert re.search(r"(?s)status +paused\nreason .*no bank for 0.*\nremedy +Remove the cause.*charge +paused", text)
 
 
+@pytest.mark.long
 async def test_resume_all_resumes_more_workflows_than_one_request_does() -> None:
     async with paused_payments(21) as (system, _):
         assert await system.inspector.resume_all("Payment") == Resumed(21)
@@ -272,6 +273,12 @@ async def test_workflows_are_listed_by_status_in_pages() -> None:
         assert [[each.id for each in page.workflows] for page in (first, second)] == [["ann"], ["carla"]]
         with pytest.raises(RequestRefusedError, match="these are Purchase"):
             await system.inspector.workflows("Till")
+
+
+async def test_waiting_workflow_is_listed_as_running() -> None:
+    async with shop(Bank()) as system:
+        await system.workflow(Purchase, "ann").start(7)
+        assert [each.id for each in (await system.inspector.workflows("Purchase", status="running")).workflows] == ["ann"]
 
 
 async def test_cancel_is_refused_for_an_ended_workflow_and_for_another_entity() -> None:
