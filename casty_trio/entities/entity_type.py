@@ -54,6 +54,7 @@ class Method:
     """
 
     def __init__(self, owner: str, name: str, function: Any, codec: StateCodec, max_bytes: float | None = None) -> None:
+        self._codec = codec
         self._memory_limit = codec.codec.memory_limit.for_mailbox(max_bytes)
         self.name: str = name
         self.title: str = f"{owner}.{name}" if owner else name
@@ -81,6 +82,11 @@ class Method:
             raise UnsupportedTypeError(f"{self.title}: an entity cannot be sent; send its id, and use self.ctx.entity(...)")
         field = "result" if name == "return" else name
         return AnnotationCodec(codec, function.__module__, self.title, field, found[0])
+
+    @cached_property
+    def field_keys(self) -> frozenset[str]:
+        """The names of all fields in the classes of its parameters."""
+        return frozenset(key for each in self.parameters.values() for key in self._codec.codec.field_keys(each.annotation))
 
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Give each argument of a caller its name.

@@ -43,6 +43,7 @@ from casty_trio.serialization.type_inspection import (
     TypeInspector,
     TypeKind,
     class_of,
+    fields_of,
     is_data,
     is_named_tuple,
     msgspec_accepts,
@@ -233,6 +234,11 @@ class Codec:
         for info in outer:
             found.pop(info.cls, None)
         return found
+
+    def field_keys(self, annotation: Any) -> set[str]:
+        """Return the names on the wire of all fields in the classes of a registered type."""
+        parts = self._inspector.reach(annotation)
+        return {field.key for part in parts if is_data(part.cls) for field in fields_of(part.annotation)}
 
     def fingerprint(self, types: Iterable[Any]) -> bytes:
         """Return a hash of the names and types of all fields in some types. It is the same in every process."""

@@ -443,10 +443,10 @@ class Execution:
         for name in self._new_patches:
             opened.append(Operation(len(journal.operations) + 1, "patch", name))
             journal.add_operation(opened[-1], at)
-        for request, (arguments, digest) in zip(self.wanted, stored_forms, strict=True):
+        for request, stored_form in zip(self.wanted, stored_forms, strict=True):
             doubts = self._in_doubt and self._in_doubt.get((request.name, request.arguments.key))
             number, repeats = len(journal.operations) + 1, doubts.pop(0) if doubts else 0
-            new = partial(Operation, number, request.kind, request.name, arguments, digest, request.after, repeats)
+            new = partial(Operation, number, request.kind, request.name, *stored_form, request.after, repeats)
             target = request.target and (request.target[0], request.target[1] or child_id(journal.next_call_id(new())))
             opened.append(new(target))
             journal.add_operation(opened[-1], at)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection, Sequence
+from functools import lru_cache
 from hashlib import sha256
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias, cast
@@ -54,9 +55,11 @@ class Arguments(NamedTuple):
     def key(self) -> bytes:
         return sha256(self.encoded).digest()[:DIGEST_BYTES] if self.is_large else self.encoded
 
-    def stored_form(self) -> tuple[bytes, bytes]:
-        """`Operation.arguments` and `Operation.digest`."""
-        return (b"", self.key + fingerprint(self._decode(self.encoded))) if self.is_large else (self.encoded, b"")
+    def stored_form(self) -> tuple[bytes, bytes, bytes]:
+        """`Operation.arguments`, `Operation.digest` and `Operation.fields`."""
+        if self.is_large:
+            return b"", self.key + fingerprint(self._decode(self.encoded)), b""
+        return self.encoded, b"", b"" if self.method is None else _hashes_of(self.method.field_keys)
 
     def comparison(self) -> Callable[[Operation], bool]:
         """Return a function that tells whether a stored operation has these arguments in another encoding."""
@@ -68,7 +71,7 @@ class Arguments(NamedTuple):
                 return stored.digest[DIGEST_BYTES:] == digest
             try:
                 earlier = self._decode(stored.arguments)
-                return fingerprint(earlier) == digest or self._only_adds_fields(stored.arguments, earlier, values)
+                return fingerprint(earlier) == digest or self._only_adds_fields(stored, earlier, values)
             except CastyError:
                 return False
 
@@ -81,26 +84,33 @@ class Arguments(NamedTuple):
         known = parts.keys() & method.parameters.keys()  # a deploy may have removed a parameter
         return method.without_defaults({name: method.parameters[name].decode(parts[name], stored=True) for name in known})
 
-    def _only_adds_fields(self, stored: bytes, earlier: dict[str, Any], values: dict[str, Any]) -> bool:
+    def _only_adds_fields(self, stored: Operation, earlier: dict[str, Any], values: dict[str, Any]) -> bool:
         """Whether the values differ only in fields that the release which has stored the operation did not have."""
         if self.method is None or earlier.keys() != values.keys():
             return False
-        parts, codecs, plain = _decode_map(stored), self.method.parameters, msgspec.msgpack.decode
-        return all(
-            _agree(plain(parts[name]), plain(codecs[name].encode(earlier[name])), plain(codecs[name].encode(values[name])))
-            for name in values
-        )
+        known = {stored.fields[start : start + 2] for start in range(0, len(stored.fields), 2)}
+        added, codecs = {key for key in self.method.field_keys if _hash_of(key) not in known}, self.method.parameters
+
+        def plain(name: str, value: object) -> object:
+            return _without(msgspec.msgpack.decode(codecs[name].encode(value)), added)
+
+        return bool(added) and all(plain(name, earlier[name]) == plain(name, values[name]) for name in values)
 
 
-def _agree(stored: Any, decoded: Any, current: Any) -> bool:
-    """Compare plain values. Keys that decoding has added to the stored value are new fields, and do not count."""
-    parts = stored, decoded, current
-    if all(type(each) is dict for each in parts):
-        keys = cast("set[object]", decoded.keys() & stored.keys())
-        return decoded.keys() == current.keys() and all(_agree(stored[key], decoded[key], current[key]) for key in keys)
-    if all(type(each) is list for each in parts) and len(stored) == len(decoded) == len(current):
-        return all(map(_agree, stored, decoded, current))
-    return bool(decoded == current)
+def _hash_of(key: str) -> bytes:
+    return sha256(key.encode()).digest()[:2]
+
+
+@lru_cache(maxsize=1024)
+def _hashes_of(keys: frozenset[str]) -> bytes:
+    return b"".join(sorted(map(_hash_of, keys)))
+
+
+def _without(value: object, keys: set[str]) -> object:
+    """A plain value without some keys, on all levels."""
+    if isinstance(value, dict):
+        return {key: _without(each, keys) for key, each in cast("dict[object, object]", value).items() if key not in keys}
+    return [_without(each, keys) for each in cast("list[object]", value)] if isinstance(value, list) else value
 
 
 def identity_of(operation: Operation) -> Identity:

@@ -52,6 +52,8 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
         name: such as ``charge``, ``Stock/tea.reserve`` or ``receive Approval``.
         arguments: a MessagePack map of the encoded arguments; empty if they are large.
         digest: for large arguments, a hash of their encoding, followed by the `fingerprint` of their values.
+        fields: two bytes of a hash for each field of the arguments' classes. An encoding leaves out defaults, so it does not
+            show whether its release had a field.
         after: the number of the preceding operation of its task; 0 for none.
         repeats: the number of the step with an unknown outcome whose ``call_id`` it takes; usually 0.
         target: the type and the id of a child.
@@ -62,6 +64,7 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
     name: str
     arguments: bytes = b""
     digest: bytes = b""
+    fields: bytes = b""
     after: int = 0
     repeats: int = 0
     target: tuple[str, str] | None = None
