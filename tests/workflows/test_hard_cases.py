@@ -16,7 +16,7 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import Backoff, Workflow, WorkflowHandle, current_workflow, step
+from casty_trio import ApplicationError, Backoff, Workflow, WorkflowHandle, current_workflow, step
 from casty_trio.errors import WorkflowExistsError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.event_loops import long_on_asyncio
@@ -677,3 +677,38 @@ async def test_any_error_message_of_a_step_can_be_stored(stage: Stage, text: str
     with pytest.raises(WorkflowPausedError, match="ValueError"):
         await stage.result()
     assert stage.effects == ["attempt", "attempt"]
+
+
+@step(backoff=Backoff(HOUR, HOUR, jitter=0))
+async def pop_all(items: list[str]) -> list[str]:
+    taken = [items.pop() for _ in range(len(items))]
+    if current_workflow().attempt == 1:
+        raise ConnectionError
+    return taken
+
+
+async def test_attempt_does_not_see_how_an_earlier_one_has_changed_its_arguments(stage: Stage) -> None:
+    stage.scripts["main"] = lambda play: pop_all(["a", "b"])
+    await stage.play.start("main")
+    assert await stage.play.result() == ["b", "a"]
+
+
+class LimitError(ApplicationError):
+    def __init__(self, *, limit: int) -> None:
+        super().__init__(f"the limit is {limit}")
+        self.limit = limit
+
+
+async def test_error_with_its_own_constructor_is_the_same_in_a_replay(stage: Stage) -> None:
+    async def charge() -> None:
+        raise LimitError(limit=5)
+
+    async def script(play: Play) -> None:
+        with pytest.raises(LimitError) as caught:
+            await play.ctx.step("charge", charge, key="")
+        await play.act(f"{caught.value}: {caught.value.limit}")
+        await play.note()
+
+    await stage.start(script)
+    await stage.send("end")
+    assert (await stage.result(), stage.effects) == (None, ["the limit is 5: 5"])
