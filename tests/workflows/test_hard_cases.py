@@ -679,7 +679,7 @@ async def test_any_error_message_of_a_step_can_be_stored(stage: Stage, text: str
     assert stage.effects == ["attempt", "attempt"]
 
 
-@step(backoff=Backoff(HOUR, HOUR, jitter=0))
+@step
 async def pop_all(items: list[str]) -> list[str]:
     taken = [items.pop() for _ in range(len(items))]
     if current_workflow().attempt == 1:
