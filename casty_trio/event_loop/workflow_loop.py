@@ -31,6 +31,7 @@ from collections import Counter, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import suppress
 from contextvars import Context, copy_context
+from types import FrameType
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar, cast
 
 import anyio
@@ -136,6 +137,7 @@ class WorkflowTask(asyncio.Task[T]):
 
     Attributes:
         outcome: the operation for which it waits.
+        has_started: whether its code has run.
         is_at_checkpoint: whether it waits only for its turn.
         is_shielded: whether it was passed to ``asyncio.shield``.
         was_cancelled: whether a cancellation has reached it.
@@ -143,6 +145,7 @@ class WorkflowTask(asyncio.Task[T]):
     """
 
     outcome: Outcome | None = None
+    has_started: bool = False
     is_at_checkpoint: bool = False
     is_shielded: bool = False
     was_cancelled: bool = False
@@ -299,6 +302,16 @@ def _scopes(task: asyncio.Task[Any]) -> Iterator[anyio.CancelScope]:
 def _is_called_by(function: Any) -> bool:
     """Whether a function has called the caller of this one."""
     return sys._getframe(2).f_code is function.__code__
+
+
+def _is_called_by_as_completed() -> bool:
+    """Whether ``asyncio.as_completed`` has called the caller of this function, through other functions of its module."""
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None and frame.f_globals is vars(asyncio.tasks):
+        if frame.f_code.co_name == "as_completed":
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _exception_handled_by(coroutine: object) -> BaseException | None:
@@ -511,7 +524,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         while self._generators:
             self.create_task(self._generators.pop().aclose())
         for task in list(self.tasks):
-            if inspect.getcoroutinestate(cast("Any", task.get_coro())) != inspect.CORO_CREATED or task.was_cancelled:
+            if task.has_started or task.was_cancelled:
                 task.deliver(Request(None))
             task.was_cancelled = True
 
@@ -531,7 +544,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         task = cast("WorkflowTask[Any]", owner) if isinstance(owner, WorkflowTask) and _is_step(handle.callback) else None
         self._handle, self.running_task = handle, task
         if task is not None:
-            task.is_at_checkpoint, self._steps = False, self._steps + 1
+            task.has_started, task.is_at_checkpoint, self._steps = True, False, self._steps + 1
             self._ready += self._parked  # the task may start a wait that a cancelled scope has to end
             self._parked.clear()
         try:
@@ -605,7 +618,10 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         """The clean-up to which the running code belongs."""
         if self.running_task is not None:
             return self.running_task.clean_up()
-        return None if self._handle is None else self._handle.clean_up
+        if self._handle is None:
+            return None
+        owner = self._handle.owner  # a scope sets its timer before the loop has recorded its clean-up
+        return self.scope_clean_ups.get(owner) if isinstance(owner, anyio.CancelScope) else self._handle.clean_up
 
     def _finalize_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
         if self._thread == threading.get_ident():
@@ -623,6 +639,11 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         return asyncio.Future(loop=self)
 
     def create_task(self, coro: Any, *, name: str | None = None, context: Any = None, **_: Any) -> WorkflowTask[Any]:  # type: ignore[override, unused-ignore] # differs between versions
+        if _is_called_by_as_completed():  # no exception, which would leave the other coroutines to the garbage collector
+            self.mistake = self.mistake or LoopMistake(
+                "asyncio.as_completed starts coroutines in a random order, which a replay could not repeat: pass it tasks "
+                "from asyncio.create_task"
+            )
         self._created += 1
         self._budget += CALLBACKS_PER_TASK if self._created <= MAX_TASKS else 0
         task: WorkflowTask[Any] = WorkflowTask(coro, self, self._created, name=name, context=context)
@@ -653,9 +674,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         return handle
 
     def _new_handle(self, callback: object, args: tuple[Any, ...], context: Context | None) -> Handle:
-        owner = getattr(callback, "__self__", None)
-        clean_up = self.scope_clean_ups.get(owner) if isinstance(owner, anyio.CancelScope) else self.current_clean_up()
-        return Handle(callback, args, context, clean_up)
+        return Handle(callback, args, context, self.current_clean_up())
 
     def get_debug(self) -> bool:
         return False

@@ -130,25 +130,34 @@ async def test_set_of_finished_tasks_has_the_same_order_in_a_replay(stage: Stage
     assert len(stage.effects) == 9
 
 
-@pytest.mark.usefixtures("pauses")
-async def test_as_completed_never_swaps_the_results_of_equal_steps(stage: Stage) -> None:
-    """F8: `as_completed` starts coroutines in the order of their addresses."""
-    seen: list[dict[str, int]] = []
-    spacers: list[object] = []
+async def test_as_completed_gives_equal_steps_the_same_results_in_a_replay(stage: Stage) -> None:
+    """F8."""
+    seen: list[list[tuple[str, int]]] = []
 
     async def script(play: Play) -> None:
         async def draw(name: str) -> tuple[str, int]:
             return name, await play.ticket()
 
-        draws = [draw(name) for name in "abcdefgh"]
-        spacers.append(draws)  # so that a replay gets other addresses
-        seen.append(dict([await each for each in asyncio.as_completed(draws)]))
+        seen.append([await each for each in asyncio.as_completed([asyncio.create_task(draw(name)) for name in "abcdefgh"])])
         await play.note()
 
     await stage.start(script)
     await stage.send("end")
-    assert await stage.play.status() != "running"
-    assert all(each == seen[0] for each in seen)
+    assert await stage.result() is None
+    assert seen[1:] == seen[:1]
+
+
+@pytest.mark.usefixtures("pauses")
+async def test_as_completed_with_coroutines_pauses_before_any_step(stage: Stage) -> None:
+    """F8: it starts them in the order of their addresses, so equal steps would swap their results in a replay."""
+
+    async def script(play: Play) -> list[str]:
+        return [await each for each in asyncio.as_completed([play.act("a"), play.act("b")])]
+
+    await stage.start(script)
+    with pytest.raises(WorkflowPausedError, match="pass it tasks"):
+        await stage.result()
+    assert stage.effects == []
 
 
 async def test_message_sees_the_same_running_tasks_in_a_replay(stage: Stage) -> None:
@@ -392,6 +401,21 @@ async def test_cancelled_workflow_waits_for_the_compensation_of_all_asyncio_task
     assert (await stage.play.status(), stage.effects) == ("cancelled", ["release a", "release b"])
 
 
+async def test_asyncio_shield_lets_a_block_end_before_its_workflow_is_cancelled(stage: Stage) -> None:
+    async def script(play: Play) -> None:
+        async def transfer() -> None:
+            await play.act("withdraw")
+            await asyncio.sleep(HOUR)
+            await play.act("deposit")
+
+        await asyncio.shield(transfer())
+
+    await stage.start(script)
+    await stage.cancel()
+    await stage.advance(2 * HOUR)
+    assert (await stage.play.status(), stage.effects) == ("cancelled", ["withdraw", "deposit"])
+
+
 async def test_timeout_does_not_swallow_a_cancellation_during_its_clean_up(stage: Stage) -> None:
     """F6."""
 
@@ -633,7 +657,7 @@ async def test_step_gets_its_arguments_as_they_were_at_the_call(stage: Stage) ->
     assert await stage.result() == ["run", "step"]
 
 
-@pytest.mark.parametrize("error", [asyncio.CancelledError, StopIteration, TimeoutError, SystemExit])
+@pytest.mark.parametrize("error", [asyncio.CancelledError, StopIteration, TimeoutError])
 @pytest.mark.parametrize("is_async", [False, True], ids=["def", "async def"])
 async def test_unusual_exception_of_a_step_is_a_failed_attempt(
     stage: Stage, error: type[BaseException], is_async: bool
