@@ -2,12 +2,12 @@
 
 `TestProbe` is an actor that records what it receives.
 `TestSystem` runs entities without ports, and moves their time. `simulate` runs whole systems in one thread on a virtual
-clock and an in-memory network. `run_plan` does this with a cluster and injects faults. `check_workflow` crashes a
-workflow at every point. See docs/how-to/test-actors.md and docs/how-to/simulate-a-cluster.md.
+clock and an in-memory network. `run_plan` does this with a cluster and injects faults. `check_workflow` crashes and
+cancels a workflow at every point. See docs/how-to/test-actors.md and docs/how-to/simulate-a-cluster.md.
 """
 
 from casty_trio.testing import faults as faults
-from casty_trio.testing.crashing_system import CrashingSystem as CrashingSystem
+from casty_trio.testing.crashing_system import CrashingSystem as CrashingSystem, ScenarioSystem as ScenarioSystem
 from casty_trio.testing.event_loops import virtual_time as virtual_time, wait_all_tasks_blocked as wait_all_tasks_blocked
 from casty_trio.testing.failures import (
     ActorFailures as ActorFailures,

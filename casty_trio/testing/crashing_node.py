@@ -1,4 +1,4 @@
-"""The node of `check_workflow`: a `TestSystem` that crashes at a chosen point, and is the same in each run otherwise.
+"""The node of `check_workflow`: a `TestSystem` that crashes or cancels at a chosen point, and is the same otherwise.
 
 A crash must not change what a correct program computes. So the time stands still unless the scenario moves it, and a random
 value depends on the place that draws it, not on the values before it.
@@ -6,72 +6,126 @@ value depends on the place that draws it, not on the values before it.
 
 from __future__ import annotations
 
+import math
 import random
+import time  # noqa: TID251 - threads run on real time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 import anyio
+from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.running_method import current_method
 from casty_trio.env import Env
-from casty_trio.errors import ApplicationError
+from casty_trio.errors import CastyError
+from casty_trio.event_loop.worker_threads import has_worker_thread
 from casty_trio.stores.sqlite_store import MemoryClock, MemoryStore, reach_memory_store
 from casty_trio.stores.state_store import StateCommit
-from casty_trio.testing.simulation import SimulatedHost
+from casty_trio.testing.event_loops import wait_all_tasks_blocked
+from casty_trio.testing.step_order import PATIENCE, RunningAttempts, StepOrder, TrackedAttempt
 from casty_trio.testing.system import OfflineEnv, TestSystem
-from casty_trio.workflows.attempts import current_step
-from casty_trio.workflows.execution import Request
+from casty_trio.workflows.attempts import Attempt, Failed, current_step
 from casty_trio.workflows.host import REVIEW
-from casty_trio.workflows.records import JournalEntry, WorkflowState
+from casty_trio.workflows.records import JournalEntry, Phase, WorkflowState
 
 NEXT_TIMER: Final = "SELECT min(due) FROM casty_message WHERE set_aside = 0 AND due > now()"
 
 REVIEWED_STATES: Final = "SELECT position, kind, state FROM casty_message JOIN casty_entity USING (kind, id) WHERE name = ?"
 
 
-class CrashPoint(NamedTuple):
+TICK: Final = 0.25
+"""Virtual seconds between two looks at steps that wait."""
+
+THREAD_TICK: Final = 0.001
+"""Seconds of real time that threads get at each look."""
+
+CRASHED_CALL: Final = 3.0
+"""Seconds for which a crashed node's call of the store hangs before it fails. The node ends before it logs that."""
+
+
+class Point(NamedTuple):
     """A moment at which the node may crash.
 
     Attributes:
         text: describes it, such as ``after the step Checkout.charge``.
         lost_methods: the types of the entities whose methods have run, and are not stored yet.
+        may_cancel: whether workflows may be cancelled here, too.
     """
 
     text: str
     lost_methods: tuple[str, ...] = ()
+    may_cancel: bool = False
+
+
+@dataclass(frozen=True)
+class CoursePlan:
+    """The plan of one run of a scenario.
+
+    Attributes:
+        started: the time at the start, in seconds since 1970.
+        crash_at: the number of the point at which the node crashes; None for no crash.
+        cancel_at: the number of the point at which the workflows are cancelled; None for no cancellation.
+        repeats: for some call ids, the number of attempts that get other random values than in a run without a crash.
+        picks: see `StepOrder`.
+        follows: see `StepOrder`.
+    """
+
+    started: float
+    backend: str
+    crash_at: int | None = None
+    cancel_at: int | None = None
+    repeats: Mapping[str, int] = field(default_factory=dict[str, int])
+    picks: tuple[int, ...] = ()
+    follows: Sequence[TrackedAttempt] = ()
 
 
 class Course:
-    """The plan and the record of one run of a scenario, across its nodes.
-
-    Parameters:
-        began: the time at the start, in seconds since 1970.
-        crash_at: the number of the point at which the node crashes; None for no crash.
-        repeats: for some call ids, the number of attempts that get other random values than in a run without a crash.
+    """The record of one run of a scenario, across its nodes.
 
     Attributes:
-        points: the crash points so far. The crash is at the last one.
-        attempts: counts the attempts that have begun, by the title of the step and its call id.
+        points: the points so far. A crash or a cancellation is at the last one.
+        attempts: counts the attempts that have started, by the title of the step and its call id.
+        step_errors: the failures of attempts.
         drawing_steps: the call ids of the steps that have drawn random values.
-        has_branches: whether a step has run in ``gather``.
+        states: the stored states of the workflows at the last point, by type and id.
+        cancelled: the types and ids of the workflows that the check cancels.
+        is_over: whether the scenario has ended, so that there are no more points.
+        scenario_scope: stops the scenario at a cancellation.
     """
 
-    def __init__(self, began: float, crash_at: int | None = None, repeats: Mapping[str, int] | None = None) -> None:
-        self.began: float = began
-        self.crash_at: int | None = crash_at
-        self.repeats: Mapping[str, int] = repeats or {}
-        self.points: list[CrashPoint] = []
+    scenario_scope: anyio.CancelScope
+
+    def __init__(self, plan: CoursePlan) -> None:
+        self.plan: CoursePlan = plan
+        self.order: StepOrder = StepOrder(plan.picks, plan.follows)
+        self.points: list[Point] = []
         self.attempts: Counter[tuple[str, str]] = Counter()
+        self.step_errors: list[BaseException] = []
         self.drawing_steps: set[str] = set()
-        self.has_branches: bool = False
+        self.states: dict[tuple[str, str], WorkflowState] = {}
+        self.cancelled: list[tuple[str, str]] = []
+        self.is_over: bool = False
 
     @property
     def has_crashed(self) -> bool:
-        return self.crash_at is not None and len(self.points) > self.crash_at
+        return self.plan.crash_at is not None and len(self.points) > self.plan.crash_at
+
+    @property
+    def takes_points(self) -> bool:
+        return not (self.has_crashed or self.cancelled or self.is_over)
+
+    def cancellable(self) -> list[tuple[str, str]]:
+        """A child is cancelled by its parent, and a second ``cancel()`` would interrupt a clean-up."""
+        return [key for key, state in self.states.items() if not (state.has_ended or state.parent or state.cancels)]
+
+    def cancel_points(self) -> list[int]:
+        return [number for number in range(self.order.first_new_point, len(self.points)) if self.points[number].may_cancel]
 
 
 class StandingClock(MemoryClock):
@@ -104,8 +158,12 @@ class CrashingStore(MemoryStore):
 class CrashingNode(TestSystem):
     """One process in a run. After its crash, another one continues with the same store."""
 
-    def __init__(self, store: CrashingStore, host: SimulatedHost, course: Course) -> None:
-        self._host, self._course, self._standing_clock = host, course, store.clock
+    def __init__(self, store: CrashingStore, course: Course) -> None:
+        self._course, self._standing_clock = course, store.clock
+        self._scope = anyio.CancelScope()
+        self._attempts = RunningAttempts()
+        self._unstored_failures: dict[tuple[str, int], None] = {}  # by `TrackedAttempt.place`
+        self._cancellation: anyio.Event | None = None  # steps wait until it is stored
         super().__init__(store=store)
         self.runtime: ActorRuntime = self._runtime
         self.gateway: EntityGateway = self._entities
@@ -113,29 +171,93 @@ class CrashingNode(TestSystem):
         self._database.execute("DELETE FROM casty_member")  # otherwise, it would wait for the crashed node
 
     def _new_env(self) -> Env:
-        return _RepeatableEnv(self._standing_clock, self._course, self._host.env.rng)
+        return _RepeatableEnv(self._standing_clock, self._course)
 
     def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:
         super().serve(cls, *args, **kwargs)
         for served in self._cluster.workflows.served.values():
             served.type.run_step = self._run_step
 
+    async def run(self, on_start: Callable[[], None], on_end: Callable[[], None]) -> None:
+        """Run until the crash."""
+        reach_memory_store.set(self._reach_store)
+        try:
+            with self._scope:
+                async with self:
+                    on_start()
+                    try:
+                        await self._release_attempts()
+                    finally:
+                        on_end()
+        except Exception:
+            if not self.has_crashed:
+                raise
+
+    def crash(self) -> None:
+        self._scope.cancel()
+
+    @property
+    def has_crashed(self) -> bool:
+        return self._scope.cancel_called
+
+    async def _reach_store(self) -> None:
+        await checkpoint()
+        if self.has_crashed:
+            await anyio.sleep(CRASHED_CALL)
+            raise ConnectionError("the node has crashed")
+
+    # --- The order of the steps ---------------------------------------------------------------------------------------
+
+    async def settle(self) -> None:
+        """Also wait for the held attempts, but not for slow ones."""
+        await super().settle()
+        while self._attempts.held:
+            await self._attempts.wait_for_change()
+            await super().settle()
+
+    async def _release_attempts(self) -> None:
+        while True:
+            while not self._attempts.held:
+                await self._attempts.wait_for_change()
+            with anyio.move_on_after(PATIENCE), suppress(CastyError):  # the scenario gets the error from its own call
+                await super().settle()
+            if self._cancellation is not None and not self._cancellation.is_set():
+                await self._cancellation.wait()
+            elif held := self._attempts.held:
+                self._course.order.release_one(held, len(self._course.points))
+
+    def _count_busy_steps(self) -> int:
+        return super()._count_busy_steps() - sum(each.is_held or each.is_slow for each in self._attempts)
+
+    async def _wait_for_workflows(self) -> None:
+        await wait_all_tasks_blocked()
+        while self._has_busy_workflows():
+            time.sleep(THREAD_TICK)  # noqa: ASYNC251 - virtual time must not run ahead of a step's thread
+            has_thread = any(has_worker_thread(current_step, each.step) for each in self._attempts)
+            await anyio.sleep(THREAD_TICK if has_thread else TICK)
+            await wait_all_tasks_blocked()
+
     # --- Time ---------------------------------------------------------------------------------------------------------
 
-    def next_timer(self) -> float | None:
-        """The time of the store at which the next message is due."""
+    def next_timer(self) -> float:
+        """The time of the store at which the next message is due; infinity without one."""
         [(due,)] = self._database.execute(NEXT_TIMER)
-        return None if due is None else float(due)
+        return math.inf if due is None else float(due)
 
-    async def move_to(self, time: float) -> None:
-        """Set the clock of the store. Unlike a sum of delays, this gives exactly the same time in each run."""
-        await self._persistence.skip_time(int(time) - int(self._standing_clock.time))
-        self._standing_clock.time = time
+    async def move_to(self, moment: float) -> None:
+        """Set the clock of the store, unless a slow step ends first. A sum of delays would differ between the runs."""
+        if any(self._attempts):
+            with anyio.move_on_after(moment - self._standing_clock.time):
+                await self._attempts.wait_for_change()
+                return
+        await self._persistence.skip_time(int(moment) - int(self._standing_clock.time))
+        self._standing_clock.time = moment
 
     def review_now(self) -> None:
         """Let the timers that continue interrupted workflows be due, so that the crash takes no time."""
+        served = self._cluster.workflows.served
         for position, kind, stored in self._database.execute(REVIEWED_STATES, (REVIEW,)).fetchall():
-            if kind in self._cluster.workflows.served and stored is not None and self._decode_state(stored).is_awake:
+            if kind in served and stored is not None and self._decode_state(stored).phase is Phase.WORKING:
                 self._database.execute("UPDATE casty_message SET due = now() WHERE position = ?", (position,))
 
     def _decode_state(self, stored: bytes) -> WorkflowState:
@@ -143,93 +265,136 @@ class CrashingNode(TestSystem):
         assert isinstance(state, WorkflowState)
         return state
 
-    # --- Crash points -------------------------------------------------------------------------------------------------
+    # --- Points -------------------------------------------------------------------------------------------------------
 
-    def _reach(self, point: CrashPoint) -> None:
-        if not self._course.has_crashed and not self._has_unstored_failure():
-            self._course.points.append(point)
-            if self._course.has_crashed:
-                self._host.crash()
+    def _reach(self, text: str, lost_methods: tuple[str, ...] = (), *, may_cancel: bool = False) -> None:
+        course = self._course
+        # A crash would save a failed step one back-off, and so change all later times. The step runs again anyway.
+        if not course.takes_points or self._unstored_failures:
+            return
+        course.points.append(point := Point(text, lost_methods, may_cancel and bool(course.cancellable())))
+        if course.has_crashed:
+            self.crash()
+        elif point.may_cancel and course.plan.cancel_at is not None and len(course.points) > course.plan.cancel_at:
+            course.cancelled, self._cancellation = course.cancellable(), anyio.Event()
+            course.scenario_scope.cancel()
 
-    def _has_unstored_failure(self) -> bool:
-        """A crash now would save the step one back-off, and so change all later times. The step runs again anyway."""
-        return any(isinstance(each.result, JournalEntry) and each.result.outcome == "retry" for each in self._requests())
-
-    def _requests(self) -> list[Request]:
-        return [each for replay in self._cluster.workflows.replays for each in replay.journal.requests.values()]
+    async def cancel_workflows(self) -> None:
+        """Carry out the cancellation of this run, if it has one."""
+        for type_name, workflow_id in self._course.cancelled:
+            await self.workflow(self._cluster.workflows.served[type_name].type.cls, workflow_id).cancel()
+        if self._cancellation is not None:
+            await wait_all_tasks_blocked()
+            self._cancellation.set()
 
     def _on_commit(self, when: str, commits: Sequence[StateCommit]) -> None:
-        if not self._course.has_crashed:
-            kinds = [each.claim.kind for each in commits if each.claim.kind not in self._cluster.workflows.served]
-            text = f"{when} the commit of {' and '.join(map(self._describe, commits))}"
-            self._reach(CrashPoint(text, tuple(kinds) if when == "before" else ()))
+        if not self._course.takes_points:
+            return
+        names, lost_methods, waits = list[str](), list[str](), False
+        for commit in commits:
+            key = commit.claim.kind, commit.claim.entity_id
+            names.append("/".join(key))
+            if key[0] not in self._cluster.workflows.served:
+                lost_methods += key[:1] if when == "before" else ()
+            elif commit.state is not None:
+                state, entries = self._decode_state(commit.state), [self._decode_entry(each) for each in commit.events]
+                if when == "after":
+                    self._course.states[key] = state
+                    waits |= state.phase is Phase.WAITING and bool(entries)
+                    for number in [*(entry.number for entry in entries), *_failed_steps(state)]:
+                        self._unstored_failures.pop((names[-1], number), None)
+                names[-1] += _describe(state, entries)
+        self._reach(f"{when} the commit of {' and '.join(names)}", tuple(lost_methods), may_cancel=waits)
 
-    def _describe(self, commit: StateCommit) -> str:
-        name = f"{commit.claim.kind}/{commit.claim.entity_id}"
-        if commit.claim.kind not in self._cluster.workflows.served:
-            return name
-        entries = [self._entities.codec.decode(event) for event in commit.events]
-        parts = [entry.operation.name for entry in entries if isinstance(entry, JournalEntry)]
-        if commit.state is not None:
-            state = self._decode_state(commit.state)
-            parts += (
-                [f"waits for {wait}" for wait in state.info().waits_for] if state.status == "running" else [state.status]
-            )
-        return f"{name} ({', '.join(parts)})" if parts else name
+    def _decode_entry(self, stored: bytes) -> JournalEntry:
+        entry = self._entities.codec.decode(stored)
+        assert isinstance(entry, JournalEntry)
+        return entry
 
-    async def _run_step(self, method: Callable[[], Awaitable[object]]) -> object:
-        step = current_step.get()
-        assert step is not None  # its task calls this
-        await self._pass(f"before the step {step[0]}")
-        self._course.attempts[step] += 1
-        self._course.has_branches |= any(each.operation.key.startswith("gather#") for each in self._requests())
-        try:
-            result = await method()
-        except ApplicationError:
-            await self._pass(f"after the step {step[0]}")
-            raise
-        await self._pass(f"after the step {step[0]}")
-        return result
+    async def _run_step(self, step: Attempt, perform: Callable[[], Awaitable[None]]) -> None:
+        task = running_task()
+        assert task is not None  # it is a task of the workflow's entity
+        entity = task.cell.context.entity
+        await self._pass(f"before the step {step.title}")
+        self._course.attempts[step.title, step.call_id] += 1
+        attempt = TrackedAttempt(step, (f"{entity.shard_type}/{entity.entity_id}", step.number))
+        with self._attempts.track(attempt):
+            await perform()
+            if isinstance(result := step.result, Failed):
+                self._course.step_errors.append(result.error)
+                if not step.is_taken:
+                    self._unstored_failures[attempt.place] = None
+                return
+            if step.work.is_async:
+                step.result = None  # a cancellation from now on comes after the effect, but before the reply
+            await self._attempts.hold(attempt)
+            await self._pass(f"after the step {step.title}")
+            step.result = result
 
     async def _pass(self, text: str) -> None:
-        self._reach(CrashPoint(text))
-        if not self._host.alive:
+        self._reach(text, may_cancel=True)
+        if self.has_crashed:
             await anyio.sleep_forever()  # the crash cancels it
+        if self._cancellation is not None and not self._cancellation.is_set():
+            await self._cancellation.wait()
+
+
+def _failed_steps(state: WorkflowState) -> list[int]:
+    return [number for number, failure in state.failures.items() if failure.due or failure.reason]
+
+
+def _describe(state: WorkflowState, entries: Sequence[JournalEntry]) -> str:
+    parts = [entry.name or entry.kind for entry in entries]
+    parts += [f"waits for {wait}" for wait in state.info().waits_for] if state.status == "running" else [state.status]
+    return f" ({', '.join(parts)})" if parts else ""
+
+
+class _Middle(random.Random):
+    def random(self) -> float:
+        return 0.5
+
+
+_NO_JITTER: Final = _Middle()
 
 
 class _RepeatableEnv(OfflineEnv):
-    """Gives each method, each operation of ``run`` and each attempt of a step a random generator of its own."""
+    """Gives each method and each attempt of a step a random generator of its own."""
 
-    def __init__(self, clock: StandingClock, course: Course, rng: random.Random) -> None:
+    def __init__(self, clock: StandingClock, course: Course) -> None:
         super().__init__(clock)
         self._course = course
-        self._rng = rng
+        self._rng = random.Random(course.has_crashed)  # the next node needs another uid
         self._generators: dict[str, random.Random] = {}
 
     @property
     def rng(self) -> random.Random:
+        method = current_method.get()
+        if method is not None and method.is_open and isinstance(method.state, WorkflowState):
+            return _NO_JITTER  # a crash changes which method computes a back-off
+        return self._generator()
+
+    def token(self, size: int) -> bytes:
+        return self._generator().randbytes(size)
+
+    def _generator(self) -> random.Random:
         place = self._place()
         if place and place not in self._generators:
             self._generators[place] = random.Random(place)
         return self._generators.get(place, self._rng)
 
-    def token(self, size: int) -> bytes:
-        return self.rng.randbytes(size)
-
     def now(self) -> float:
         return anyio.current_time()
 
     def wall_time(self) -> float:
-        return self._course.began + self._clock.now()
+        return self._course.plan.started + self._clock.now()
 
     def _place(self) -> str:
         """Identifies the code of the program that runs now; empty for the node's own tasks."""
-        step, branch, method, task = current_step.get(), None, current_method.get(), running_task()
+        step, method, task = current_step.get(), current_method.get(), running_task()
         if step is not None:
-            self._course.drawing_steps.add(step[1])
-            return f"{step[1]} {self._course.attempts[step] - self._course.repeats.get(step[1], 0)}"
+            self._course.drawing_steps.add(step.call_id)
+            attempt = self._course.attempts[step.title, step.call_id] - self._course.plan.repeats.get(step.call_id, 0)
+            return f"{step.call_id} {attempt}"
         if task is None:
             return ""
-        if branch is not None:
-            return f"{task.cell.path} {branch.last_key}"
         return f"{task.cell.path} {method.nested.call_id}" if method is not None and method.is_open else ""

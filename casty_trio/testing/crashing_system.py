@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
-from functools import partial
 from itertools import count
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
 
 import anyio
 from anyio.abc import TaskGroup
@@ -16,13 +16,13 @@ from casty_trio.entities.entity import Entity
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.options import EntityBase, options_of as entity_options_of
-from casty_trio.env import Env
 from casty_trio.errors import SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.model.ref import ActorRef
+from casty_trio.model.workflow import WorkflowInfo
 from casty_trio.testing.crashing_node import Course, CrashingNode, CrashingStore
-from casty_trio.testing.simulation import SimulatedHost
+from casty_trio.testing.system import EndCheck, TestSystem
 from casty_trio.transport.messages import ShardQuery
-from casty_trio.validation import check_seconds
+from casty_trio.validation import check_callable, check_seconds
 from casty_trio.workflows.access import WorkflowAccess
 from casty_trio.workflows.results import ReadWorkflow, WorkflowReply
 from casty_trio.workflows.workflow import Workflow, as_seconds, is_workflow, options_of
@@ -32,12 +32,12 @@ T = TypeVar("T")
 
 Serve = Callable[[CrashingNode], None]
 
-MOST_TIMERS: Final = 1_000
+MAX_TIMERS: Final = 1_000
 """The number of times that ``result()`` moves the time to the next timer before it gives up."""
 
 
 class CrashingSystem(WorkflowAccess):
-    """The system that `check_workflow` passes to a scenario. Its node crashes, and another one takes over at once.
+    """The system that `check_workflow` passes to a scenario. Its node crashes, and another one takes over immediately.
 
     ``entity``, ``workflow``, ``find`` and ``history`` work as on any system. Each call takes effect once, and returns when
     workflows wait or have ended. The time stands still, except in `advance` and in ``result()`` of a workflow.
@@ -78,7 +78,7 @@ class CrashingSystem(WorkflowAccess):
         self._process.has_new_version = True
 
     def now(self) -> datetime:
-        """Return the time of the system in UTC. It begins with the same value in each run."""
+        """Return the time of the system in UTC. It starts with the same value in each run."""
         return self._process.node.now()
 
     async def advance(self, time: float | timedelta) -> None:
@@ -86,9 +86,37 @@ class CrashingSystem(WorkflowAccess):
         check_seconds("the time to advance", as_seconds(time), finite=True)
         process = self._process
         end = process.store.clock.time + as_seconds(time)
-        while (due := process.node.next_timer()) is not None and due < end:
-            await process.move_to(due)
-        await process.move_to(end)
+        while process.store.clock.time < end:
+            await process.move_towards(end)
+
+    async def settle(self) -> None:
+        """See `TestSystem.settle`. Each call of the scenario does this by itself."""
+        await self._process.settle()
+
+    async def restart_entities(self) -> None:
+        """See `TestSystem.restart_entities`."""
+        await self._process.call(CrashingNode.restart_entities)
+
+    def check_at_end(self, check: EndCheck, /) -> None:
+        """Call a function at the end of each run, also of those in which `check_workflow` cancels the workflows.
+
+        Parameters:
+            check: a plain or async function without parameters. It fails by raising an exception or by returning False.
+
+        Raises:
+            UsageError: a workflow has started already, so some runs would lack the check.
+
+        Examples:
+            >>> system.check_at_end(lambda: shop.in_stock + len(shop.shipped) == 10)
+        """
+        check_callable("the check", check)
+        if self._process.course.states:
+            raise UsageError("call check_at_end before a workflow starts: a cancellation ends the scenario from then on")
+        self._process.checks.append(check)
+
+
+ScenarioSystem: TypeAlias = CrashingSystem | TestSystem
+"""The annotation for the parameter of a scenario that runs both in `check_workflow` and on a `TestSystem`."""
 
 
 def _type_name(cls: Any) -> str:
@@ -101,67 +129,91 @@ class Process:
     Attributes:
         served: for each type, the function that serves it on the next node.
         has_new_version: whether the next node serves another class than the first one.
+        checks: the functions of `CrashingSystem.check_at_end`.
     """
 
     node: CrashingNode
 
-    def __init__(self, host: SimulatedHost, course: Course, tasks: TaskGroup) -> None:
+    def __init__(self, course: Course, tasks: TaskGroup) -> None:
+        self.course: Course = course
         self.store: CrashingStore = CrashingStore()
         self.served: dict[str, Serve] = {}
         self.has_new_version: bool = False
-        self._host = host
-        self._course = course
+        self.checks: list[EndCheck] = []
         self._tasks = tasks
         self._calls: set[anyio.CancelScope] = set()
         self._turn = anyio.Lock()
+        self._has_ended: anyio.Event | None = None
 
     async def start(self) -> None:
         """Start a node, unless one runs."""
         async with self._turn:
-            if self._host.alive:
-                return
-            await self._host.wait_ended()
-            self.node, has_started = CrashingNode(self.store, self._host, self._course), anyio.Event()
-            self._tasks.start_soon(self._host.run, partial(self._run_node, has_started))
+            if self._has_ended is not None:
+                if not self.node.has_crashed:
+                    return
+                await self._has_ended.wait()
+            self.node = CrashingNode(self.store, self.course)
+            has_started, self._has_ended = anyio.Event(), anyio.Event()
+            self._tasks.start_soon(self._run_node, has_started, self._has_ended)
             await has_started.wait()
             for serve in self.served.values():
                 serve(self.node)
             self.node.review_now()
 
-    async def _run_node(self, has_started: anyio.Event, env: Env, name: str) -> None:
-        async with self.node:
-            has_started.set()
-            try:
-                await anyio.sleep_forever()
-            finally:
-                for scope in self._calls:
-                    scope.cancel()
+    async def _run_node(self, has_started: anyio.Event, has_ended: anyio.Event) -> None:
+        def end_calls() -> None:
+            for scope in self._calls:
+                scope.cancel()
+
+        await self.node.run(has_started.set, end_calls)
+        has_ended.set()
 
     async def call(self, work: Callable[[CrashingNode], Awaitable[T]]) -> T:
         """Call a function with the node, and again with the next one if it crashes meanwhile."""
         while True:
             await self.start()
-            scope, crashes = anyio.CancelScope(), self._host.crashes
+            scope, node = anyio.CancelScope(), self.node
             self._calls.add(scope)
             try:
                 with scope:
-                    result = await work(self.node)
-                    if self._host.crashes == crashes:
+                    result = await work(node)
+                    if not node.has_crashed:
                         return result
             except Exception:
-                if self._host.crashes == crashes:
+                if not node.has_crashed:
                     raise
             finally:
                 self._calls.remove(scope)
-            if self._host.crashes == crashes:
+            if not node.has_crashed:
                 raise SystemClosedError("the node of the scenario has ended")
 
     async def settle(self) -> None:
         await self.call(CrashingNode.settle)
 
-    async def move_to(self, time: float) -> None:
+    async def move_towards(self, end: float) -> None:
+        """Move the time to the next timer, but not beyond ``end``. It stays as it is if a slow step ends before."""
+        await self.settle()
+        time = min(end, self.node.next_timer())
         await self.call(lambda node: node.move_to(time))
         await self.settle()
+
+    async def move_to_end(self, type_name: str, workflow_id: str, advice: str) -> None:
+        """Fire timers until a workflow has ended or is paused."""
+        await self.settle()
+        timers = 0
+        while (info := await self._info(type_name, workflow_id)) is not None and info.status == "running":
+            timers += 1
+            if self.node.next_timer() == math.inf or timers > MAX_TIMERS:
+                waits = ", ".join(info.waits_for) or "a step"
+                raise WaitTimeoutError(
+                    f"the workflow {type_name}/{workflow_id} does not end, because it waits for {waits}{advice}"
+                )
+            await self.move_towards(math.inf)
+
+    async def _info(self, type_name: str, workflow_id: str) -> WorkflowInfo | None:
+        query = ReadWorkflow(waits=False)
+        reply: WorkflowReply = await self.call(lambda node: node.gateway.query(type_name, workflow_id, query))
+        return reply.info
 
 
 def _pair_as_ref(type_name: str, entity_id: str) -> ActorRef[Any]:
@@ -196,21 +248,7 @@ class _Gateway(EntityGateway):
     async def query(
         self, type_name: str, entity_id: str, query: ShardQuery, *, is_known: bool = False, needs_owner: bool = False
     ) -> Any:
-        def read(query: ShardQuery) -> Awaitable[Any]:
-            return self._process.call(lambda node: node.gateway.query(type_name, entity_id, query))
-
         if query == ReadWorkflow(waits=True):
-            await self._move_to_end(f"{type_name}/{entity_id}", partial(read, ReadWorkflow(waits=False)))
-        return await read(query)
-
-    async def _move_to_end(self, name: str, read: Callable[[], Awaitable[WorkflowReply]]) -> None:
-        """Fire timers until a workflow has ended or is paused."""
-        timers = 0
-        while (info := (await read()).info) is not None and info.status == "running":
-            due, timers = self._process.node.next_timer(), timers + 1
-            if due is None or timers > MOST_TIMERS:
-                raise WaitTimeoutError(
-                    f"the workflow {name} does not end, because it waits for {', '.join(info.waits_for)}: let the "
-                    "scenario send the message or cancel the workflow before it awaits result()"
-                )
-            await self._process.move_to(due)
+            advice = ": let the scenario send the message or cancel the workflow before it awaits result()"
+            await self._process.move_to_end(type_name, entity_id, advice)
+        return await self._process.call(lambda node: node.gateway.query(type_name, entity_id, query))

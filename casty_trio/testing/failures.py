@@ -44,7 +44,7 @@ class UnexpectedFailureError(CastyError, AssertionError):
 
 
 class WorkflowCheckError(CastyError, AssertionError):
-    """A run of `check_workflow` differs. The text names the crash point, the difference and the likely cause."""
+    """A run of `check_workflow` differs or fails. The message names the point, the difference and the likely cause."""
 
 
 class InvariantError(CastyError, AssertionError):

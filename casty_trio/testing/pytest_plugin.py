@@ -179,6 +179,7 @@ class SystemHolder:
         if isinstance(self._system, TestSystem):
             with anyio.move_on_after(LAST_TELLS), suppress(CastyError):  # a test need not serve all recipients
                 await self._system.settle()
+            await self._system._run_checks()  # pyright: ignore[reportPrivateUsage] # fails the test, not its teardown
 
     async def _hold(self) -> None:
         try:

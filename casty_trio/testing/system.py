@@ -8,11 +8,13 @@ as it is. This works on each event loop, with real or virtual time, and a month 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, ParamSpec, TypeVar
+from types import TracebackType
+from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
 import anyio
@@ -21,6 +23,7 @@ from anyio.abc import ByteStream, Listener, SocketAttribute, TaskGroup
 from anyio.lowlevel import checkpoint, current_token
 
 from casty_trio.actors.actor_task import running_task
+from casty_trio.actors.cell import ActorCell
 from casty_trio.durable.service import PersistenceService
 from casty_trio.durable.store_calls import BATCH
 from casty_trio.entities.entity import Entity
@@ -35,7 +38,7 @@ from casty_trio.stores.state_store import DueMessage
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.testing.event_loops import is_on_real_time
 from casty_trio.testing.failures import LivelockError
-from casty_trio.validation import check_instance, check_seconds
+from casty_trio.validation import check_callable, check_instance, check_seconds
 from casty_trio.workflows.handle import ProxyHandle
 from casty_trio.workflows.host import ALARM
 from casty_trio.workflows.records import WorkflowState
@@ -46,10 +49,12 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
+EndCheck: TypeAlias = Callable[[], object]
+
 PORT: Final = 25_520
 """The port in the address of the node. Nothing listens on it."""
 
-MOST_ROUNDS: Final = 10_000
+MAX_ROUNDS: Final = 10_000
 """Length of a chain of tells and due timers that counts as endless."""
 
 STALL_TIMEOUT: Final = 120.0
@@ -123,6 +128,7 @@ class TestSystem(ClusteredActorSystem):
         self._database = self.store._database.connection  # pyright: ignore[reportPrivateUsage] # stores have no such query
         self._settled_at = 0.0
         self._native_loop: object = None
+        self._checks: list[EndCheck] = []
         env = self._new_env()
         super().__init__(
             name, LOOPBACK, PORT, name, messages=messages, converter=converter, settings=settings, env=env, store=self.store
@@ -136,6 +142,34 @@ class TestSystem(ClusteredActorSystem):
         self._native_loop = current_token().native_token
         async with super()._live():
             yield
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        """Call the functions of `check_at_end` unless the block has raised, and stop the system."""
+        try:
+            if error is None:
+                await self._run_checks()
+        except BaseException as failure:
+            if not await super().__aexit__(type(failure), failure, failure.__traceback__):
+                raise
+            return None
+        return await super().__aexit__(kind, error, traceback)
+
+    def check_at_end(self, check: EndCheck, /) -> None:
+        """Call a function at the end of the test or the block, after `settle`. See `CrashingSystem.check_at_end`.
+
+        Parameters:
+            check: a plain or async function without parameters. It fails by raising an exception or by returning False.
+        """
+        check_callable("the check", check)
+        self._checks.append(check)
+
+    async def _run_checks(self) -> None:
+        checks, self._checks = self._checks, []
+        if checks:
+            await self.settle()
+            await run_checks(checks)
 
     def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See `ClusteredActorSystem.serve`. A fixture that is a plain function may call it, too."""
@@ -159,14 +193,14 @@ class TestSystem(ClusteredActorSystem):
         return handle
 
     def now(self) -> datetime:
-        """Return the time of the system in UTC. It begins at the real time, and `advance` moves it."""
+        """Return the time of the system in UTC. It starts at the real time, and `advance` moves it."""
         return datetime.fromtimestamp(self._runtime.env.wall_time(), UTC)
 
     async def advance(self, time: float | timedelta) -> None:
         """Move the time forward, and fire the stored timers that become due, in order. This includes the timers they set.
 
         Each timer fires at its own time, after the tells that follow from the earlier ones. Idempotency keys expire, too.
-        The clock of the event loop does not move, so sleeps and timeouts take as long as before.
+        The clock of the event loop does not move, so sleeps and timeouts outside ``run`` take as long as before.
 
         Parameters:
             time: seconds, or a `timedelta`.
@@ -197,7 +231,7 @@ class TestSystem(ClusteredActorSystem):
         """
         self._runtime.check_running()
         await checkpoint()
-        for _ in range(MOST_ROUNDS):
+        for _ in range(MAX_ROUNDS):
             await self._wait_for_workflows()
             self._settled_at = self._clock.now()
             due = await self._due_messages()
@@ -210,7 +244,7 @@ class TestSystem(ClusteredActorSystem):
                 return
         raise LivelockError(
             f"messages for {_recipients(await self._due_messages())} follow each other without end. If a method computes "
-            "the time of a timer, take the present time from ctx.now(), which moves with advance()"
+            "the time of a timer, take the current time from ctx.now(), which moves with advance()"
         )
 
     async def restart_entities(self) -> None:
@@ -259,11 +293,17 @@ class TestSystem(ClusteredActorSystem):
         return [message for key, message in first.items() if message.kind and key not in blocked]
 
     def _has_busy_workflows(self) -> bool:
-        workflows = self._cluster.workflows
-        cells = [cell for cell in self._persistence.running_entities() if cell.context.entity.shard_type in workflows.served]
+        cells = self._workflow_cells()
         if any(cell.mailbox.items or cell.handles_message or cell.extras.is_storing for cell in cells):
             return True
-        return any(cell.children is not None and cell.children.open_work(-1.0) for cell in cells)
+        return self._count_busy_steps() > 0
+
+    def _count_busy_steps(self) -> int:
+        return sum(len(cell.children.open_work(-1.0)) for cell in self._workflow_cells() if cell.children is not None)
+
+    def _workflow_cells(self) -> list[ActorCell[Any]]:
+        served = self._cluster.workflows.served
+        return [cell for cell in self._persistence.running_entities() if cell.context.entity.shard_type in served]
 
     async def _wait_for_workflows(self) -> None:
         with anyio.move_on_after(STALL_TIMEOUT):
@@ -273,8 +313,8 @@ class TestSystem(ClusteredActorSystem):
                 await _let_others_run(looks)
             return
         raise WaitTimeoutError(
-            f"a step of a workflow has not ended for {STALL_TIMEOUT:g} s, or run awaits something that is not stored: "
-            "advance() moves self.ctx.sleep, but not the sleep of the event loop"
+            f"a step of a workflow has not ended for {STALL_TIMEOUT:g} s: advance() moves the sleeps of run, but not "
+            "those of a step"
         )
 
     async def _wait_for_one(self, due: list[DueMessage]) -> None:
@@ -313,6 +353,15 @@ class _TestHandle(ProxyHandle[A, R]):
         return await super().result()
 
 
+async def run_checks(checks: Iterable[EndCheck]) -> None:
+    """Call the functions of ``check_at_end``. Raises their failure, or an `AssertionError` if one returns False."""
+    __tracebackhide__ = True
+    for check in checks:
+        result = check()
+        if (await result if inspect.isawaitable(result) else result) is False:
+            raise AssertionError(f"the check {getattr(check, '__name__', check)} has returned False")
+
+
 async def _let_others_run(looks: int) -> None:
     for _ in range(TURNS):
         await checkpoint()
@@ -325,7 +374,7 @@ def _recipients(messages: list[DueMessage]) -> str:
 
 
 class OfflineEnv(Env):
-    """An environment without a network and without threads. Its wall clock follows the clock of the store."""
+    """An environment without a network, and with threads only on real time. Its wall clock follows that of the store."""
 
     check_serialization: bool = True
 
@@ -356,6 +405,8 @@ class OfflineEnv(Env):
         return _SilentListener()
 
     async def run_sync(self, function: Callable[[], T]) -> T:
+        if is_on_real_time():
+            return await self._real.run_sync(function)
         await checkpoint()  # virtual time would not wait for a thread
         return function()
 

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import anyio
 
@@ -125,6 +125,9 @@ class Attempt:
             self.scope.cancel()
 
 
+RunStep: TypeAlias = Callable[[Attempt, Callable[[], Awaitable[None]]], Awaitable[None]]
+"""Awaits the function that performs an attempt and sets its result. The time limit applies only inside that function."""
+
 current_step: Final[ContextVar[Attempt | None]] = ContextVar("casty_trio.step", default=None)
 
 
@@ -192,7 +195,7 @@ class Attempts:
         cell: ActorCell[Any],
         errors: ErrorCodec,
         limits: NodeLimits,
-        run_step: Callable[[Callable[[], Awaitable[object]]], Awaitable[object]],
+        run_step: RunStep,
         notify: Callable[[], None],
     ) -> None:
         self.active: dict[int, Attempt] = {}
@@ -247,7 +250,7 @@ class Attempts:
         await cell.policy.wait_resumed()  # another node may have the workflow by now (C6)
         began = cell.runtime.clock()
         with attempt.scope:
-            await self._attempt(attempt)
+            await self._run_step(attempt, partial(self._attempt, attempt))
         count_attempt(cell, attempt.name, _outcome_of(attempt.result), cell.runtime.clock() - began)
         if not isinstance(attempt.result, Returned) and has_worker_thread(current_step, attempt):
             self._report(attempt, attempt.result)
@@ -332,7 +335,7 @@ class Attempts:
         limit = self._cell.runtime.call_later(timeout + THREAD_INTERVAL * attempt.work.is_async, time_out)
         try:
             with StopScope(deadline), allow_clean_up():
-                return await self._run_step(function)
+                return await function()
         finally:
             limit.close()
         raise timeout_error()

@@ -10,7 +10,7 @@ message. The timer ``alarm`` is set for the next timer of ``run``, or for the ne
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, cast
 
@@ -135,10 +135,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         self._cell.ref.add_watcher(_EndWatcher(self._unload))
 
     def _new_attempts(self) -> Attempts:
-        return Attempts(self._cell, self._gateway.errors, self._served.limits, self._run_step, self._notify)
-
-    def _run_step(self, function: Callable[[], Awaitable[object]]) -> Awaitable[object]:
-        return self._served.type.run_step(function)
+        return Attempts(self._cell, self._gateway.errors, self._served.limits, self._served.type.run_step, self._notify)
 
     @property
     def attempts(self) -> list[Attempt]:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import inspect
-import operator
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 from casty_trio.entities.entity_type import Method
 from casty_trio.errors import EncodeError, InvalidCallError, UsageError
 from casty_trio.serialization.annotation_codec import AnnotationCodec
 from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.workflows.attempts import RunStep
 from casty_trio.workflows.steps import StepCodecs, check_size, is_async, step_of
 from casty_trio.workflows.workflow import Workflow, WorkflowOptions, options_of
 
@@ -25,7 +24,7 @@ class WorkflowType:
         argument: encodes the argument of ``run``.
         steps: encodes the arguments and the result of each step.
         step_names: the names of the steps that are its methods.
-        run_step: calls the method of a step. ``check_workflow`` replaces it, to crash before and after the method.
+        run_step: performs an attempt of a step. ``check_workflow`` replaces it, to crash before and after the attempt.
 
     Raises:
         UsageError: the class cannot be served; the text says why.
@@ -37,7 +36,7 @@ class WorkflowType:
         self.run: Method = _run_method(cls, codec)
         self.argument: AnnotationCodec = next(iter(self.run.parameters.values()))
         self.steps: StepCodecs = StepCodecs(codec)
-        self.run_step: Callable[[Callable[[], Awaitable[object]]], Awaitable[object]] = operator.call
+        self.run_step: RunStep = lambda _, perform: perform()
         owners: dict[str, str] = {}
         for attribute, member in (item for base in cls.__mro__ for item in vars(base).items()):
             if (step := step_of(member)) is None:

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import anyio
 import pytest
+import trio
 
 from casty_trio import ApplicationError, Entity, Workflow, WorkflowCancelled, step
 from casty_trio.errors import UsageError, WaitTimeoutError, WorkflowPausedError
-from casty_trio.testing import CrashingSystem, WorkflowCheckError, check_workflow
+from casty_trio.testing import CrashingSystem, ScenarioSystem, TestSystem, WorkflowCheckError, check_workflow
 
 Scenario = Callable[[CrashingSystem], Awaitable[object]]
 
@@ -103,8 +107,8 @@ def test_real_time_in_the_arguments_of_a_step_is_found() -> None:
             return "done"
 
     point, difference, cause = report_of(paying(Stamped))
-    assert point == "a crash after the commit of Stamped/p (stamp) changes the outcome"
-    assert "paused, because the replay calls stamp with other arguments" in difference
+    assert point == "a crash after the commit of Stamped/p (start) changes the outcome"
+    assert "paused, because run wants stamp with other arguments" in difference
     assert "datetime.now()" in cause
 
 
@@ -127,7 +131,7 @@ def test_io_outside_a_step_is_found() -> None:
             return await super().run(amount)
 
     point, difference, cause = report_of(paying(Direct))
-    assert point == "a crash before the step Direct.book changes the outcome"
+    assert point == "a crash before the commit of Direct/p (start) changes the outcome"
     assert difference == "Difference: returned['bookings'] has 'fee' (2 times), 'pay 30' instead of 'fee', 'pay 30'"
     assert "I/O outside a step" in cause
 
@@ -166,15 +170,15 @@ def test_method_of_an_entity_that_is_not_idempotent_is_found() -> None:
     assert "a method of Till has run again" in cause
 
 
-def test_new_version_that_changes_the_arguments_of_a_finished_step_is_found() -> None:
+def test_new_version_that_changes_the_arguments_of_a_step_is_found() -> None:
     class InCents(Payment, name="Payment"):
         async def run(self, amount: int) -> str:
             return await self.book(f"pay {100 * amount} cents")
 
     point, difference, cause = report_of(paying(Payment, InCents))
-    assert point == "a deploy after the commit of Payment/p (book) changes the outcome"
-    assert "calls book with other arguments" in difference
-    assert "the new version changes the arguments of a finished step" in cause
+    assert point == "a deploy after the commit of Payment/p (start) changes the outcome"
+    assert "wants book with other arguments" in difference
+    assert "keep the names and the arguments of its steps" in cause
 
 
 @pytest.mark.long
@@ -189,8 +193,8 @@ def test_new_version_that_renames_a_step_is_found() -> None:
             return await self.transfer(f"pay {amount}")
 
     _, difference, cause = report_of(paying(Payment, Renamed))
-    assert "'pay 30' (2 times)" in difference
-    assert "renamed" in cause
+    assert "run wants transfer, but its journal has book" in difference
+    assert "retired=" in cause
 
 
 @pytest.mark.long
@@ -274,13 +278,13 @@ def test_messages_time_and_cancellation_of_a_scenario_take_effect_once() -> None
 
     async def scenario(system: CrashingSystem) -> None:
         system.serve(Approved, bank := Bank())
-        payment, began = system.workflow(Approved, "p"), system.now()
+        payment, started = system.workflow(Approved, "p"), system.now()
         await payment.start(30)
         await payment.send(Approval("bob"))
         await system.advance(4)
         await payment.cancel()
         assert bank.bookings == ["bob", "reminder", "refund"]
-        assert system.now() - began == timedelta(seconds=4)
+        assert system.now() - started == timedelta(seconds=4)
         assert [info.status async for _, info in system.find(Approved)] == ["completed"]
 
     check_workflow(scenario)
@@ -297,13 +301,14 @@ def test_new_version_that_adds_and_removes_steps_passes() -> None:
             await self.fax()
             return await super().run(amount)
 
-    class New(Payment, name="Payment"):
+    class New(Payment, name="Payment", retired=["fax"]):
         @step
         async def mail(self) -> None:
             self.bank.book("mail", self.ctx.call_id)
 
         async def run(self, amount: int) -> str:
-            await self.mail()
+            if self.ctx.patched("mail"):
+                await self.mail()
             return await super().run(amount)
 
     check_workflow(paying(Old, New))
@@ -317,6 +322,226 @@ def test_correct_workflow_passes_with_its_fake_as_the_effects() -> None:
         return bank
 
     check_workflow(scenario)
+
+
+@pytest.mark.long
+def test_children_and_steps_that_are_plain_functions_pass() -> None:
+    class Parent(Payment):
+        @step
+        def fee(self) -> str:
+            self.bank.book("fee", self.ctx.call_id)
+            return "fee"
+
+        async def run(self, amount: int) -> str:
+            return await self.ctx.child(Parent, 0) if amount else await self.fee()
+
+    check_workflow(paying(Parent))
+
+
+@pytest.mark.long
+def test_scope_ends_a_step_that_hangs() -> None:
+    class Impatient(Payment):
+        @step
+        async def hang(self) -> None:
+            await anyio.sleep_forever()
+
+        async def run(self, amount: int) -> str:
+            with anyio.move_on_after(10):
+                await self.hang()
+                return "in time"
+            return "too late"
+
+    async def scenario(system: CrashingSystem) -> None:
+        assert await result_of(system, Impatient) == "too late"
+
+    check_workflow(scenario)
+
+
+# --- Orders ---------------------------------------------------------------------------------------------------------------
+
+
+class Auction(Payment):
+    """Returns its bidders in the order in which their steps have ended."""
+
+    @step
+    async def bid(self, bidder: str) -> None:
+        await anyio.sleep("cba".index(bidder) / 10)
+
+    async def run(self, amount: int) -> str:
+        order: list[str] = []
+
+        async def ask(bidder: str) -> None:
+            await self.bid(bidder)
+            order.append(bidder)
+
+        await self.ctx.gather(ask("a"), ask("b"), ask("c"))
+        return await self.close("".join(order))
+
+    async def close(self, order: str) -> str:
+        return order
+
+
+async def result_of(system: ScenarioSystem, cls: type[Payment]) -> str:
+    system.serve(cls, Bank())
+    await system.workflow(cls, "p").start(30)
+    return await system.workflow(cls, "p").result()
+
+
+def test_fastest_step_ends_first_and_then_all_other_orders_follow() -> None:
+    seen: list[str] = []
+
+    async def scenario(system: CrashingSystem) -> None:
+        seen.append(await result_of(system, Auction))
+        assert len(seen) < 6
+
+    report_of(scenario)
+    assert (seen[0], sorted(seen)) == ("cba", ["abc", "acb", "bac", "bca", "cab", "cba"])
+
+
+@pytest.mark.long
+def test_race_passes_with_another_winner_in_each_of_a_limited_number_of_orders() -> None:
+    seen: set[str] = set()
+
+    async def scenario(system: CrashingSystem) -> str:
+        seen.add(order := await result_of(system, Auction))
+        return order
+
+    check_workflow(scenario, orders=2, cancel=False)
+    assert seen == {"cba", "acb"}
+
+
+def test_bug_in_another_order_is_found() -> None:
+    class Fragile(Auction):
+        async def close(self, order: str) -> str:
+            return {"c": "sold"}[order[0]]
+
+    title, difference, order, _ = report_of(paying(Fragile))
+    assert title == "another order of the steps fails"
+    assert "KeyError" in difference
+    assert order == "Order of the steps: bid(bidder='a'), bid(bidder='c'), bid(bidder='b')"
+
+
+# --- Cancellations --------------------------------------------------------------------------------------------------------
+
+
+class Sale(Payment):
+    """Loses the reserved item if it is cancelled during the step that reserves it."""
+
+    @step
+    async def release(self) -> None:
+        if "reserve" in self.bank.bookings:
+            self.bank.book("release", self.ctx.call_id)
+
+    async def run(self, amount: int) -> str:
+        await self.book("reserve")
+        try:
+            return await self.book("ship")
+        except WorkflowCancelled:
+            await self.release()
+            raise
+
+
+class CarefulSale(Sale):
+    async def run(self, amount: int) -> str:
+        try:
+            await self.book("reserve")
+            return await self.book("ship")
+        except WorkflowCancelled:
+            await self.release()
+            raise
+
+
+def selling(cls: type[Sale]) -> Callable[[ScenarioSystem], Awaitable[object]]:
+    async def scenario(system: ScenarioSystem) -> object:
+        system.serve(cls, bank := Bank())
+        system.check_at_end(lambda: bank.bookings != ["reserve"])
+        await system.workflow(cls, "p").start(30)
+        await system.settle()
+        await system.restart_entities()
+        assert await system.workflow(cls, "p").result() == "ship"
+        return bank.bookings
+
+    return scenario
+
+
+@pytest.mark.long
+def test_cancellation_that_breaks_a_check_is_found() -> None:
+    title, difference, cause = report_of(selling(Sale))
+    assert title == "a cancellation after the step Sale.book fails"
+    assert "has returned False" in difference
+    assert "does not undo its work" in cause
+
+
+@pytest.mark.long
+def test_workflow_that_cleans_up_after_each_cancellation_passes() -> None:
+    check_workflow(selling(CarefulSale))
+
+
+@pytest.mark.anyio
+async def test_same_scenario_runs_on_a_test_system(entity_system: TestSystem) -> None:
+    assert await selling(CarefulSale)(entity_system) == ["reserve", "ship"]
+
+
+@pytest.mark.long
+def test_bug_in_the_clean_up_after_a_cancelled_sleep_is_found() -> None:
+    class Sleeper(Payment):
+        async def run(self, amount: int) -> str:
+            try:
+                await anyio.sleep(3)
+            except WorkflowCancelled:
+                raise ZeroDivisionError from None
+            return "done"
+
+    title, difference = report_of(paying(Sleeper))
+    assert title == "a cancellation after the commit of Sleeper/p (start, waits for sleep) fails"
+    assert "paused, because run has raised ZeroDivisionError" in difference
+
+
+@pytest.mark.long
+def test_workflow_that_survives_its_cancellation_is_found_unless_cancellations_are_off() -> None:
+    class Stubborn(Payment):
+        async def run(self, amount: int) -> str:
+            try:
+                return await self.book("pay")
+            except WorkflowCancelled:
+                pass
+            return (await self.ctx.receive(Approval)).by
+
+    assert "waits for receive Approval after its cancellation" in report_of(paying(Stubborn))[1]
+    check_workflow(paying(Stubborn), cancel=False)
+
+
+# --- Event loops and progress ---------------------------------------------------------------------------------------------
+
+
+async def wait_for_thread() -> None:
+    await asyncio.to_thread(time.sleep, 0.02)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wait", [partial(asyncio.sleep, 5), partial(trio.sleep, 5), wait_for_thread])
+def test_steps_run_on_the_event_loop_that_they_need(wait: Callable[[], Awaitable[None]]) -> None:
+    class Native(Payment):
+        @step(attempts=1, timeout=6)
+        async def wait(self) -> None:
+            await wait()
+
+        async def run(self, amount: int) -> str:
+            await self.wait()
+            return "done"
+
+    check_workflow(paying(Native))
+
+
+def test_mistake_is_found_on_asyncio() -> None:
+    with pytest.raises(WorkflowCheckError, match=r"a crash after the step WithoutKey\.book"):
+        check_workflow(paying(WithoutKey), backend="asyncio")
+
+
+def test_progress_is_printed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr("casty_trio.testing.workflow_check.PROGRESS_INTERVAL", 0.0)
+    report_of(paying(WithoutKey))
+    assert "check_workflow: run 3 of 8, a crash before the step WithoutKey.book\n" in capsys.readouterr().err
 
 
 # --- Wrong scenarios ------------------------------------------------------------------------------------------------------
@@ -343,6 +568,15 @@ def test_result_that_never_comes_names_the_wait() -> None:
 def test_new_version_with_another_name_is_refused() -> None:
     with pytest.raises(UsageError, match="same name="):
         check_workflow(paying(Payment, WithoutKey))
+
+
+def test_check_that_comes_after_the_start_is_refused() -> None:
+    async def scenario(system: CrashingSystem) -> None:
+        await result_of(system, Payment)
+        system.check_at_end(lambda: True)
+
+    with pytest.raises(UsageError, match="before a workflow starts"):
+        check_workflow(scenario)
 
 
 def test_scenario_without_a_workflow_is_refused() -> None:

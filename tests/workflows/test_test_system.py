@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass, field
 from datetime import timedelta
 
@@ -10,7 +11,7 @@ import pytest
 
 from casty_trio import Backoff, Workflow, WorkflowHandle, step
 from casty_trio.errors import WaitTimeoutError, WorkflowPausedError
-from casty_trio.testing import ActorFailures, TestSystem, UnexpectedFailureError
+from casty_trio.testing import ActorFailures, TestSystem, UnexpectedFailureError, virtual_time
 
 pytestmark = pytest.mark.anyio
 
@@ -84,11 +85,11 @@ async def test_restart_entities_lets_a_workflow_replay(entity_system: TestSystem
 
 
 async def test_result_skips_the_delays_of_failed_attempts_which_do_not_fail_the_test(entity_system: TestSystem) -> None:
-    began = entity_system.now()
+    started = entity_system.now()
     survey = await start(entity_system, Mailer(outages=3))
     await survey.send(Answer("because"))
     assert await survey.result() == "because"
-    assert round((entity_system.now() - began) / timedelta(hours=1)) == 2
+    assert round((entity_system.now() - started) / timedelta(hours=1)) == 2
 
 
 async def test_result_says_what_the_workflow_waits_for(entity_system: TestSystem, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -99,12 +100,48 @@ async def test_result_says_what_the_workflow_waits_for(entity_system: TestSystem
         await survey.result()
 
 
+class Blocking(Workflow[None, bool]):
+    @step
+    def is_in_main_thread(self) -> bool:
+        return threading.current_thread() is threading.main_thread()
+
+    async def run(self, argument: None) -> bool:
+        return await self.is_in_main_thread()
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+@pytest.mark.parametrize("is_virtual", [False, True])
+def test_plain_step_gets_a_thread_only_on_real_time(backend: str, is_virtual: bool) -> None:
+    async def main() -> bool:
+        async with TestSystem() as system:
+            system.serve(Blocking)
+            await system.workflow(Blocking, "b").start()
+            return await system.workflow(Blocking, "b").result()
+
+    assert anyio.run(main, backend=backend, backend_options=virtual_time(backend)[1] if is_virtual else {}) is is_virtual
+
+
+async def test_end_of_the_block_settles_and_raises_the_failure_of_a_check() -> None:
+    mailer = Mailer()
+
+    async def has_sent_nothing() -> bool:
+        return not mailer.sent
+
+    async def main() -> None:
+        async with TestSystem() as system:
+            system.check_at_end(has_sent_nothing)
+            await start(system, mailer)
+
+    with pytest.raises(AssertionError, match="the check has_sent_nothing has returned False"):
+        await main()
+
+
 async def test_paused_workflow_fails_the_test_with_its_reason(
     entity_system: TestSystem, actor_failures: ActorFailures
 ) -> None:
     await start(entity_system, Mailer(), "bug?")
     await entity_system.settle()
-    with pytest.raises(UnexpectedFailureError, match=r"paused, because Survey\.run has raised ZeroDivisionError") as caught:
+    with pytest.raises(UnexpectedFailureError, match=r"paused, because run has raised ZeroDivisionError") as caught:
         actor_failures.check()
     assert isinstance(caught.value.__cause__, WorkflowPausedError)
     assert isinstance(caught.value.__cause__.__cause__, ZeroDivisionError)

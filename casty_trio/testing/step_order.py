@@ -1,0 +1,132 @@
+"""Decides the order in which concurrent steps end in `check_workflow`.
+
+An attempt that has its outcome is *held*. When nothing else can happen, the node releases one of the held attempts. So the
+order depends neither on the scheduler nor on a crash, and another run can repeat it or change it.
+"""
+
+from __future__ import annotations
+
+import reprlib
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+import anyio
+
+from casty_trio.workflows.attempts import Attempt
+
+PATIENCE: Final = 20.0
+"""Virtual seconds after which an attempt is *slow*: nothing waits for it any more. It may wait for its cancellation."""
+
+
+@dataclass(eq=False)
+class TrackedAttempt:
+    """A running attempt of a step.
+
+    Attributes:
+        place: the name of its workflow, and the number of its operation.
+        seconds: the time until it had its outcome; None before.
+    """
+
+    step: Attempt
+    place: tuple[str, int]
+    started: float = field(default_factory=anyio.current_time)
+    seconds: float | None = None
+    released: anyio.Event = field(default_factory=anyio.Event)
+
+    def describe(self) -> str:
+        work = self.step.work
+        arguments = {} if work.method is None else work.method.decode_arguments(work.arguments, stored=False)
+        return f"{self.step.name}({', '.join(f'{name}={reprlib.repr(value)}' for name, value in arguments.items())})"
+
+    @property
+    def is_held(self) -> bool:
+        return self.seconds is not None and not self.released.is_set()
+
+    @property
+    def is_slow(self) -> bool:
+        return self.seconds is None and anyio.current_time() - self.started > PATIENCE
+
+
+class Choice(NamedTuple):
+    """A moment at which several attempts were held, and the number of points that the run had passed by then."""
+
+    options: int
+    points: int
+
+
+class StepOrder:
+    """The plan and the record of the order in one run.
+
+    Parameters:
+        picks: the attempt to release at each of the first choices. 0 is the fastest one, which later choices take.
+        follows: the attempts of an earlier run. Their order has priority.
+
+    Attributes:
+        ended: the attempts that were released.
+        choices: the choices so far.
+    """
+
+    def __init__(self, picks: tuple[int, ...] = (), follows: Sequence[TrackedAttempt] = ()) -> None:
+        self.picks: tuple[int, ...] = picks
+        self.ended: list[TrackedAttempt] = []
+        self.choices: list[Choice] = []
+        self._ranks = {attempt.step.call_id: rank - len(follows) for rank, attempt in enumerate(follows)}
+
+    def release_one(self, held: Sequence[TrackedAttempt], points: int) -> None:
+        ordered = sorted(held, key=lambda each: (self._ranks.get(each.step.call_id, 0), each.seconds, each.place))
+        pick = 0
+        if len(held) > 1:
+            pick = self.picks[len(self.choices)] % len(held) if len(self.choices) < len(self.picks) else 0
+            self.choices.append(Choice(len(held), points))
+        self.ended.append(ordered[pick])
+        ordered[pick].released.set()
+
+    @property
+    def first_new_point(self) -> int:
+        """The number of the first point that the order from which this one is derived does not have."""
+        return max((choice.points for choice in self.choices[: len(self.picks)]), default=0)
+
+    def variations(self) -> Iterator[tuple[int, ...]]:
+        """The picks of the orders that differ from this one in one later choice."""
+        for place in range(len(self.picks), len(self.choices)):
+            for pick in reversed(range(1, self.choices[place].options)):
+                yield (*self.picks, *[0] * (place - len(self.picks)), pick)
+
+
+class RunningAttempts:
+    """The attempts on one node."""
+
+    def __init__(self) -> None:
+        self._attempts: list[TrackedAttempt] = []
+        self._changed = anyio.Event()
+
+    def __iter__(self) -> Iterator[TrackedAttempt]:
+        return iter(self._attempts)
+
+    @property
+    def held(self) -> list[TrackedAttempt]:
+        return [each for each in self._attempts if each.is_held]
+
+    @contextmanager
+    def track(self, attempt: TrackedAttempt) -> Generator[None]:
+        self._attempts.append(attempt)
+        try:
+            yield
+        finally:
+            self._attempts.remove(attempt)
+            self._notify()
+
+    async def hold(self, attempt: TrackedAttempt) -> None:
+        attempt.seconds = round(anyio.current_time() - attempt.started, 3)
+        self._notify()
+        await attempt.released.wait()
+
+    async def wait_for_change(self) -> None:
+        """Wait until an attempt is held or has ended."""
+        await self._changed.wait()
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed = anyio.Event()
