@@ -16,6 +16,7 @@ nav:
       - Workflows:
           - Write a workflow: how-to/write-a-workflow.md
           - Wait for time and people: how-to/wait-in-a-workflow.md
+          - Run tasks and children: how-to/tasks-in-a-workflow.md
           - Cancel and compensate: how-to/cancel-a-workflow.md
           - Change and repair: how-to/change-a-workflow.md
       - Actors:

@@ -1,7 +1,7 @@
-"""A checkout as a workflow: it reserves the goods, waits for an approval, and charges the card.
+"""A checkout as a workflow: it reserves the goods, waits for an approval, charges the card, and starts a child for the delivery.
 
-If the card is declined or the order is cancelled, it puts the goods back. The node stops while two orders wait, and the next
-one continues them.
+If the card is declined or the order is cancelled, it undoes what it has done. The node stops while two orders wait, and the
+next one continues them.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from pathlib import Path
 
 import anyio
 
-from casty_trio import ApplicationError, ClusteredActorSystem, Entity, StepFailedError, Workflow, WorkflowCancelled, step
+from casty_trio import ApplicationError, ClusteredActorSystem, Entity, Workflow, WorkflowCancelled, step
 
 NEEDS_APPROVAL = 1000
+COURIERS = {"bike": 0, "van": 60}  # the seconds until each one replies
 
 
 @dataclass
@@ -60,7 +61,10 @@ class Payments:
         if card == "expired":
             raise CardDeclined(card)
         self.charges.setdefault(key, amount)
-        return f"paid {amount}"
+        return key
+
+    async def refund(self, payment: str) -> None:
+        self.charges[payment] = 0
 
 
 class Stock(Entity[Shelf]):
@@ -76,6 +80,27 @@ class Stock(Entity[Shelf]):
         self.state.count += 1
 
 
+class Delivery(Workflow[str, str]):
+    """Asks all couriers, and takes the first one that has time."""
+
+    @step
+    async def wait_until_free(self, courier: str) -> None:
+        await anyio.sleep(COURIERS[courier])  # the request to the courier
+
+    async def run(self, item: str) -> str:
+        free: list[str] = []
+
+        async def ask(courier: str) -> None:
+            await self.wait_until_free(courier)
+            free.append(courier)
+            race.cancel_scope.cancel()
+
+        async with anyio.create_task_group() as race:  # each replay has the same winner
+            for courier in COURIERS:
+                race.start_soon(ask, courier)
+        return f"the {item} comes by {free[0]}"
+
+
 class Checkout(Workflow[Order, str]):
     def __init__(self, payments: Payments) -> None:
         self.payments = payments
@@ -84,14 +109,22 @@ class Checkout(Workflow[Order, str]):
     async def charge(self, order: Order) -> str:
         return await self.payments.charge(order.card, order.total, key=self.ctx.call_id)
 
+    @step
+    async def refund(self, payment: str) -> None:
+        await self.payments.refund(payment)
+
     async def run(self, order: Order) -> str:
         stock = self.ctx.entity(Stock, order.item)
         await stock.reserve()  # takes effect exactly once
+        payment = None
         try:
             if order.total >= NEEDS_APPROVAL and await self.ctx.receive(Approval, timeout=timedelta(days=1)) is None:
                 raise NotApproved(self.ctx.id)
-            return await self.charge(order)
-        except (NotApproved, CardDeclined, StepFailedError, WorkflowCancelled):
+            payment = await self.charge(order)
+            return await self.ctx.child(Delivery, order.item)  # a cancellation of the checkout cancels it, too
+        except (ApplicationError, WorkflowCancelled):  # a cancellation does not interrupt this block
+            if payment is not None:
+                await self.refund(payment)
             await stock.release()
             raise
 
@@ -100,6 +133,7 @@ class Checkout(Workflow[Order, str]):
 async def open_shop(store: Path, payments: Payments) -> AsyncGenerator[ClusteredActorSystem]:
     async with ClusteredActorSystem("shop", store=store) as system:
         system.serve(Stock)
+        system.serve(Delivery)
         system.serve(Checkout, payments)
         yield system
 
@@ -107,7 +141,7 @@ async def open_shop(store: Path, payments: Payments) -> AsyncGenerator[Clustered
 async def show_result(system: ClusteredActorSystem, order_id: str) -> None:
     try:
         print(f"{order_id}: {await system.workflow(Checkout, order_id).result()}")
-    except (ApplicationError, WorkflowCancelled) as error:
+    except ApplicationError as error:
         print(f"{order_id}: {type(error).__name__}")
 
 

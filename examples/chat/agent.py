@@ -174,7 +174,7 @@ class Turn(Workflow[str, None], retention=60):  # its journal has the answers, w
         except StepFailedError as error:
             return str(error)
 
-    @step(attempts=3, timeout=ANSWER_TIME)
+    @step(attempts=3, timeout=ANSWER_TIME, on_failure="raise")  # the user gets the error, and may ask again
     async def call_model(self, chat_id: str) -> Line:
         lines = [line async for _, line in self.ctx.system.history(self.ctx.entity(Conversation, chat_id), Line)]
         async with self.model.chat.completions.stream(
@@ -193,7 +193,7 @@ class Turn(Workflow[str, None], retention=60):  # its journal has the answers, w
         phase: Phase = "idle" if not calls else "approval" if calls[0].name in NEEDS_APPROVAL else "tool"
         return Line("assistant", message.content or "", phase, calls[0] if calls else None, tokens)
 
-    @step(attempts=3, timeout=30)
+    @step(attempts=3, timeout=30, on_failure="raise")  # the model gets the error
     async def call_tool(self, call: ToolCall) -> str:
         if call.name not in TOOLS:  # the model has made the name up
             return "there is no such tool"

@@ -126,7 +126,7 @@ class Returned:
 
 
 class Refund(Workflow[Complaint, str], num_shards=12, retention=timedelta(minutes=10)):
-    @step()
+    @step
     async def print_label(self, product: str) -> str:
         await anyio.sleep(random.uniform(0.1, 1))  # the request to a parcel service
         return f"{product.upper()}-{random.randrange(10_000)}"
@@ -143,5 +143,5 @@ class Refund(Workflow[Complaint, str], num_shards=12, retention=timedelta(minute
         if await self.ctx.receive(Returned, timeout=timedelta(minutes=2)) is None:
             return "never returned"
         price = PRICES[complaint.product]  # a bug: an unknown product pauses the workflow
-        await self.ctx.entity(Stock, complaint.product).restock(1)
-        return await self.pay_back(price)
+        _, receipt = await self.ctx.gather(self.ctx.entity(Stock, complaint.product).restock(1), self.pay_back(price))
+        return receipt
