@@ -1,7 +1,7 @@
-"""A checkout as a workflow: it reserves the goods, waits for an approval, charges the card, and starts a child for the delivery.
+"""A checkout as a workflow: it reserves the goods, waits for an approval, charges the card, and has a child deliver.
 
-If the card is declined or the order is cancelled, it undoes what it has done. The node stops while two orders wait, and the
-next one continues them.
+If the card is declined or the order is cancelled, it undoes what it has done. The node stops while two orders wait, and
+the next one continues them.
 """
 
 from __future__ import annotations
