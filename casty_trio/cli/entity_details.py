@@ -85,6 +85,7 @@ def _workflow_facts(entity: EntityDetail, workflow: WorkflowDetail) -> Iterator[
     yield "workflow", f"{entity.type}/{entity.id}"
     if summary.parent:
         yield "parent", "/".join(summary.parent)
+    yield from (("child", "/".join(each.child)) for each in workflow.open if each.child)  # the table may cut their ids
     yield "node", entity.node or "none"
     yield "status", summary.status + (", cancelling" if summary.is_cancelling else "")
     texts = ("reason", summary.reason), ("remedy", summary.remedy), ("failure", workflow.last_failure)

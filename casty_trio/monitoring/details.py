@@ -301,7 +301,7 @@ class WorkflowDetail(msgspec.Struct, frozen=True):
         omitted: the number of earlier entries.
         open: its oldest open operations, its failing steps, and its next timer.
         omitted_open: the number of its other open operations.
-        last_failure: the last failure of a step that is still open.
+        last_failure: the last failure of a step that is still open; empty if the reason contains it.
         inbox: the first messages that it has not received yet.
     """
 

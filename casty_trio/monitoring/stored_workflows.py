@@ -22,6 +22,7 @@ from casty_trio.stores.state_index import StatePage, StateQuery
 from casty_trio.stores.state_store import StateStore, is_storable
 from casty_trio.workflows.execution import REMEDY
 from casty_trio.workflows.host import WorkflowHost
+from casty_trio.workflows.ledger import STEP_REMEDY
 from casty_trio.workflows.records import (
     MAX_CHARACTERS,
     JournalEntry,
@@ -132,7 +133,7 @@ class StoredWorkflows:
             omitted=omitted,
             open=tuple(still_open),
             omitted_open=max(0, state.open_count - len(shown)),
-            last_failure=shortened(state.last_failure, MAX_CHARACTERS) if state.failures else "",
+            last_failure=shortened(state.last_failure, MAX_CHARACTERS) if state.last_failure not in state.reason else "",
             inbox=tuple(bounded_value(each.encoded, LONGEST_MESSAGE) for each in state.inbox[:MAX_OPEN]),
         )
 
@@ -140,7 +141,7 @@ class StoredWorkflows:
 def split_remedy(reason: str) -> tuple[str, str]:
     """Return the cause and the remedy for the reason why ``run`` cannot continue."""
     if reason.endswith(REMEDY):
-        return reason.removesuffix(REMEDY).rstrip(". "), REMEDY
+        return _without(REMEDY, reason), REMEDY
     return reason, "Correct the code, and deploy it. A new node tries again by itself; resume() tries immediately"
 
 
@@ -151,7 +152,11 @@ def _reason_and_remedy(state: WorkflowState) -> tuple[str, str]:
         return state.reason, ""
     if state.phase is Phase.PAUSED and state.paused_on:
         return split_remedy(state.reason)
-    return state.reason, "Remove the cause, and resume the workflow. Its finished steps do not run again"
+    return _without(STEP_REMEDY, state.reason), f"{STEP_REMEDY}. Finished steps do not run again"
+
+
+def _without(remedy: str, reason: str) -> str:
+    return reason.removesuffix(f". {remedy}")
 
 
 def _row(workflow_id: str, state: WorkflowState) -> WorkflowRow:
@@ -196,7 +201,8 @@ def _open_detail(operation: OpenOperation, state: WorkflowState, openings: Openi
         return detail
     failure = state.failures.get(operation.number, StepFailure())
     if failure.reason:
-        return replace(detail, status="paused", attempt=failure.attempts, error=shortened(failure.reason, LONGEST_MESSAGE))
+        error = shortened(_without(STEP_REMEDY, failure.reason), LONGEST_MESSAGE)
+        return replace(detail, status="paused", attempt=failure.attempts, error=error)
     status = "paused" if state.phase is Phase.PAUSED else "retrying" if failure.due else "running"
     return replace(detail, status=status, attempt=failure.attempts + 1, until=failure.due if status == "retrying" else None)
 

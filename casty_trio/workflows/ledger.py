@@ -26,6 +26,8 @@ from casty_trio.workflows.records import JournalEntry, OpenOperation, Operation,
 
 OPENED_PER_ENTRY: Final = 100
 
+STEP_REMEDY: Final = "Correct the cause, and call resume() or deploy"
+
 MAX_SUMMARY: Final = 10
 """The open operations that the state names."""
 
@@ -288,7 +290,7 @@ class Ledger:
             self.end_operation(attempt.number, raised, attempt.attempt)
         else:
             last = f"attempt {attempt.attempt} of the step {attempt.title} has failed, and was the last one: {cause}"
-            reason = str(error) if failed.is_mistake else f"{last}. Correct the cause, and call resume() or deploy"
+            reason = str(error) if failed.is_mistake else f"{last}. {STEP_REMEDY}"
             is_first = not any(each.reason for each in self.state.failures.values())
             failure.reason = (
                 short_text(reason) if is_first else f"the step {attempt.title} has failed"

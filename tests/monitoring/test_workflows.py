@@ -208,6 +208,7 @@ async def test_concurrent_children_and_their_parent_link_to_each_other() -> None
         await system.workflow(Split, "ann").start([1, 2])
         await anyio.sleep(1)
         assert [each.child for each in (await detail(system, "Split")).open] == [("Purchase", f"part/{n}") for n in (1, 2)]
+        assert "child     Purchase/part/1" in entity_lines(await system.inspector.entity("Split", "ann"))
         assert "parent    Split/ann" in entity_lines(await system.inspector.entity("Purchase", "part/1"))
         page = (await http.get("entity?type=Split&id=ann")).text
         assert ('href="entity?type=Purchase&amp;id=part%2F2"' in page, page.count("meter strip")) == (True, 2)
@@ -225,7 +226,7 @@ async def test_many_open_operations_are_counted_but_not_all_shown() -> None:
 async def test_paused_step_has_a_reason_and_a_remedy() -> None:
     async with paused_payments(1) as (system, _):
         text = "\n".join(entity_lines(await system.inspector.entity("Payment", "0")))
-    assert re.search(r"(?s)status +paused\nreason .*no bank for 0.*\nremedy +Remove the cause.*charge +paused", text)
+    assert re.search(r"(?s)status +paused\nreason .*no bank for 0.*\nremedy +Correct the cause.*charge +paused", text)
 
 
 @pytest.mark.long
