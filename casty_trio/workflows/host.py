@@ -25,7 +25,6 @@ from casty_trio.actors.timers import DelayUntil
 from casty_trio.actors.tracing_switch import untraced
 from casty_trio.durable.durable_actor import DurableActor
 from casty_trio.entities.entity import Entity
-from casty_trio.entities.host import EntityHost
 from casty_trio.entities.messages import Call, Raised, Refused, Returned, stored_reply
 from casty_trio.entities.running_method import running_method
 from casty_trio.errors import CastyError, WorkflowExistsError, WorkflowInboxFullError, WorkflowPausedError
@@ -136,11 +135,6 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
 
     def _new_attempts(self) -> Attempts:
         return Attempts(self._cell, self._gateway.errors, self._served.limits, self._served.type.run_step, self._notify)
-
-    @property
-    def attempts(self) -> list[Attempt]:
-        """The attempts that run now."""
-        return [attempt for attempt in self._attempts.active.values() if attempt.started]
 
     # --- For handles and other workflows ------------------------------------------------------------------------------
 
@@ -658,9 +652,3 @@ class _EndWatcher:
 
     def on_actor_ended(self, ref: ActorRef[Any], failure: Exception | None) -> None:
         self._function()
-
-
-def running_steps(cell: ActorCell[Any]) -> list[Attempt]:
-    """The attempts that run now in an actor; none unless it is a workflow."""
-    runner: object = None if cell.extras.durable is None else cell.extras.durable.runner
-    return runner.instance.attempts if isinstance(runner, EntityHost) and isinstance(runner.instance, WorkflowHost) else []

@@ -26,6 +26,8 @@ from casty_trio.workflows.records import MAX_BYTES
 
 P = ParamSpec("P")
 T = TypeVar("T")
+# With a `ParamSpec` in both overloads, mypy makes a step untyped if its annotations contain `Any`.
+F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 
 
 class StepKeywords(TypedDict, total=False):
@@ -87,13 +89,13 @@ class StepDecorator(Protocol):
     """The result of `step` with options."""
 
     @overload
-    def __call__(self, function: Callable[P, Awaitable[T]], /) -> Callable[P, Coroutine[Any, Any, T]]: ...
+    def __call__(self, function: F, /) -> F: ...  # type: ignore[overload-overlap] # async functions match first
     @overload
     def __call__(self, function: Callable[P, T], /) -> Callable[P, Coroutine[Any, Any, T]]: ...
 
 
 @overload
-def step(function: Callable[P, Awaitable[T]], /) -> Callable[P, Coroutine[Any, Any, T]]: ...
+def step(function: F, /) -> F: ...  # type: ignore[overload-overlap] # async functions match first
 @overload
 def step(function: Callable[P, T], /) -> Callable[P, Coroutine[Any, Any, T]]: ...
 @overload
