@@ -97,7 +97,7 @@ async def fill(store: str, env: PastEnv) -> None:
         await system.data.register("motto", str).set("tea for all")
         await system.data.set("banned", str).add("eve")
         await system.data.map("scores").counter("ann").add(4)
-        for kind in ("ended", "paused", "sleeping", "waiting"):
+        for kind in ("ended", "paused", "sleeping", "waiting", "parent"):
             await system.workflow(Checkout, kind).start(kind)
         await anyio.sleep(10)  # workflows that only wait leave the memory
 

@@ -104,6 +104,9 @@ class Checkout(Workflow[str, str], retention=FAR, num_shards=2):
             done.append(f"approved by {approval and approval.by}")
         elif kind == "sleeping":
             await self.ctx.sleep(timedelta(days=1))
+        elif kind == "parent" and self.ctx.patched("children"):
+            with anyio.fail_after(FAR.total_seconds()):
+                done += await self.ctx.gather(self.work("packed"), self.ctx.child(Checkout, "waiting", id="child"))
         elif kind == "paused" and self.run_name == "recorder":
             raise RuntimeError("a bug")
         return ", ".join([*done, await self.work("shipped")])

@@ -88,3 +88,11 @@ async def test_workflows_continue_without_repeating_their_steps(system: Clustere
     assert await ended.result() == f"{BEFORE}, shipped by the recorder"
     assert await paused.result() == await sleeping.result() == f"{BEFORE}, shipped by the test"
     assert await waiting.result() == f"{BEFORE}, approved by bob, shipped by the test"
+
+
+async def test_parent_continues_with_its_child_and_its_patch(system: ClusteredActorSystem) -> None:
+    system.serve(Checkout, "test")
+    await system.workflow(Checkout, "child").send(Approval(by="bob"))
+    child = f"{BEFORE}, approved by bob, shipped by the test"
+    result = await system.workflow(Checkout, "parent").result()
+    assert result == f"{BEFORE}, packed by the recorder, {child}, shipped by the test"

@@ -306,7 +306,7 @@ async def test_step_cleans_up_after_its_timeout() -> None:
         async def run(self, argument: int) -> None:
             await self.build()
 
-        @step(attempts=1, timeout=1)
+        @step(attempts=1, timeout=1, on_failure="raise")
         async def build(self) -> None:
             await job.run()
 

@@ -5,7 +5,19 @@ from datetime import UTC, datetime, timedelta
 from typing import assert_type
 from uuid import UUID
 
-from casty_trio import Backoff, ClusterClient, ClusteredActorSystem, Entity, Workflow, WorkflowHandle, WorkflowInfo, step
+import anyio
+
+from casty_trio import (
+    Backoff,
+    ClusterClient,
+    ClusteredActorSystem,
+    Entity,
+    Workflow,
+    WorkflowHandle,
+    WorkflowInfo,
+    current_workflow,
+    step,
+)
 
 
 @dataclass
@@ -102,3 +114,71 @@ async def call(system: ClusteredActorSystem, client: ClusterClient) -> None:
         assert_type(found, tuple[str, WorkflowInfo])
     async for found in client.find(Checkout):
         assert_type(found, tuple[str, WorkflowInfo])
+
+
+@step(attempts=3, on_failure="raise")
+async def look_up(name: str) -> int:
+    assert_type(current_workflow().attempt, int)
+    return len(name)
+
+
+@step
+def render(order: Order) -> bytes:
+    return bytes(order.total)
+
+
+class Printing(Workflow[Order, None], retired=["fax"], journal_limit=100):
+    @step(timeout=10)
+    def count_pages(self, order: Order) -> int:
+        return order.total
+
+    async def run(self, order: Order) -> None:
+        async def approve() -> Approval:
+            return Approval("bob")
+
+        assert_type(await look_up("ann"), int)
+        assert_type(await render(order), bytes)
+        assert_type(await self.count_pages(order), int)
+        assert_type(await self.ctx.step("approve", approve, key="bob"), Approval)
+        assert_type(await self.ctx.child(Checkout, order, id="order-17"), str)
+        assert_type(self.ctx.patched("fax"), bool)
+        await look_up(5)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
+        await self.ctx.step("approve", approve)  # type: ignore[call-overload] # pyright: ignore[reportCallIssue]
+        await self.ctx.child(Checkout, "piano")  # type: ignore[misc] # pyright: ignore[reportArgumentType]
+
+
+COURIERS = ("bicycle", "van")
+
+
+@dataclass
+class Parcel:
+    grams: int
+
+
+@dataclass(order=True)
+class Offer:
+    price: int
+    courier: str
+
+
+class Delivery(Workflow[Offer, str]):
+    async def run(self, offer: Offer) -> str:
+        return offer.courier
+
+
+class Shipping(Workflow[Parcel, str]):
+    @step
+    async def quote(self, courier: str, parcel: Parcel) -> Offer:
+        return Offer(len(courier) * parcel.grams, courier)
+
+    async def run(self, parcel: Parcel) -> str:
+        offers: list[Offer] = []
+
+        async def ask(courier: str) -> None:
+            offers.append(await self.quote(courier, parcel))  # a step
+
+        with anyio.move_on_after(3600):  # survives crashes and deploys
+            async with anyio.create_task_group() as group:
+                for courier in COURIERS:
+                    group.start_soon(ask, courier)
+        return await self.ctx.child(Delivery, min(offers))

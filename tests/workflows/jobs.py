@@ -10,7 +10,17 @@ from typing import Any, TypeAlias
 import anyio
 import pytest
 
-from casty_trio import ApplicationError, Backoff, ClusteredActorSystem, Entity, MemoryStore, Workflow, WorkflowHandle, step
+from casty_trio import (
+    ApplicationError,
+    AwaitedWorkflowCancelledError,
+    Backoff,
+    ClusteredActorSystem,
+    Entity,
+    MemoryStore,
+    Workflow,
+    WorkflowHandle,
+    step,
+)
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import TestSystem
 
@@ -111,6 +121,10 @@ class Job(Workflow[str, Any], num_shards=2):
     async def act_patiently(self, name: str) -> Any:
         return await self._attempt(name)
 
+    @step(attempts=3, timeout=TIME_LIMIT, backoff=Backoff(1, 2, jitter=0), on_failure="raise")
+    async def risk(self, name: str) -> Any:
+        return await self._attempt(name)
+
     @step(shield=True)
     async def pay(self, name: str) -> Any:
         return await self._attempt(name)
@@ -142,6 +156,20 @@ async def take_a_while(job: Job) -> str:
     return "done"
 
 
+async def hang(job: Job) -> None:
+    await anyio.sleep_forever()
+
+
+def taking(seconds: float) -> Script:
+    """The body of a step that returns after some time."""
+
+    async def action(job: Job) -> float:
+        await anyio.sleep(seconds)
+        return seconds
+
+    return action
+
+
 async def wait_for_approval(job: Job) -> str:
     return (await job.ctx.receive(Approval)).by
 
@@ -170,6 +198,35 @@ class Office:
         """Start the job, and return its result."""
         await self.start(script, **actions)
         return await self.result()
+
+    async def run_twice(self, script: Script, **actions: Script) -> Any:
+        """Return the result of a script, after checking that a replay gets the same one without repeating a step."""
+        results: list[object] = []
+        has_result = anyio.Event()
+
+        async def main(job: Job) -> None:
+            results.append(await script(job))
+            await job.act("has result")
+            await wait_for_approval(job)
+
+        async def report(job: Job) -> None:
+            has_result.set()
+
+        await self.start(main, **actions, **{"has result": report})
+        with anyio.move_on_after(60):
+            await has_result.wait()
+        assert has_result.is_set(), await self.job.info()
+        attempts = list(self.plan.attempts)
+        await self.replay()
+        await self.result()
+        assert (results, self.plan.attempts) == ([results[0]] * 2, attempts)
+        self.plan.attempts.remove("has result")
+        return results[0]
+
+    async def wait_until_cancelled(self) -> None:
+        with pytest.raises(AwaitedWorkflowCancelledError):
+            await self.result()
+        assert await self.job.status() == "cancelled"
 
     async def result(self) -> Any:
         return await result_of(self.job)

@@ -8,8 +8,8 @@ import anyio
 import pytest
 
 from casty_trio import (
+    AwaitedWorkflowCancelledError,
     StepFailedError,
-    WorkflowCancelled,
 )
 from casty_trio.errors import (
     UnknownWorkflowError,
@@ -118,7 +118,7 @@ async def test_workflow_starts_another_one_and_gets_its_result(office: Office) -
 
 
 @pytest.mark.long
-async def test_result_of_a_child_that_has_ended_is_returned_at_once(office: Office) -> None:
+async def test_result_of_another_workflow_that_has_ended_is_returned_immediately(office: Office) -> None:
     async def parent(job: Job) -> Any:
         child = job.ctx.workflow(Job, "child")
         await child.start("child")
@@ -130,19 +130,21 @@ async def test_result_of_a_child_that_has_ended_is_returned_at_once(office: Offi
 
 
 @pytest.mark.parametrize(("action", "error"), long_after(1, [(decline, DeclinedError), (fail, StepFailedError)]))
-async def test_failure_of_a_child_is_raised_in_its_parent(office: Office, action: Script, error: type[Exception]) -> None:
+async def test_failure_of_an_awaited_workflow_is_raised_in_run(
+    office: Office, action: Script, error: type[Exception]
+) -> None:
     async def parent(job: Job) -> None:
         child = job.ctx.workflow(Job, "child")
         await child.start("child")
         with pytest.raises(error):
             await child.result()
 
-    office.plan.scripts["child"] = lambda job: job.act("a")
+    office.plan.scripts["child"] = lambda job: job.risk("a")
     await office.run(parent, a=action)
 
 
 @pytest.mark.long
-async def test_parent_waits_while_its_child_is_paused(office: Office) -> None:
+async def test_workflow_waits_while_the_awaited_one_is_paused(office: Office) -> None:
     async def parent(job: Job) -> Any:
         child = job.ctx.workflow(Job, "child")
         await child.start("child")
@@ -157,12 +159,12 @@ async def test_parent_waits_while_its_child_is_paused(office: Office) -> None:
 
 
 @pytest.mark.long
-async def test_parent_cancels_its_child(office: Office) -> None:
+async def test_workflow_cancels_another_one(office: Office) -> None:
     async def parent(job: Job) -> None:
         child = job.ctx.workflow(Job, "child")
         await child.start("child")
         await child.cancel()
-        with pytest.raises(WorkflowCancelled):
+        with pytest.raises(AwaitedWorkflowCancelledError):
             await child.result()
 
     office.plan.scripts["child"] = wait_for_approval

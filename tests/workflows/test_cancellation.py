@@ -9,6 +9,7 @@ import anyio
 import pytest
 
 from casty_trio import (
+    AwaitedWorkflowCancelledError,
     WorkflowCancelled,
 )
 from tests.event_loops import long_on_asyncio
@@ -54,9 +55,8 @@ async def test_cancellation_is_raised_once_where_run_waits(office: Office, wait:
 
     await office.start(script, hang=lambda job: anyio.sleep_forever(), fail=fail)
     await office.job.cancel()
-    with anyio.fail_after(3), pytest.raises(WorkflowCancelled):
-        await office.result()
-    assert await office.job.status() == "cancelled"
+    with anyio.fail_after(3):
+        await office.wait_until_cancelled()
     assert (office.plan.attempts.count("compensate"), await office.ledger.read()) == (1, ["finally"])
 
 
@@ -77,7 +77,7 @@ async def test_replay_raises_the_cancellation_at_the_same_place(office: Office) 
 
 
 @long_on_asyncio
-async def test_second_cancel_does_not_interrupt_the_compensation(office: Office) -> None:
+async def test_second_cancel_reaches_a_run_that_has_swallowed_the_first(office: Office) -> None:
     """F6."""
 
     async def script(job: Job) -> Any:
@@ -89,7 +89,8 @@ async def test_second_cancel_does_not_interrupt_the_compensation(office: Office)
     for _ in range(2):
         await office.job.cancel()
         await anyio.sleep(1)
-    assert await office.result() == "done"
+    await office.wait_until_cancelled()
+    assert office.plan.attempts == ["slow"]
 
 
 @long_on_asyncio
@@ -104,8 +105,7 @@ async def test_cancellation_reaches_a_workflow_that_has_left_the_memory(office: 
     await office.start(script)
     await office.node.restart_entities()
     await office.job.cancel()
-    with pytest.raises(WorkflowCancelled):
-        await office.result()
+    await office.wait_until_cancelled()
     assert office.plan.attempts == ["a", "undo a"]
 
 
@@ -179,8 +179,7 @@ async def test_forced_cancellation_ends_a_workflow_without_compensation(office: 
     await office.job.cancel(force=True)
     assert await office.job.status() == "cancelled"
     await anyio.sleep(5)
-    with pytest.raises(WorkflowCancelled):
-        await office.result()
+    await office.wait_until_cancelled()
     assert office.plan.attempts == ["slow"]
 
 
@@ -197,7 +196,7 @@ async def test_paused_workflow_keeps_its_cancellation(office: Office) -> None:
     await office.start(fail)
     await office.job.cancel()
     await office.reason()
-    with pytest.raises(WorkflowCancelled):
+    with pytest.raises(AwaitedWorkflowCancelledError):
         await office.correct(wait_for_approval)
 
 
@@ -207,3 +206,21 @@ async def test_cancel_after_the_end_changes_nothing(office: Office, force: bool)
     await office.run(lambda job: job.act("a"))
     await office.job.cancel(force=force)
     assert await office.result() == "A"
+
+
+@long_on_asyncio
+async def test_paused_workflow_keeps_only_one_cancellation(office: Office) -> None:
+    """F6: the second one does not interrupt a clean-up that has not even started."""
+
+    async def script(job: Job) -> None:
+        try:
+            await wait_for_approval(job)
+        finally:
+            await job.act("undo")
+
+    await office.start(fail)
+    await office.job.cancel()
+    await office.job.cancel()
+    with pytest.raises(AwaitedWorkflowCancelledError):
+        await office.correct(script)
+    assert office.plan.attempts == ["undo"]

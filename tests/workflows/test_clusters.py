@@ -23,6 +23,7 @@ from tests.workflows.jobs import (
     Job,
     Plan,
     result_of,
+    taking,
 )
 
 
@@ -73,8 +74,8 @@ def test_workflow_continues_on_the_next_node(fault: str, attempts: list[str]) ->
 
 
 @pytest.mark.long
-def test_workflow_that_ends_its_node_ten_times_waits_for_resume() -> None:
-    """F7: a new process does not try it again."""
+def test_workflow_that_ends_its_node_again_and_again_waits_for_resume() -> None:
+    """F11: a new process does not try it again, and its neighbours finish."""
 
     async def scenario(sim: Simulation) -> None:
         store, host = MemoryStore(), sim.host("n1")
@@ -93,15 +94,22 @@ def test_workflow_that_ends_its_node_ten_times_waits_for_resume() -> None:
             while True:
                 await host.run(program)
 
-        plan = Plan({"main": lambda job: job.act("a")}, {"a": crash})
+        plan = Plan(
+            {"main": lambda job: job.act("a"), "healthy": lambda job: job.act("slow")}, {"a": crash, "slow": taking(10)}
+        )
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(supervise)
             async with ClusterClient(system_name=NAME, store=store, env=sim.env("client")) as client:
                 job = client.workflow(Job, "job")
+                neighbours = [client.workflow(Job, f"neighbour {number}") for number in range(2)]
+                for each in neighbours:
+                    await each.start("healthy")
                 await job.start("main")
                 with anyio.fail_after(900), pytest.raises(WorkflowPausedError, match="resume"):
                     await job.result()
-                assert host.crashes == 10
+                crashes = host.crashes
+                assert [await result_of(each) for each in neighbours] == [10, 10]
+                assert 5 <= crashes == host.crashes <= 10
                 plan.actions.clear()
                 await job.resume()
                 assert await result_of(job) == "A"

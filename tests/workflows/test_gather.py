@@ -29,8 +29,8 @@ async def test_branches_run_side_by_side_and_return_in_the_order_of_the_argument
     assert anyio.current_time() - start < 4
 
 
-async def test_each_branch_counts_its_steps_on_its_own(office: Office) -> None:
-    """F1: in the replay, the branches reach their steps in another order."""
+async def test_steps_of_nested_branches_are_found_in_a_replay(office: Office) -> None:
+    """F1."""
 
     async def branch(job: Job, first: str, second: str) -> list[str]:
         return [await job.act(first), *await job.ctx.gather(job.act(second), job.act(second * 2))]

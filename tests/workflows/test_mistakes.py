@@ -8,9 +8,12 @@ from datetime import datetime, timedelta
 from typing import Any, cast
 
 import anyio
+import anyio.lowlevel
+import anyio.to_thread
 import pytest
+import trio
 
-from casty_trio import ClusteredActorSystem, UsageError, Workflow, step
+from casty_trio import ApplicationError, ClusteredActorSystem, UsageError, Workflow, WorkflowCancelled, step
 from casty_trio.errors import (
     EncodeError,
     InvalidCallError,
@@ -20,7 +23,7 @@ from casty_trio.errors import (
     WorkflowPausedError,
 )
 from casty_trio.testing import TestSystem
-from tests.event_loops import long_on_asyncio, only_on_asyncio, only_on_trio
+from tests.event_loops import long_on_asyncio, only_on_trio
 from tests.workflows.jobs import DAY, Approval, Job, Ledger, Office, Plan, Script, result_of, take_a_while, wait_for_approval
 
 pytestmark = pytest.mark.anyio
@@ -37,17 +40,6 @@ async def return_too_much(job: Job) -> bytes:
 async def use_a_task_group(job: Job) -> None:
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(job.act, "a")
-
-
-async def limit_a_step(job: Job) -> None:
-    with anyio.move_on_after(0.1):
-        await job.act("slow")
-    await job.act("a")
-
-
-async def limit_a_wait(job: Job) -> None:
-    with anyio.fail_after(0.1):
-        await job.ctx.gather(wait_for_approval(job))
 
 
 async def forget_a_step(job: Job) -> None:
@@ -68,9 +60,6 @@ async def use_the_call_id(job: Job) -> str:
 
 MISTAKES_OF_RUN: dict[str, tuple[Any, str]] = {
     "result": (return_an_object, r"the result of Job\.run cannot be stored, so correct it or its annotation"),
-    "task": (use_a_task_group, r"another task .* Job\.act.* self\.ctx\.gather"),
-    "scope": (limit_a_step, r"cancelled a step or a wait.* timeout="),
-    "scope of gather": (limit_a_wait, r"cancelled a step or a wait.* timeout="),
     "await of a step": (forget_a_step, r"Job\.act\(\.\.\.\) was never awaited: await it"),
     "await of a call": (forget_a_call, r"Ledger\.add\(\.\.\.\) was never awaited: await it"),
     "await of a sleep": (forget_a_sleep, r"self\.ctx\.sleep\(\.\.\.\) was never awaited: await it"),
@@ -131,24 +120,91 @@ async def test_mistake_of_a_step_pauses_without_another_attempt(office: Office) 
         assert await office.result() == "WRONG", name
 
 
-async def limit_with_asyncio(job: Job) -> None:
-    async with asyncio.timeout(0.1):
-        await wait_for_approval(job)
-
-
-@only_on_asyncio
-@pytest.mark.parametrize("script", [limit_with_asyncio, lambda job: asyncio.gather(job.act("a"))], ids=["timeout", "gather"])
-async def test_tools_of_asyncio_pause_too(office: Office, script: Script) -> None:
-    await office.start(script)
-    assert "self.ctx.gather" in await office.reason()
-
-
 @long_on_asyncio
 async def test_step_that_runs_during_a_pause_is_not_repeated(office: Office) -> None:
     """F7."""
-    await office.start(limit_a_step, slow=take_a_while)
+
+    async def script(job: Job) -> None:
+        task = asyncio.create_task(job.act("slow"))
+        await anyio.sleep(1)
+        await use_the_call_id(job)
+        await task
+
+    await office.start(script, slow=take_a_while)
     await office.reason()
     assert (await office.correct(lambda job: job.act("slow")), office.plan.attempts) == ("done", ["slow"])
+
+
+async def use_a_nursery(job: Job) -> None:
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(job.act, "a")
+
+
+async def use_a_scope_of_trio(job: Job) -> None:
+    with trio.move_on_after(1):
+        await job.act("a")
+
+
+async def sleep_with_trio(job: Job) -> None:
+    await trio.sleep(1)
+
+
+async def spin(job: Job) -> None:
+    while True:
+        await anyio.lowlevel.checkpoint()
+
+
+async def watch_the_clock(job: Job) -> None:
+    end = anyio.current_time() + 1
+    while anyio.current_time() < end:
+        pass
+
+
+async def lock_twice(job: Job) -> None:
+    async with (lock := asyncio.Lock()), lock:
+        await job.act("a")
+
+
+FOREIGN_WAITS: dict[str, tuple[Script, str]] = {
+    "socket of anyio": (lambda job: anyio.connect_tcp("127.0.0.1", 9), "a socket.*@step"),
+    "socket of asyncio": (lambda job: asyncio.open_connection("127.0.0.1", 9), "a socket.*@step"),
+    "thread of anyio": (lambda job: anyio.to_thread.run_sync(int), "a thread.*@step"),
+    "thread of asyncio": (lambda job: asyncio.to_thread(int), "a thread.*@step"),
+    "subprocess of anyio": (lambda job: anyio.run_process(["true"]), "a subprocess.*@step"),
+    "subprocess of asyncio": (lambda job: asyncio.create_subprocess_exec("true"), "a subprocess.*@step"),
+    "nursery": (use_a_nursery, "Trio's own functions.*anyio"),
+    "scope of Trio": (use_a_scope_of_trio, "Trio's own functions.*anyio"),
+    "sleep of Trio": (sleep_with_trio, "Trio's own functions.*anyio"),
+    "endless loop": (spin, "without ever waiting.*anyio.sleep"),
+    "loop over the clock": (watch_the_clock, "without ever waiting.*anyio.sleep"),
+    "deadlock": (lock_twice, "nothing can bring about.*self.ctx.receive"),
+    "event": (lambda job: anyio.Event().wait(), "nothing can bring about.*self.ctx.receive"),
+}
+
+
+@pytest.mark.parametrize("name", FOREIGN_WAITS)
+async def test_wait_that_is_not_durable_pauses_only_its_workflow(
+    office: Office, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """F11: it keeps its journal, and starts no compensation."""
+    monkeypatch.setattr("casty_trio.event_loop.workflow_loop.MAX_CALLBACKS", 2_000)
+    mistake, text = FOREIGN_WAITS[name]
+
+    async def script(job: Job) -> None:
+        await job.act("first")
+        try:
+            await mistake(job)
+        except (ApplicationError, OSError, WorkflowCancelled):
+            await job.act("compensate")
+
+    office.plan.scripts["neighbour"] = wait_for_approval
+    neighbour = office.node.workflow(Job, "neighbour")
+    await neighbour.start("neighbour")
+    await office.start(script)
+    assert re.search(text, await office.reason())
+    await neighbour.send(Approval())
+    assert await result_of(neighbour) == "bob"
+    assert (await office.correct(lambda job: job.act("first")), office.plan.attempts) == ("FIRST", ["first"])
 
 
 class Short(Workflow[int, int], journal_limit=4, retention=timedelta(minutes=1), num_shards=1):
@@ -194,11 +250,6 @@ class NoResultAnnotation(Short):
     async def send(self, text: str): ...  # type: ignore[no-untyped-def] # the mistake
 
 
-class PlainStep(Short):
-    @step  # type: ignore[type-var] # the mistake
-    def send(self) -> None: ...
-
-
 class SameName(Short):
     @step(name="echo")
     async def send(self) -> None: ...
@@ -220,7 +271,6 @@ class TwoArguments(Workflow[int, None]):
 WRONG_CLASSES: dict[Any, str] = {
     NoParameterAnnotation: r"send.*annotation",
     NoResultAnnotation: r"send.*annotation",
-    PlainStep: "send has to be an 'async def'",
     SameName: "two steps with the name 'echo': give one another name=",
     NoRun: "needs 'async def run",
     RunAsStep: "move its I/O into another method",
@@ -279,16 +329,6 @@ async def test_object_of_a_test_runs_its_steps_but_has_no_context() -> None:
     assert await Short().run(3) == 3
     with pytest.raises(UsageError, match=r"system\.workflow\(Job, id\)"):
         await wait_for_approval(Job(Plan()))
-
-
-async def test_run_that_sleeps_on_the_event_loop_is_logged_once(office: Office, caplog: pytest.LogCaptureFixture) -> None:
-    assert await office.run(lambda job: anyio.sleep(40)) is None
-    assert caplog.text.count("Job.run awaits something that is not stored") == 1
-
-
-async def test_long_step_is_not_logged_as_a_mistake(office: Office, caplog: pytest.LogCaptureFixture) -> None:
-    assert await office.run(lambda job: job.pay("a"), a=lambda job: anyio.sleep(40)) is None
-    assert "is not stored" not in caplog.text
 
 
 async def test_context_has_no_other_names(office: Office) -> None:

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.anyio, long_on_asyncio]
 HUGE = 5_000_000
 
 
-def raising(error: Exception) -> Script:
+def raising(error: BaseException) -> Script:
     async def script(job: Job) -> None:
         raise error
 
@@ -34,14 +34,13 @@ async def test_failure_of_a_branch_does_not_hide_the_cancellation(office: Office
 
     await office.start(script, coupon=decline)
     await office.job.cancel()
-    with pytest.raises(WorkflowCancelled):
-        await office.result()
+    await office.wait_until_cancelled()
     assert office.plan.attempts == ["coupon"]
 
 
 @pytest.mark.parametrize("place", ["run", "branch", "new branch"])
 async def test_step_that_a_deploy_has_added_does_not_move_the_cancellation(office: Office, place: str) -> None:
-    """F6: otherwise, the finished steps after it would not be compensated."""
+    """F6, F8: otherwise, the finished steps after it would not be compensated."""
     is_deployed = False
 
     async def order(job: Job) -> None:
@@ -57,12 +56,14 @@ async def test_step_that_a_deploy_has_added_does_not_move_the_cancellation(offic
     await office.node.restart_entities()
     is_deployed = True
     await office.job.cancel()
-    with pytest.raises(WorkflowCancelled):
-        await office.result()
-    assert office.plan.attempts[-1] == "refund"
+    await office.reason()
+    is_deployed = False
+    await office.job.resume()
+    await office.wait_until_cancelled()
+    assert office.plan.attempts == ["charge", "refund"]
 
 
-async def test_deadline_that_has_passed_ends_a_wait_at_once(office: Office) -> None:
+async def test_deadline_that_has_passed_ends_a_wait_immediately(office: Office) -> None:
     async def script(job: Job) -> object:
         due = job.ctx.now() - timedelta(hours=1)
         await job.ctx.sleep(due - job.ctx.now())
@@ -71,17 +72,22 @@ async def test_deadline_that_has_passed_ends_a_wait_at_once(office: Office) -> N
     assert await office.run(script) is None
 
 
-async def test_gather_that_is_nested_too_deeply_pauses(office: Office) -> None:
+async def test_gather_may_be_nested_deeply(office: Office) -> None:
     async def nest(job: Job, levels: int = 100) -> object:
-        return await (job.ctx.gather(nest(job, levels - 1)) if levels else job.ctx.sleep(1))
+        return (await job.ctx.gather(nest(job, levels - 1)))[0] if levels else await job.act("a")
 
-    await office.start(nest)
-    assert "nested" in await office.reason()
+    assert await office.run_twice(nest) == "A"
 
 
-async def test_cancellation_with_a_text_that_is_no_unicode_ends_the_workflow(office: Office) -> None:
-    with pytest.raises(WorkflowCancelled):
-        await office.run(raising(WorkflowCancelled("\ud800")))
+async def test_reason_that_is_no_unicode_is_stored(office: Office) -> None:
+    await office.start(raising(ValueError("\ud800")))
+    assert "ud800" in await office.reason()
+
+
+async def test_cancellation_that_nobody_has_requested_pauses(office: Office) -> None:
+    """F7."""
+    await office.start(raising(WorkflowCancelled()))
+    assert "nobody has cancelled" in await office.reason()
 
 
 async def test_reason_is_short_enough_to_be_sent(office: Office) -> None:
@@ -91,7 +97,7 @@ async def test_reason_is_short_enough_to_be_sent(office: Office) -> None:
 
 async def test_failure_of_a_step_is_short_enough_to_be_sent(office: Office) -> None:
     with pytest.raises(StepFailedError) as caught:
-        await office.run(lambda job: job.act("a"), a=raising(ValueError("x" * HUGE)))
+        await office.run(lambda job: job.risk("a"), a=raising(ValueError("x" * HUGE)))
     assert len(str(caught.value)) < 10_000
 
 
@@ -106,7 +112,7 @@ class BriefJob(Job, retention=1):
     pass
 
 
-async def test_new_workflow_does_not_get_the_step_of_a_former_one_with_its_id(office: Office) -> None:
+async def test_new_workflow_does_not_get_the_step_of_a_previous_one_with_its_id(office: Office) -> None:
     async def ignore_cancellation(job: Job) -> None:
         with anyio.CancelScope(shield=True):
             await anyio.sleep(3)

@@ -56,7 +56,7 @@ async def test_application_error_of_run_fails_the_workflow(office: Office) -> No
 
 async def test_failure_of_a_step_that_run_does_not_catch_fails_the_workflow(office: Office) -> None:
     with pytest.raises(StepFailedError, match="no route"):
-        await office.run(lambda job: job.act("a"), a=fail)
+        await office.run(lambda job: job.risk("a"), a=fail)
     assert await office.job.status() == "failed"
 
 
@@ -139,3 +139,29 @@ async def test_workflow_continues_on_a_new_node_with_the_same_database(database:
             assert await job.result() == ["A", 1, "bob"]
             assert [key async for key, _ in client.find(Job, status="completed")] == ["job"]
     assert plan.attempts == ["a"]
+
+
+async def test_reuse_id_starts_a_new_run_only_after_the_end(office: Office) -> None:
+    """F1: the new run has neither the steps, nor the call ids, nor the messages of the previous one."""
+
+    async def script(job: Job) -> list[str]:
+        return [await job.act("a"), await wait_for_approval(job), await job.act("slow")]
+
+    await office.start(script, slow=take_a_while)
+    assert not await office.job.start("main", reuse_id=True)
+    for name in ("ann", "not received"):
+        await office.job.send(Approval(name))
+    assert await office.result() == ["A", "ann", "done"]
+    assert await office.job.start("main", reuse_id=True)
+    await office.replay()
+    assert await office.result() == ["A", "bob", "done"]
+    assert len(set(office.plan.call_ids)) == len(office.plan.attempts) == 4
+
+
+async def test_retention_of_the_previous_run_does_not_delete_the_new_one(office: Office) -> None:
+    await office.run(take_a_step)
+    office.plan.scripts["main"] = wait_for_approval
+    await office.job.start("main", reuse_id=True)
+    await office.node.advance(8 * DAY)
+    await office.replay()
+    assert await office.result() == "bob"

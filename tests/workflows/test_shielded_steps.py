@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import anyio
 import pytest
 
-from casty_trio import Entity, Workflow, WorkflowCancelled, step
+from casty_trio import AwaitedWorkflowCancelledError, Entity, Workflow, step
 from casty_trio.testing import TestSystem
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
@@ -37,7 +37,7 @@ class Checkout(Workflow[str, None]):
         await self.charge(item)
 
 
-async def test_shielded_step_does_not_begin_after_the_cancellation(entity_system: TestSystem) -> None:
+async def test_shielded_step_does_not_start_after_the_cancellation(entity_system: TestSystem) -> None:
     """F6: the cancellation arrives during the call before it."""
     charged = list[str]()
     entity_system.serve(Stock)
@@ -46,6 +46,6 @@ async def test_shielded_step_does_not_begin_after_the_cancellation(entity_system
     await checkout.start("tea")
     await anyio.sleep(1)
     await checkout.cancel()
-    with pytest.raises(WorkflowCancelled):
+    with pytest.raises(AwaitedWorkflowCancelledError):
         await checkout.result()
     assert charged == []

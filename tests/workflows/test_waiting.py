@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+import anyio
 import pytest
 
+from casty_trio.errors import WorkflowEndedError
 from tests.event_loops import long_on_asyncio
 from tests.long_cases import long_after
 from tests.workflows.jobs import (
@@ -40,7 +43,7 @@ async def test_sleep_ends_at_its_stored_time(office: Office, when: Callable[[dat
 
 
 @pytest.mark.long
-async def test_sleep_until_a_past_time_ends_at_once(office: Office) -> None:
+async def test_sleep_until_a_past_time_ends_immediately(office: Office) -> None:
     await office.start(lambda job: job.ctx.sleep(datetime(2000, 1, 1, tzinfo=UTC)))
     assert await office.job.status() == "completed"
 
@@ -121,3 +124,39 @@ async def test_now_moves_with_the_time_of_the_system(office: Office) -> None:
     await office.start(script)
     await office.node.advance(DAY)
     assert await office.result() == pytest.approx(DAY, abs=5)
+
+
+async def test_confirmed_message_is_received_by_a_run_that_empties_its_inbox(office: Office) -> None:
+    """F4: the last empty `receive` and the end are in one commit."""
+
+    async def script(job: Job) -> list[str]:
+        await anyio.sleep(1)
+        names: list[str] = []
+        while (approval := await job.ctx.receive(Approval, timeout=0)) is not None:
+            names.append(approval.by)
+        return names
+
+    async def send(name: str) -> None:
+        with suppress(WorkflowEndedError):
+            await office.job.send(Approval(name))
+            confirmed.append(name)
+
+    confirmed: list[str] = []
+    await office.start(script)
+    async with anyio.create_task_group() as group:
+        for number in range(20):
+            group.start_soon(send, str(number))
+            await anyio.sleep(0.1)
+    assert await office.result() == confirmed
+    assert 0 < len(confirmed) < 20
+
+
+async def test_log_is_silent_in_a_replay(office: Office, caplog: pytest.LogCaptureFixture) -> None:
+    async def script(job: Job) -> None:
+        job.ctx.log.warning("before the wait")
+        await wait_for_approval(job)
+        job.ctx.log.warning("after the wait")
+
+    await office.start(script)
+    await office.replay()
+    assert [caplog.text.count(f"{when} the wait") for when in ("before", "after")] == [1, 1]

@@ -1,0 +1,204 @@
+"""A clean-up is not cancelled, except by its own scopes and by a second cancellation."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import anyio
+import pytest
+
+from casty_trio import WorkflowCancelled
+from tests.event_loops import long_on_asyncio
+from tests.workflows.jobs import DAY, DeclinedError, Job, Office, Script, decline, hang, take_a_while, wait_for_approval
+
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
+
+
+def with_clean_up(clean_up: Script, work: Script = wait_for_approval) -> Script:
+    async def script(job: Job) -> None:
+        try:
+            await work(job)
+        finally:
+            await clean_up(job)
+            await job.act("end")
+
+    return script
+
+
+async def undo_in_a_group(job: Job) -> None:
+    async with anyio.create_task_group() as group:
+        group.start_soon(job.act, "slow")
+        group.start_soon(anyio.sleep, 1)
+
+
+CLEAN_UPS: dict[str, Script] = {
+    "step": lambda job: job.act("slow"),
+    "call": lambda job: job.ledger.add("line", 3),
+    "sleep": lambda job: anyio.sleep(3),
+    "child": lambda job: job.ctx.child(Job, "child"),
+    "group": undo_in_a_group,
+    "gather": lambda job: asyncio.gather(job.act("slow"), asyncio.sleep(1)),
+}
+
+
+@pytest.mark.parametrize("kind", CLEAN_UPS)
+async def test_clean_up_ignores_the_scope_that_has_caused_it(office: Office, kind: str) -> None:
+    """F6."""
+
+    async def script(job: Job) -> bool:
+        with anyio.move_on_after(1) as scope:
+            await with_clean_up(CLEAN_UPS[kind])(job)
+        return scope.cancelled_caught
+
+    office.plan.scripts["child"] = CLEAN_UPS["step"]
+    assert await office.run_twice(script, slow=take_a_while)
+    assert office.plan.attempts[-1] == "end"
+
+
+@pytest.mark.parametrize("kind", CLEAN_UPS)
+async def test_first_cancellation_does_not_interrupt_the_clean_up_of_an_error(office: Office, kind: str) -> None:
+    """F6."""
+    office.plan.scripts["child"] = CLEAN_UPS["step"]
+    await office.start(with_clean_up(CLEAN_UPS[kind], decline), slow=take_a_while)
+    await office.job.cancel()
+    with pytest.raises(DeclinedError):
+        await office.result()
+    assert office.plan.attempts[-1] == "end"
+
+
+async def test_shielded_step_that_is_declined_after_the_cancellation_is_compensated(office: Office) -> None:
+    """F6."""
+
+    async def decline_late(job: Job) -> None:
+        await anyio.sleep(2)
+        await decline(job)
+
+    await office.start(with_clean_up(lambda job: job.ledger.add("release"), lambda job: job.pay("card")), card=decline_late)
+    await office.job.cancel()
+    with pytest.raises(DeclinedError):
+        await office.result()
+    assert await office.ledger.read() == ["release"]
+
+
+async def test_cancellation_that_a_clean_up_has_held_comes_after_it(office: Office) -> None:
+    """F6."""
+
+    async def script(job: Job) -> None:
+        with suppress(DeclinedError):
+            await with_clean_up(CLEAN_UPS["step"], decline)(job)
+        await job.act("next")
+
+    await office.start(script, slow=take_a_while)
+    await office.job.cancel()
+    await office.wait_until_cancelled()
+    assert office.plan.attempts == ["slow", "end"]
+
+
+async def test_failure_of_a_sibling_lets_a_task_compensate(office: Office) -> None:
+    """F6."""
+
+    async def script(job: Job) -> None:
+        async with anyio.create_task_group() as group:
+            group.start_soon(with_clean_up(CLEAN_UPS["step"]), job)
+            await job.act("card")
+
+    with pytest.raises(DeclinedError):
+        await office.run(script, card=decline, slow=take_a_while)
+    assert office.plan.attempts == ["card", "slow", "end"]
+
+
+async def limit_with_anyio(job: Job) -> None:
+    with anyio.move_on_after(2):
+        await job.act("hang")
+
+
+async def limit_with_asyncio(job: Job) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(2):
+            await job.act("hang")
+
+
+@pytest.mark.parametrize("clean_up", [limit_with_anyio, limit_with_asyncio])
+async def test_timeout_inside_a_clean_up_works(office: Office, clean_up: Script) -> None:
+    """F6."""
+    await office.start(with_clean_up(clean_up), hang=hang)
+    await office.job.cancel()
+    await office.wait_until_cancelled()
+    assert office.plan.attempts == ["hang", "end"]
+
+
+@pytest.mark.parametrize(
+    "clean_up",
+    [lambda job: job.act("hang"), lambda job: anyio.sleep(DAY), wait_for_approval, lambda job: job.ctx.child(Job, "child")],
+    ids=["step", "sleep", "receive", "child"],
+)
+async def test_second_cancellation_interrupts_the_clean_up(office: Office, clean_up: Script) -> None:
+    """F6."""
+    office.plan.scripts["child"] = wait_for_approval
+    await office.start(with_clean_up(clean_up), hang=hang)
+    await office.job.cancel()
+    await anyio.sleep(2)
+    assert await office.job.status() == "running"
+    await office.job.cancel()
+    await office.wait_until_cancelled()
+    assert "end" not in office.plan.attempts
+
+
+async def test_cancellation_ends_a_receive_in_the_handler_of_an_error(office: Office) -> None:
+    """F6: the message may never come."""
+    await office.start(with_clean_up(wait_for_approval, decline))
+    await office.job.cancel()
+    await office.wait_until_cancelled()
+
+
+async def test_shielded_scope_puts_the_cancellation_off(office: Office) -> None:
+    """F6."""
+
+    async def script(job: Job) -> None:
+        with anyio.CancelScope(shield=True):
+            await job.act("slow")
+            await job.act("end")
+        await job.act("next")
+
+    await office.start(script, slow=take_a_while)
+    await office.job.cancel()
+    await office.wait_until_cancelled()
+    assert office.plan.attempts == ["slow", "end"]
+
+
+async def test_except_exception_does_not_swallow_the_cancellation(office: Office) -> None:
+    """F6."""
+
+    async def script(job: Job) -> None:
+        for name in ("hang", "next"):
+            with suppress(Exception):
+                await job.act(name)
+
+    await office.start(script, hang=hang)
+    await office.job.cancel()
+    await office.wait_until_cancelled()
+    assert office.plan.attempts == ["hang"]
+
+
+async def test_cancellation_reaches_tasks_of_all_kinds(office: Office) -> None:
+    """F6."""
+
+    async def wait(job: Job, name: str) -> None:
+        try:
+            await anyio.sleep(DAY)
+        except WorkflowCancelled:
+            await job.act(name)
+            raise
+
+    async def script(job: Job) -> None:
+        task = asyncio.create_task(wait(job, "alone"))
+        async with anyio.create_task_group() as outer, asyncio.TaskGroup() as inner:
+            outer.start_soon(wait, job, "anyio")
+            inner.create_task(wait(job, "asyncio"))
+        await task
+
+    await office.start(script)
+    await office.job.cancel()
+    await office.wait_until_cancelled()
+    assert sorted(office.plan.attempts) == ["alone", "anyio", "asyncio"]
