@@ -240,11 +240,13 @@ class Office:
         return str(info.reason)
 
     async def replay(self, script: Script | None = None) -> None:
-        """Stop the job, which waits for an approval, and send one. `run` begins again, if given with new code."""
+        """Stop the job, and send it an approval. `run` begins again, if given with new code."""
         await self.node.restart_entities()
         runs = self.plan.runs
         self.plan.scripts["main"] = script or self.plan.scripts["main"]
         await self.job.send(Approval())
+        if self.plan.runs == runs:  # a message wakes only a workflow that waits for one
+            await self.job.resume()
         await anyio.sleep(0.5)
         assert self.plan.runs == runs + 1
 

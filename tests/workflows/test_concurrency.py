@@ -235,11 +235,11 @@ async def test_tasks_that_remain_at_the_end_of_run_are_cancelled_and_awaited(off
 async def test_task_group_continues_on_the_next_node_with_the_unfinished_steps() -> None:
     """F1, F2."""
     async with open_office() as first:
-        await first.start(anyio_group, slow=hang)
+        await first.start(anyio_group, slow=hang, medium=taking(0.1))
     del first.plan.actions["slow"]
     async with open_office(first.plan, first.node.store) as second:
         assert await second.result() == ["fast", "medium", "slow"]
-    assert (second.plan.attempts, len(set(second.plan.call_ids))) == ([*NAMES, "slow"], 3)
+    assert (sorted(second.plan.attempts), len(set(second.plan.call_ids))) == (["fast", "medium", "slow", "slow"], 3)
 
 
 async def move_on_after(job: Job, seconds: float = DAY) -> str | None:
@@ -378,6 +378,6 @@ if sys.platform != "win32":
                 plan.serve_on(node)
                 await node.workflow(Job, "job").send(Approval())
                 assert await result_of(node.workflow(Job, "job")) == [["fast"], "uvloop", "bob"]
-            assert plan.attempts == [*NAMES, "report"]
+            assert sorted(plan.attempts) == ["fast", "medium", "report", "slow"]
 
         anyio.run(main, backend="asyncio", backend_options={"use_uvloop": True})

@@ -83,8 +83,8 @@ MISTAKES_OF_STEPS: dict[str, tuple[Script, str]] = {
     "size": (return_too_much, "store it elsewhere, and pass its key"),
     "sleep": (lambda job: job.ctx.sleep(1), r"the step Job\.act uses self\.ctx\.sleep.*do it in run"),
     "receive": (wait_for_approval, r"the step Job\.act uses self\.ctx\.receive.*do it in run"),
-    "step": (lambda job: job.pay("a"), r"the step Job\.act uses Job\.pay.*do it in run"),
-    "step in a task": (use_a_task_group, r"the step Job\.act uses Job\.act.*do it in run"),
+    "step": (lambda job: job.pay("a"), r"the step Job\.act uses the step pay.*do it in run"),
+    "step in a task": (use_a_task_group, r"the step Job\.act uses the step act.*do it in run"),
     "await": (forget_a_call, "never awaited"),
     "emit": (lambda job: cast("Any", job.ctx).emit(1), r"only entities have self\.ctx\.emit: call an entity"),
 }

@@ -123,10 +123,13 @@ async def test_workflow_continues_on_a_new_node_with_the_same_database(database:
 
     async def script(job: Job) -> list[object]:
         results = await job.ctx.gather(job.act("a"), job.ledger.add("once"))
-        waits.set()
+        await job.act("report")
         return [*results, await wait_for_approval(job)]
 
-    plan = Plan({"main": script})
+    async def report(job: Job) -> None:
+        waits.set()
+
+    plan = Plan({"main": script}, {"report": report})
     async with ClusteredActorSystem("office", store=location) as node:
         plan.serve_on(node)
         await node.workflow(Job, "job").start("main")
@@ -138,7 +141,7 @@ async def test_workflow_continues_on_a_new_node_with_the_same_database(database:
             await job.send(Approval())
             assert await job.result() == ["A", 1, "bob"]
             assert [key async for key, _ in client.find(Job, status="completed")] == ["job"]
-    assert plan.attempts == ["a"]
+    assert plan.attempts == ["a", "report"]
 
 
 async def test_reuse_id_starts_a_new_run_only_after_the_end(office: Office) -> None:
