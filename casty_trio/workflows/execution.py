@@ -45,7 +45,9 @@ REMEDY: Final = (
     "roll back. Otherwise, take the time and random values from self.ctx, and sort sets. resume(force=True) continues anyway"
 )
 
-TRIO_ERRORS: Final = re.compile("must be called from async context|Task got bad yield|can't be called outside of a trio")
+TRIO_ERRORS: Final = re.compile(
+    "must be called from async context|Task got bad yield|can't be called outside of a trio|'RunContext' object"
+)
 
 last_operation: Final[ContextVar[int]] = ContextVar("casty_trio.last_operation", default=0)
 """The number of the last operation of the task. A new task starts with that of its creator."""
