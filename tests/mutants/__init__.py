@@ -293,34 +293,53 @@ MUTANTS = [
         "a replay sends an open call again",
         "workflows/test_calls.py::test_call_that_was_sent_takes_effect_once_after_an_outage",
         (
-            "Ledger._serve",
-            "wait or self._begin_wait(request)",
-            "self._begin_wait(request) if request.call else wait or self._begin_wait(request)",
+            "WorkflowHost._replay",
+            "ledger.track(request)",
+            "self._send(ledger.run.journal.operations[request.number], request, ledger.run.journal.call_id(request.number))"
+            " if request.kind == 'call' else ledger.track(request)",
         ),
     ),
     _mutant(
         "F4",
         "a message that was received stays in the inbox",
         "workflows/test_waiting.py::test_messages_are_received_once_and_in_order",
-        ("Ledger._receive", "del self.state.inbox[place]", "pass"),
+        ("Ledger._receive", "inbox.pop(place)", "inbox[place]"),
     ),
     _mutant(
         "F5",
         "a node that leaves starts new steps",
         "workflows/test_clusters.py::test_workflow_continues_on_the_next_node",
-        ("Journal._begin_step", "self.is_leaving", "False"),
+        ("WorkflowHost._start_steps", "policy.may_start_work", "True"),
     ),
     _mutant(
         "F6",
         "the steps of a compensation are cancelled, too",
-        "workflows/test_cancellation.py::test_cancellation_is_raised_once_where_run_waits",
-        ("Replay.perform", "branch.was_cancelled = True", "pass"),
+        "workflows/test_clean_up.py::test_clean_up_ignores_the_scope_that_has_caused_it",
+        ("WorkflowTask.clean_up", "self._inherited if handled is None else handled", "None"),
     ),
     _mutant(
         "F7",
+        "a bug in run ends the workflow",
+        "workflows/test_deploys.py::test_bug_pauses_the_workflow_without_compensation",
+        ("Execution._ending_of", "_pause_for(error)", "End('failed', cancelled('a bug'))"),
+    ),
+    _mutant(
+        "F8",
         "a replay with other arguments gets the stored result",
         "workflows/test_deploys.py::test_replay_with_other_arguments_pauses",
-        ("Replay.perform", "entry.operation.fingerprint != operation.fingerprint", "False"),
+        ("StoredOperations.take", "arguments.comparison()", "lambda stored: True"),
+    ),
+    _mutant(
+        "F9",
+        "run gets the failure of a step without having asked for it",
+        "workflows/test_steps.py::test_step_pauses_after_its_last_attempt_and_resume_gives_it_new_ones",
+        ("Ledger._fail", "options.on_failure == 'raise'", "True"),
+    ),
+    _mutant(
+        "F11",
+        "a workflow that crashes its node is never paused",
+        "workflows/test_clusters.py::test_workflow_that_ends_its_node_again_and_again_waits_for_resume",
+        ("WorkflowHost._load", "state.crashes + 1", "0"),
     ),
     _mutant(
         "D8-clock",
@@ -1109,7 +1128,7 @@ MUTANTS = [
         "M2-workflow",
         "a workflow forgets the trace of its start",
         "monitoring/test_workflows.py::test_steps_and_calls_belong_to_the_trace_of_the_start_also_on_the_next_node",
-        ("WorkflowHost.start", "runtime.tracer.current()", "None"),
+        ("WorkflowHost._start", "tracer.current()", "None"),
     ),
     _mutant(
         "M2-inherited",
@@ -1181,32 +1200,47 @@ SIMULATED_WORKFLOWS = "sim/test_workflows.py::test_workflows_keep_their_guarante
 MUTANTS += [
     _mutant(
         "F1-early-simulated",
-        "run gets the result of a step before it is stored",
+        "a step starts before its commit",
         SIMULATED_WORKFLOWS,
-        (
-            "Journal._run_step",
-            "request.result = await request.attempt()",
-            "if True: request.result = self.entries[request.operation.key] = await request.attempt(); request.stored.set()",
-        ),
+        ("Ledger.start_steps", "hold(self._attempts.start, attempts)", "self._attempts.start(attempts)"),
     ),
     _mutant(
         "F1-again-simulated",
-        "a finished step runs again in a replay",
+        "a finished step runs again after a replay",
         SIMULATED_WORKFLOWS,
         (
-            "Journal.load",
-            "stored | self.entries",
-            "{key: entry for key, entry in stored.items() if entry.operation.kind != 'step'} | self.entries",
+            "Execution._deliver",
+            "self.open.pop(number)",
+            "self.open[number] if self.phase is REPLAYING and self.open[number].kind == 'step' else self.open.pop(number)",
         ),
     ),
     _mutant(
         "F2-crash-simulated",
         "after a crash, only a message continues a workflow",
         SIMULATED_WORKFLOWS,
+        ("WorkflowHost.review", "state.phase is Phase.WORKING", "state.phase is Phase.WORKING and self._run is not None"),
+    ),
+    _mutant(
+        "F4-order-simulated",
+        "a replay applies the results in the order in which their operations have started",
+        SIMULATED_WORKFLOWS,
         (
-            "WorkflowHost.review",
-            "self._replay is not None and ... and ...",
-            "self._replay is None or (self._replay.only_waits and journal.now() - state.changed >= SOON)",
+            "Execution.replay",
+            "list(self.journal.entries)",
+            "(lambda results: [next(results) if each.kind == 'ok' else each for each in self.journal.entries])"
+            "(iter(sorted((each for each in self.journal.entries if each.kind == 'ok'), key=lambda each: each.number)))",
         ),
+    ),
+    _mutant(
+        "F8-left-simulated",
+        "a replay ignores an operation that is left over",
+        SIMULATED_WORKFLOWS,
+        ("Execution.replay", "self._pause_for_difference(self._describe_left_over())", "pass"),
+    ),
+    _mutant(
+        "F10-simulated",
+        "a cancelled parent does not wait for its child, which outlives it",
+        SIMULATED_WORKFLOWS,
+        ("Ledger._cancel", "self._effects.cancel_child(...)", "self.end_operation(number, None)"),
     ),
 ]

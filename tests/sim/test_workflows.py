@@ -12,7 +12,7 @@ FIGURES = ("completed", "cancelled", "paused", "replayed actions", "repeated ste
 
 @pytest.mark.parametrize("seed", [5, 35])
 def test_workflows_keep_their_guarantees_under_faults(seed: int) -> None:
-    """F1, F2, F3, F4, F5, F6, F7."""
+    """F1, F2, F3, F4, F5, F6, F7, F8, F9, F10, F11."""
     figures = run_plan(workflows, SWARM.plan(seed)).figures
     assert [name for name in FIGURES if not figures.get(name)] == []
 
@@ -20,5 +20,5 @@ def test_workflows_keep_their_guarantees_under_faults(seed: int) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [seed for seed in range(301) if seed != 4])  # the faults of 4 let no workflow start
 def test_workflows_keep_their_guarantees_in_many_seeds(seed: int) -> None:
-    """F1, F2, F3, F4, F5, F6, F7."""
+    """F1, F2, F3, F4, F5, F6, F7, F8, F9, F10, F11."""
     assert run_plan(workflows, SWARM.plan(seed)).figures["starts"] > 0
