@@ -7,10 +7,13 @@ import pytest
 from casty_trio.testing import run_plan
 from tests.sim.workflows import SWARM, workflows
 
-FIGURES = ("completed", "cancelled", "paused", "replayed actions", "repeated steps", "received notes", "call", "gather")
+FIGURES = (
+    *("completed", "cancelled", "paused", "replayed actions", "repeated steps", "received notes", "compensating actions"),
+    *("call", "group", "race", "timeout", "child", "cancelled child"),
+)
 
 
-@pytest.mark.parametrize("seed", [5, 35])
+@pytest.mark.parametrize("seed", [16, 154])
 def test_workflows_keep_their_guarantees_under_faults(seed: int) -> None:
     """F1, F2, F3, F4, F5, F6, F7, F8, F9, F10, F11."""
     figures = run_plan(workflows, SWARM.plan(seed)).figures
@@ -18,7 +21,7 @@ def test_workflows_keep_their_guarantees_under_faults(seed: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [seed for seed in range(301) if seed != 4])  # the faults of 4 let no workflow start
+@pytest.mark.parametrize("seed", range(300))
 def test_workflows_keep_their_guarantees_in_many_seeds(seed: int) -> None:
     """F1, F2, F3, F4, F5, F6, F7, F8, F9, F10, F11."""
     assert run_plan(workflows, SWARM.plan(seed)).figures["starts"] > 0
