@@ -7,7 +7,7 @@ never end, and repeats it after 10, 100, ... times as long. When the loop runs a
 duration.
 
 If one handler of a durable actor, or a task that it has started, takes the whole time, the thread also records its message.
-See `durable.poison_messages`.
+See `durable.poison_messages`. It interrupts the ``run`` of a workflow; see `event_loop.blocking_code`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from casty_trio.actors.actor_task import ActorTask, borrowed_context, task_in
 from casty_trio.actors.loop_lateness import LoopLateness
 from casty_trio.actors.recent_problems import LIBRARIES
 from casty_trio.event_loop import EventLoop
+from casty_trio.event_loop.blocking_code import EndlessCodeDetector
 from casty_trio.event_loop.interface import module_of
 from casty_trio.model.events import LoopBlocked
 
@@ -66,6 +67,7 @@ class Watchdog:
         self._stop: Callable[[], None] | None = None
         every = limit / CHECKS_PER_LIMIT
         self._lateness = LoopLateness(runtime.env.now, every)
+        self._endless_code = EndlessCodeDetector(every)
         if limit < math.inf:
             self._stop = runtime.env.observe_thread(every, self._check, f"{runtime.name} (watchdog)")
 
@@ -84,6 +86,7 @@ class Watchdog:
         if not self._answered:
             self._find_actor(frame())
             self._find_message(frame())
+            self._endless_code.check(frame())
             return True
         try:
             self._ask()

@@ -32,7 +32,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Gene
 from contextlib import suppress
 from contextvars import Context, copy_context
 from types import FrameType
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar, cast
 
 import anyio
 import sniffio
@@ -215,7 +215,7 @@ class WorkflowTask(asyncio.Task[T]):
     def interrupt_clean_up(self) -> None:
         """Cancel the task although it is in a clean-up."""
         self._ignored = 0
-        self.held[:] = [request := Request(None)]
+        self.held[:] = [request := Request(None, is_from_outside=True)]
         if self.outcome is None:
             self.deliver(request)
         elif not self.outcome.is_set:
@@ -234,9 +234,10 @@ class WorkflowTask(asyncio.Task[T]):
     def uncancel(self) -> int:
         """A scope or a timeout has ended, and withdraws its request."""
         inner = [each for each in self.held if not each.is_from_outside]
-        if self._ignored:
+        is_scope = _is_called_by(AsyncioCancelScope.__exit__)
+        if is_scope and self._ignored:
             self._ignored -= 1
-        elif inner:
+        elif inner and not is_scope:
             self.held.remove(inner[-1])
         else:
             super().uncancel()
@@ -304,14 +305,14 @@ def _is_called_by(function: Any) -> bool:
     return sys._getframe(2).f_code is function.__code__
 
 
-def _is_called_by_as_completed() -> bool:
-    """Whether ``asyncio.as_completed`` has called the caller of this function, through other functions of its module."""
+def _argument_of_as_completed() -> object:
+    """The awaitables of ``asyncio.as_completed``, if that has called the caller of this function; otherwise None."""
     frame: FrameType | None = sys._getframe(2)
     while frame is not None and frame.f_globals is vars(asyncio.tasks):
         if frame.f_code.co_name == "as_completed":
-            return True
+            return frame.f_locals["fs"]
         frame = frame.f_back
-    return False
+    return None
 
 
 def _exception_handled_by(coroutine: object) -> BaseException | None:
@@ -355,7 +356,7 @@ class Handle:
         return self.time
 
     @property
-    def owner(self) -> object:
+    def owner(self) -> Any:
         """The task or the cancel scope whose method it calls."""
         return getattr(self.callback, "__self__", None)
 
@@ -406,7 +407,13 @@ class Timers:
         return handles
 
 
-class WorkflowLoop(asyncio.AbstractEventLoop):
+if TYPE_CHECKING:  # the stubs declare each method as abstract
+    EventLoop = asyncio.BaseEventLoop
+else:
+    EventLoop = asyncio.AbstractEventLoop
+
+
+class WorkflowLoop(EventLoop):
     """See the module.
 
     Parameters:
@@ -417,6 +424,8 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         tasks: the tasks that have not ended.
         failed_tasks: the tasks that have ended with an exception, which nobody had asked for by then.
         mistake: the first mistake of the code on the loop. No callback runs after it.
+        thread: the thread that runs the loop now; otherwise 0.
+        operations: the owner counts them here, as a sign of progress.
         running_task: the task whose code runs now.
         scope_clean_ups: the scopes that were entered in a clean-up, with its exception.
         shields: those of them that the loop has turned into shields.
@@ -443,9 +452,11 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         self._outer_exception: BaseException | None = None
         self._generators: list[AsyncGenerator[Any, Any]] = []  # abandoned between two runs
         self._cancelled_up_to = 0  # the number of the newest task that `cancel_all` has to reach
+        self._listed: dict[object, WorkflowTask[Any]] = {}  # started for `asyncio.as_completed`, by their coroutines
         self._created = 0
         self._budget = 0
-        self._thread = 0  # that runs the loop now
+        self.thread: int = 0
+        self.operations: int = 0
 
     # --- For the owner ------------------------------------------------------------------------------------------------
 
@@ -454,7 +465,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         outer, library, hooks = asyncio._get_running_loop(), sniffio.thread_local.name, sys.get_asyncgen_hooks()
         outer_task = None if outer is None else asyncio.current_task(outer)
         trio_run = vars(GLOBAL_RUN_CONTEXT).copy()
-        self._outer_exception, self._thread = sys.exception(), threading.get_ident()
+        self._outer_exception, self.thread = sys.exception(), threading.get_ident()
         try:
             vars(GLOBAL_RUN_CONTEXT).clear()  # a nursery or a scope of Trio would become a part of the caller's task
             if outer is not None and outer_task is not None:
@@ -472,7 +483,12 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
             if outer is not None and outer_task is not None:
                 asyncio._enter_task(outer, outer_task)
             vars(GLOBAL_RUN_CONTEXT).update(trio_run)
-            self._outer_exception, self._thread, self._handle, self.running_task = None, 0, None, None
+            self._outer_exception, self.thread, self._handle, self.running_task = None, 0, None, None
+
+    @property
+    def progress(self) -> tuple[int, int, int]:
+        """Changes as long as the code on the loop gets on."""
+        return self._steps, self._created, self.operations
 
     def fire(self, time: float) -> None:
         """Schedule the timers for a time, also if that has not come yet. Call it inside `run`."""
@@ -484,14 +500,16 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
     def cancel_all(self, *, interrupts_clean_up: bool = False) -> bool:
         """Cancel all tasks, each after its creator. Call it inside `run`. Returns whether a clean-up was interrupted."""
         tasks = list(self.tasks) if interrupts_clean_up else []
-        interrupted = [task for task in tasks if task.clean_up() is not None]
+        # A task that is cancelled and still waits for its operation may wait for the clean-up of a child.
+        interrupted = [task for task in tasks if task.clean_up() is not None or (task.outcome and task.outcome.request)]
+        has_clean_up = any(task.clean_up() is not None for task in interrupted)
         for task in self.tasks:
             task.was_cancelled = task.outcome is not None and task.outcome.request is not None and bool(task.held)
         for task in interrupted:
             task.was_cancelled = True
             task.interrupt_clean_up()
         self._cancelled_up_to = self._created
-        return bool(interrupted)
+        return has_clean_up
 
     def cancel_remaining(self) -> None:
         """Cancel the tasks that no cancellation has reached so far. Call it inside `run`."""
@@ -541,7 +559,9 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         owner = handle.owner
         if handle.callback is None or (isinstance(owner, anyio.CancelScope) and self._park(handle, owner)):
             return
-        task = cast("WorkflowTask[Any]", owner) if isinstance(owner, WorkflowTask) and _is_step(handle.callback) else None
+        task: WorkflowTask[Any] | None = (
+            handle.owner if isinstance(owner, WorkflowTask) and _is_step(handle.callback) else None
+        )
         self._handle, self.running_task = handle, task
         if task is not None:
             task.has_started, task.is_at_checkpoint, self._steps = True, False, self._steps + 1
@@ -596,7 +616,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
 
     def _spend(self) -> None:
         self._budget -= 1
-        if self._budget < 0 and self._thread:
+        if self._budget < 0 and self.thread:
             self._budget = MAX_CALLBACKS
             self.refuse(
                 "run loops without ever waiting: wait with anyio.sleep, an event or self.ctx.receive, and move long "
@@ -624,7 +644,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         return self.scope_clean_ups.get(owner) if isinstance(owner, anyio.CancelScope) else self._handle.clean_up
 
     def _finalize_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
-        if self._thread == threading.get_ident():
+        if self.thread == threading.get_ident():
             self.create_task(generator.aclose()).is_shielded = True
         else:
             self._generators.append(generator)
@@ -639,11 +659,21 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         return asyncio.Future(loop=self)
 
     def create_task(self, coro: Any, *, name: str | None = None, context: Any = None, **_: Any) -> WorkflowTask[Any]:  # type: ignore[override, unused-ignore] # differs between versions
-        if _is_called_by_as_completed():  # no exception, which would leave the other coroutines to the garbage collector
+        if not self._listed and (awaitables := _argument_of_as_completed()) is not None:
+            self._start_in_order(awaitables)
+        return self._listed.pop(coro, None) or self._new_task(coro, name, context)
+
+    def _start_in_order(self, awaitables: object) -> None:
+        """``asyncio.as_completed`` takes its coroutines from a set."""
+        if isinstance(awaitables, list | tuple):
+            coroutines = dict.fromkeys(filter(inspect.iscoroutine, cast("Iterable[object]", awaitables)))
+            self._listed = {each: self._new_task(each, None, None) for each in coroutines}
+        else:  # no exception, which would leave the other coroutines to the garbage collector
             self.mistake = self.mistake or LoopMistake(
-                "asyncio.as_completed starts coroutines in a random order, which a replay could not repeat: pass it tasks "
-                "from asyncio.create_task"
+                "asyncio.as_completed would start these coroutines in another order in each replay: pass it a list"
             )
+
+    def _new_task(self, coro: Any, name: str | None, context: Context | None) -> WorkflowTask[Any]:
         self._created += 1
         self._budget += CALLBACKS_PER_TASK if self._created <= MAX_TASKS else 0
         task: WorkflowTask[Any] = WorkflowTask(coro, self, self._created, name=name, context=context)
@@ -653,7 +683,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
         handle = self._new_handle(callback, args, context)
         owner = handle.owner
-        if self._thread != threading.get_ident():
+        if self.thread != threading.get_ident():
             self.mistake = self.mistake or LoopMistake(
                 "code outside the workflow has woken run, which a replay could not repeat: do not share locks, events or "
                 "queues with other code, and use send() and self.ctx.receive"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from casty_trio.actors.keyed_asks import fingerprint
 from casty_trio.entities.entity_type import Method
@@ -96,7 +96,8 @@ class WorkflowCalls:
             return await function()
 
         unawaited[key] = coroutine = operation()
-        coroutine.__qualname__ = title
+        cast("Any", coroutine).__qualname__ = title
+        self._execution.loop.operations += 1
         return coroutine
 
     @contextmanager

@@ -17,7 +17,7 @@ from __future__ import annotations
 import heapq
 import math
 import re
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -28,6 +28,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from casty_trio.entities.application_errors import ErrorCodec, application_error_in
 from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import CastyError, EncodeError, StepFailedError, UsageError
+from casty_trio.event_loop.blocking_code import refuse_blocking_io
 from casty_trio.event_loop.workflow_loop import CancelledError, LoopMistake, Outcome, WorkflowLoop, WorkflowTask
 from casty_trio.model.failures import describe_error, leaf_errors
 from casty_trio.model.workflow import WorkflowStatus
@@ -134,6 +135,7 @@ class Execution:
         errors: ErrorCodec,
         retired: Collection[str] = (),
     ) -> None:
+        refuse_blocking_io()
         self.journal: Journal = journal
         self.phase: ExecutionPhase = REPLAYING
         self.loop: WorkflowLoop = WorkflowLoop(journal.entries[0].at)
@@ -143,7 +145,7 @@ class Execution:
         self.end: End | None = None
         self.pause: PauseReason | None = None
         self.warnings: list[str] = []
-        self.unawaited: dict[object, Coroutine[Any, Any, Any]] = {}
+        self.unawaited: dict[object, Any] = {}  # the coroutines of operations
         self._main, self._errors, self._retired = main, errors, retired
         self._stored = StoredOperations(journal.entries, retired)
         self._task: WorkflowTask[bytes] | None = None

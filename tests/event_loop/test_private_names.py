@@ -9,6 +9,7 @@ PACKAGE = Path(casty_trio.__file__).parent
 LIBRARIES = {"trio", "asyncio", "anyio", "uvloop"}
 OF_OTHER_MODULES = {
     "_current_frames",
+    "_getframe",
     "_fields",
     "_field_defaults",
     "_asdict",
@@ -47,9 +48,16 @@ def defined_names(tree: ast.Module) -> set[str]:
     return names
 
 
-def test_only_the_scheduler_of_the_simulator_uses_private_names() -> None:
-    """Trio has no public way to seed the order of its tasks."""
+def test_only_the_simulator_and_the_loop_of_workflows_use_private_names() -> None:
+    """Trio has no public way to seed the order of its tasks. The loop of workflows gives its reasons itself."""
     trees = {str(path.relative_to(PACKAGE)): ast.parse(path.read_text("utf-8")) for path in PACKAGE.rglob("*.py")}
     own = set[str]().union(*map(defined_names, trees.values()), OF_OTHER_MODULES)
     found = {name: private for name, tree in trees.items() if (private := foreign_private_names(tree, own))}
-    assert found == {"testing/virtual_clock.py": {"trio._core._run"}}
+    assert found == {
+        "testing/virtual_clock.py": {"trio._core._run"},
+        "event_loop/workflow_loop.py": {
+            *("_enter_task", "_leave_task", "_get_running_loop", "_set_running_loop", "_parent_scope"),
+            *("anyio._backends._asyncio.CancelScope", "anyio._backends._asyncio._task_states"),
+            "trio._core._run.GLOBAL_RUN_CONTEXT",
+        },
+    }

@@ -1,0 +1,111 @@
+"""Code in ``run`` that bypasses its event loop, and concurrency whose order Python leaves open."""
+
+import asyncio
+import socket
+import subprocess
+import sys
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+import anyio
+import pytest
+
+from casty_trio import ClusteredActorSystem, Workflow, step
+from casty_trio.errors import WorkflowPausedError
+from casty_trio.event_loop import blocking_code
+from casty_trio.testing import ActorFailures, TestSystem
+
+
+class Blocking(Workflow[str, None]):
+    async def run(self, what: str) -> None:
+        with suppress(Exception):
+            if what == "a socket":
+                socket.create_connection(("127.0.0.1", 9)).close()
+            elif what == "a subprocess":
+                subprocess.run(["true"], check=True)  # noqa: ASYNC221 - the mistake
+            elif what == "a thread":
+                threading.Thread(target=print).start()
+        while what == "for ever":
+            pass
+
+
+@pytest.mark.parametrize("what", ["a socket", "a subprocess", *["a thread"] * (sys.version_info >= (3, 12))])
+async def test_blocking_io_pauses_the_workflow_although_run_catches_the_error(
+    what: str, actor_failures: ActorFailures
+) -> None:
+    """F11."""
+    actor_failures.allow(WorkflowPausedError)
+    async with TestSystem() as system:
+        system.serve(Blocking)
+        await system.workflow(Blocking, "1").start(what)
+        with pytest.raises(WorkflowPausedError, match=f"run uses {what}: do that in a function with @step"):
+            await system.workflow(Blocking, "1").result()
+
+
+@pytest.mark.slow
+async def test_loop_without_await_pauses_only_its_workflow(
+    tmp_path: Path, actor_failures: ActorFailures, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """F11."""
+    actor_failures.allow(WorkflowPausedError)
+    monkeypatch.setattr(blocking_code, "MAX_BLOCKING_TIME", 0.5)
+    async with ClusteredActorSystem("shop", store=tmp_path / "shop.db") as system:
+        system.serve(Blocking)
+        await system.workflow(Blocking, "1").start("for ever")
+        await system.workflow(Blocking, "2").start("nothing")
+        await system.workflow(Blocking, "2").result()
+        assert "run has blocked its node" in (await system.workflow(Blocking, "1").info()).reason
+
+
+class InOrder(Workflow[None, list[int]]):
+    async def run(self, _: None) -> list[int]:
+        started: list[int] = []
+
+        async def work(number: int) -> None:
+            started.append(number)
+
+        for each in asyncio.as_completed([work(number) for number in range(20)]):
+            await each
+        return started
+
+
+async def test_as_completed_starts_coroutines_in_the_order_of_their_list() -> None:
+    """F4."""
+    async with TestSystem() as system:
+        system.serve(InOrder)
+        await system.workflow(InOrder, "1").start()
+        assert await system.workflow(InOrder, "1").result() == list(range(20))
+
+
+class LimitedCleanUp(Workflow[None, list[str]]):
+    @step
+    async def release(self) -> str:
+        return "released"
+
+    async def run(self, _: None) -> list[str]:
+        log: list[str] = []
+
+        async def work() -> None:
+            try:
+                await anyio.sleep_forever()
+            finally:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(5):
+                        await anyio.sleep(60)
+                log.append(await self.release())
+
+        async with anyio.create_task_group() as group:
+            group.start_soon(work)
+            await anyio.sleep(1)
+            group.cancel_scope.cancel()
+        return log
+
+
+async def test_timeout_of_asyncio_expires_in_the_clean_up_of_a_cancelled_group() -> None:
+    """F6."""
+    async with TestSystem() as system:
+        system.serve(LimitedCleanUp)
+        await system.workflow(LimitedCleanUp, "1").start()
+        await system.advance(10)
+        assert await system.workflow(LimitedCleanUp, "1").result() == ["released"]
