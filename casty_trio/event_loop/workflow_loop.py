@@ -7,7 +7,7 @@ and timers fire only when the owner requests it. So the same calls always lead t
 
 | The task | A request to cancel it |
 | --- | --- |
-| waits for an `Outcome` | is passed on to the operation, and is delivered if that ends as cancelled |
+| waits for an `OperationWait` | is passed on to the operation, and is delivered if that ends as cancelled |
 | is in a *clean-up*: it handles an exception, or its creator did | is held, unless the same clean-up has made it |
 | is in a shielded scope of anyio | is held if it is the cancellation of the workflow |
 
@@ -65,7 +65,7 @@ class LoopMistake(BaseException):
     """Code on the loop has done something that a replay could not repeat. It is no `Exception`, so no compensation runs."""
 
 
-class Request(NamedTuple):
+class CancelRequest(NamedTuple):
     """A request to cancel a task.
 
     Attributes:
@@ -84,7 +84,7 @@ class Request(NamedTuple):
         return isinstance(self.message, str) and self.message.startswith(SCOPE_MESSAGE)
 
 
-class Outcome:
+class OperationWait:
     """The end of an operation, for which one task waits.
 
     Parameters:
@@ -99,7 +99,7 @@ class Outcome:
         self.is_group: bool = is_group
         self.on_cancel: Callable[[bool], None] = on_cancel
         self.is_open_ended: bool = is_open_ended
-        self.request: Request | None = None
+        self.request: CancelRequest | None = None
         self._task = cast("WorkflowTask[Any]", asyncio.current_task())
         self._future: asyncio.Future[Any] = self._task.get_loop().create_future()
 
@@ -144,7 +144,7 @@ class WorkflowTask(asyncio.Task[T]):
         is_observed: whether somebody has asked for its result.
     """
 
-    outcome: Outcome | None = None
+    outcome: OperationWait | None = None
     has_started: bool = False
     is_at_checkpoint: bool = False
     is_shielded: bool = False
@@ -155,7 +155,7 @@ class WorkflowTask(asyncio.Task[T]):
     def __init__(self, coroutine: Coroutine[Any, Any, T], loop: WorkflowLoop, number: int, **options: Any) -> None:
         self.number: int = number
         self.creator: WorkflowTask[Any] | None = loop.running_task
-        self.held: list[Request] = []
+        self.held: list[CancelRequest] = []
         self._owner = loop
         self._inherited = loop.current_clean_up()
         super().__init__(coroutine, loop=loop, **options)
@@ -166,9 +166,9 @@ class WorkflowTask(asyncio.Task[T]):
     # --- Cancellation -------------------------------------------------------------------------------------------------
 
     def cancel(self, msg: Any | None = None) -> bool:
-        return self.request_cancel(Request(msg, self._owner.current_clean_up()))
+        return self.request_cancel(CancelRequest(msg, self._owner.current_clean_up()))
 
-    def request_cancel(self, request: Request) -> bool:
+    def request_cancel(self, request: CancelRequest) -> bool:
         """Cancel the task by the rules of the module. Returns False if it has ended."""
         if self.done():
             return False
@@ -186,7 +186,7 @@ class WorkflowTask(asyncio.Task[T]):
             if self.offer(request):
                 return
 
-    def offer(self, request: Request) -> bool:
+    def offer(self, request: CancelRequest) -> bool:
         """Deliver a request, or pass it on to the operation. Returns False if the task is protected from it."""
         if self.done() or self is self._owner.running_task or self._is_protected_from(request):
             return False
@@ -198,7 +198,7 @@ class WorkflowTask(asyncio.Task[T]):
             outcome.on_cancel(False)
         return True
 
-    def _is_protected_from(self, request: Request) -> bool:
+    def _is_protected_from(self, request: CancelRequest) -> bool:
         if request.is_from_outside and any(scope.shield and scope not in self._owner.shields for scope in _scopes(self)):
             return True
         if request.is_repeated and self.is_at_checkpoint:
@@ -215,14 +215,14 @@ class WorkflowTask(asyncio.Task[T]):
     def interrupt_clean_up(self) -> None:
         """Cancel the task although it is in a clean-up."""
         self._ignored = 0
-        self.held[:] = [request := Request(None, is_from_outside=True)]
+        self.held[:] = [request := CancelRequest(None, is_from_outside=True)]
         if self.outcome is None:
             self.deliver(request)
         elif not self.outcome.is_set:
             self.outcome.request = request
             self.outcome.on_cancel(True)
 
-    def deliver(self, request: Request) -> None:
+    def deliver(self, request: CancelRequest) -> None:
         """Raise the cancellation in the task, as asyncio does."""
         if request.is_repeated:
             self._ignored = max(0, self._ignored - 1)
@@ -341,7 +341,7 @@ class Handle:
         self.args: tuple[Any, ...] = args
         self.context: Context = copy_context() if context is None else context
         self.clean_up: BaseException | None = clean_up
-        self.timers: Timers | None = None
+        self.timers: LoopTimers | None = None
         self.time: float = 0.0
 
     def cancel(self) -> None:
@@ -361,7 +361,7 @@ class Handle:
         return getattr(self.callback, "__self__", None)
 
 
-class Timers:
+class LoopTimers:
     """The timers of a loop, by their times.
 
     Attributes:
@@ -435,7 +435,7 @@ class WorkflowLoop(EventLoop):
 
     def __init__(self, now: float) -> None:
         self.now: float = now
-        self.timers: Timers = Timers()
+        self.timers: LoopTimers = LoopTimers()
         self.tasks: dict[WorkflowTask[Any], None] = {}
         self.failed_tasks: list[WorkflowTask[Any]] = []
         self.mistake: BaseException | None = None
@@ -444,7 +444,7 @@ class WorkflowLoop(EventLoop):
         self.shields: set[anyio.CancelScope] = set()
         self._ready: deque[Handle] = deque()
         self._parked: list[Handle] = []  # deliveries of anyio that wait until a task runs
-        self.scope_requests: list[tuple[WorkflowTask[Any], Request]] = []
+        self.scope_requests: list[tuple[WorkflowTask[Any], CancelRequest]] = []
         self._deliveries: Counter[object] = Counter()  # by scope, since the last end of a task
         self._delivered_at: dict[object, int] = {}  # the value of `_steps`, by scope
         self._steps = 0
@@ -543,7 +543,7 @@ class WorkflowLoop(EventLoop):
             self.create_task(self._generators.pop().aclose())
         for task in list(self.tasks):
             if task.has_started or task.was_cancelled:
-                task.deliver(Request(None))
+                task.deliver(CancelRequest(None))
             task.was_cancelled = True
 
     # --- The run ------------------------------------------------------------------------------------------------------
@@ -611,7 +611,7 @@ class WorkflowLoop(EventLoop):
             self._cancelled_up_to = 0
         due = [task for task in left if not any(each.is_from_outside for each in task.held) and _follows_creator(task)]
         for task in due:
-            task.request_cancel(Request(None, is_from_outside=True))
+            task.request_cancel(CancelRequest(None, is_from_outside=True))
         return bool(due)
 
     def _spend(self) -> None:
@@ -774,7 +774,7 @@ async def wait_for_all(awaitables: Iterable[Awaitable[T]]) -> list[WorkflowTask[
         if not running:
             outcome.set(None)
 
-    outcome = Outcome(pass_on, is_group=True)
+    outcome = OperationWait(pass_on, is_group=True)
     for task in running:
         task.add_done_callback(on_done)
     if running:

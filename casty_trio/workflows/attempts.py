@@ -175,7 +175,7 @@ class NodeLimits:
                 places.release()
 
 
-class Attempts:
+class StepAttempts:
     """The attempts of one run. They outlive an execution that is discarded.
 
     Parameters:

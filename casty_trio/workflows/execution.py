@@ -29,7 +29,7 @@ from casty_trio.entities.application_errors import ErrorCodec, application_error
 from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import CastyError, EncodeError, StepFailedError, UsageError
 from casty_trio.event_loop.blocking_code import refuse_blocking_io
-from casty_trio.event_loop.workflow_loop import CancelledError, LoopMistake, Outcome, WorkflowLoop, WorkflowTask
+from casty_trio.event_loop.workflow_loop import CancelledError, LoopMistake, OperationWait, WorkflowLoop, WorkflowTask
 from casty_trio.model.failures import describe_error, leaf_errors
 from casty_trio.model.workflow import WorkflowStatus
 from casty_trio.serialization.type_names import wire_name
@@ -107,7 +107,7 @@ class Request:
     number: int = 0
     after: int = 0
     cancels: int = 0
-    outcome: Outcome = field(init=False)
+    outcome: OperationWait = field(init=False)
 
 
 class Execution:
@@ -488,7 +488,9 @@ class Execution:
         At the deadline, the operation is cancelled, and the result is None.
         """
         request.after = last_operation.get()
-        request.outcome = Outcome(partial(self._on_cancel, request), is_open_ended=request.kind in ("receive", "result"))
+        request.outcome = OperationWait(
+            partial(self._on_cancel, request), is_open_ended=request.kind in ("receive", "result")
+        )
         self._fresh[request] = None
         timer = None if deadline == math.inf else self.loop.call_at(deadline, self._on_cancel, request, False)
         try:

@@ -34,7 +34,7 @@ from casty_trio.model.failures import notify_failure_observers
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.workflow import WorkflowInfo
 from casty_trio.serialization.state_codec import encode
-from casty_trio.workflows.attempts import GROUP_SIZES, HARMLESS_CRASHES, Attempt, Attempts, NodeLimits
+from casty_trio.workflows.attempts import GROUP_SIZES, HARMLESS_CRASHES, Attempt, NodeLimits, StepAttempts
 from casty_trio.workflows.calls import CallWork
 from casty_trio.workflows.execution import ENDED, End, Execution, PauseReason, Request
 from casty_trio.workflows.journal import Journal, call_prefix
@@ -133,8 +133,8 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         self._idle_timer: ScheduledCall | None = None
         self._cell.ref.add_watcher(_EndWatcher(self._unload))
 
-    def _new_attempts(self) -> Attempts:
-        return Attempts(self._cell, self._gateway.errors, self._served.limits, self._served.type.run_step, self._notify)
+    def _new_attempts(self) -> StepAttempts:
+        return StepAttempts(self._cell, self._gateway.errors, self._served.limits, self._served.type.run_step, self._notify)
 
     # --- For handles and other workflows ------------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ from casty_trio.held_calls import hold
 from casty_trio.model.failures import describe_error
 from casty_trio.model.restart_strategies import Backoff
 from casty_trio.serialization.state_codec import stored_name
-from casty_trio.workflows.attempts import Attempt, Attempts, Failed, StepWork
+from casty_trio.workflows.attempts import Attempt, Failed, StepAttempts, StepWork
 from casty_trio.workflows.execution import ENDED, RUNNING, Execution, PauseReason, Request
 from casty_trio.workflows.journal import REPLIED, Journal
 from casty_trio.workflows.records import JournalEntry, OpenOperation, Operation, StepFailure, WorkflowState, short_text
@@ -65,7 +65,7 @@ class LoadedRun:
 
 
 class Effects(NamedTuple):
-    """What a transaction can do besides changing the state.
+    """The operations of a transaction besides changing the state.
 
     Attributes:
         send: sends the message of a new operation; takes it, its request and its call id.
@@ -93,7 +93,7 @@ class Ledger:
         entries: the new entries.
     """
 
-    def __init__(self, state: WorkflowState, run: LoadedRun, attempts: Attempts, effects: Effects, now: float) -> None:
+    def __init__(self, state: WorkflowState, run: LoadedRun, attempts: StepAttempts, effects: Effects, now: float) -> None:
         self.state: WorkflowState = state
         self.run: LoadedRun = run
         self.now: float = max(now, run.journal.entries[-1].at) if run.journal.entries else now

@@ -1,4 +1,4 @@
-"""Finds the stored operation for an operation that a replay wants: by name and arguments, and never by position (F8).
+"""Finds the stored operations in a replay: by name and arguments, and never by position (F8).
 
 Equal operations, such as a ``receive`` in a loop, are told apart by the preceding operation of their task, and then by their
 order. If no encoding is equal, the arguments are compared after decoding, because their classes may have changed.
