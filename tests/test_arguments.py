@@ -161,6 +161,7 @@ def workflows() -> Iterator[Row]:
     yield "attempts", keyword(step, "attempts"), "a whole number, 1 or more, or math.inf", whole_number(1)[1]
     yield "timeout", keyword(step, "timeout"), *POSITIVE
     yield "shield", keyword(step, "shield"), *FLAG
+    yield "on_failure", keyword(step, "on_failure"), '"pause" or "raise"', ["retry", None, True]
     yield "the name of a step", keyword(step, "name"), "a name that a method could have", ["", "a#1", 5]
 
 

@@ -98,9 +98,12 @@ async def test_cancellation_that_a_clean_up_has_held_comes_after_it(office: Offi
 async def test_failure_of_a_sibling_lets_a_task_compensate(office: Office) -> None:
     """F6."""
 
+    async def sibling(job: Job) -> None:
+        await with_clean_up(CLEAN_UPS["step"])(job)
+
     async def script(job: Job) -> None:
         async with anyio.create_task_group() as group:
-            group.start_soon(with_clean_up(CLEAN_UPS["step"]), job)
+            group.start_soon(sibling, job)
             await job.act("card")
 
     with pytest.raises(DeclinedError):
