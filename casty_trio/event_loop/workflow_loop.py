@@ -511,6 +511,11 @@ class WorkflowLoop(EventLoop):
         self._cancelled_up_to = self._created
         return has_clean_up
 
+    def interrupt_cancelled(self) -> None:
+        """Interrupt the clean-ups that a cancellation has started. Call it inside `run`."""
+        for task in [task for task in self.tasks if isinstance(task.clean_up(), CancelledError)]:
+            task.interrupt_clean_up()
+
     def cancel_remaining(self) -> None:
         """Cancel the tasks that no cancellation has reached so far. Call it inside `run`."""
         self._cancelled_up_to = self._created

@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from casty_trio.entities.application_errors import ErrorCodec, application_error_in
 from casty_trio.entities.messages import Raised, Returned
-from casty_trio.errors import CastyError, EncodeError, StepFailedError, UsageError
+from casty_trio.errors import ApplicationError, CastyError, EncodeError, StepFailedError, UsageError
 from casty_trio.event_loop.blocking_code import refuse_blocking_io
 from casty_trio.event_loop.workflow_loop import CancelledError, LoopMistake, OperationWait, WorkflowLoop, WorkflowTask
 from casty_trio.model.failures import describe_error, leaf_errors
@@ -159,6 +159,9 @@ class Execution:
         self._seen = 0  # the number of entries that an earlier execution has applied
         self._has_skipped = self._is_finishing = self._is_forced = False
         self._may_skip = True
+        self._is_trial = False
+        self._checked_failures = 0
+        self._checked_exception: BaseException | None = None
         self._unknown_errors: list[int] = []
 
     def _enter(self, phase: ExecutionPhase) -> None:
@@ -173,7 +176,11 @@ class Execution:
     @property
     def is_silent(self) -> bool:
         """Whether the code that runs now has run before, or does not count."""
-        return self.phase is CLOSED or (self.phase is REPLAYING and self._applied <= self._seen)
+        return self.phase is CLOSED or self._is_trial or self._repeats_history
+
+    @property
+    def _repeats_history(self) -> bool:
+        return self.phase is REPLAYING and self._applied <= self._seen
 
     # --- The replay ---------------------------------------------------------------------------------------------------
 
@@ -203,6 +210,7 @@ class Execution:
                 self._skip_waits(partial(self._misses_one_of, opened))
             if place == self._seen and not (force or is_new):
                 self._check_timers(entry)
+                self._checked_failures = len(self.loop.failed_tasks)
             yield
         if self.phase is REPLAYING and self._stored.missing and not force:
             self._pause_for_difference(self._describe_left_over())
@@ -436,6 +444,40 @@ class Execution:
 
     # --- For the host -------------------------------------------------------------------------------------------------
 
+    def pause_if_bug_escapes(self) -> None:
+        """Pause before a task group cancels and compensates the siblings of a task with a bug (F7).
+
+        Only the rest of ``run`` knows whether it handles the exception. So a second execution tries that out, with
+        cancellations that end immediately. Nothing that it does is stored.
+        """
+        failures = [task.failure() for task in self.loop.failed_tasks[self._checked_failures :]]
+        self._checked_failures = len(self.loop.failed_tasks)
+        if self.cancelled and self._task is not None and (handled := self._task.clean_up()) is not self._checked_exception:
+            failures.append(handled)  # the body of the group has raised it
+            self._checked_exception = handled
+        suspects = {cls for failure in failures for cls in _classes_of_bugs(failure)}
+        if not (suspects and (self.cancelled or self.wanted)):
+            return
+        trial = Execution(self.journal, self._main, self._errors, self._retired)
+        try:
+            pause = trial._run_to_end(self.loop.now)
+        finally:
+            trial.close()
+        if pause is not None and suspects & _classes_of_bugs(pause.error):
+            self._set_pause(pause)
+
+    def _run_to_end(self, now: float) -> PauseReason | None:
+        self._is_trial = True
+        for _ in self.replay(now):
+            pass
+        for _ in range(MAX_SKIPPED):
+            numbers = [number for number, request in self.open.items() if request.cancels]
+            for number in numbers:
+                self.apply(JournalEntry("cancelled", now, number), now)
+            if not numbers:
+                self._settle(self.loop.interrupt_cancelled)
+        return self.pause
+
     def open_wanted(self, at: float, child_id: Callable[[str], str]) -> list[Operation]:
         """Add the wanted operations to the journal's index. ``child_id`` derives the id of a child from its call id."""
         try:
@@ -477,7 +519,7 @@ class Execution:
     def patched(self, name: str) -> bool:
         """See `WorkflowContext.patched`."""
         if name not in self._patches:
-            is_new = not self.is_silent and name not in self._stored.patches
+            is_new = not self._repeats_history and name not in self._stored.patches
             self._patches[name] = is_new or name in self._stored.patches
             self._new_patches += [name] if is_new else []
         return self._patches[name]
@@ -538,6 +580,11 @@ class Execution:
 
 def _names(names: list[str]) -> str:
     return ", ".join(names[:3]) + (" and more" if len(names) > 3 else "")
+
+
+def _classes_of_bugs(error: BaseException | None) -> set[type]:
+    leaves = [] if error is None else leaf_errors(error)
+    return {type(each) for each in leaves if isinstance(each, Exception) and not isinstance(each, ApplicationError)}
 
 
 def _pause_for(error: BaseException) -> PauseReason:

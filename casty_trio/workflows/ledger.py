@@ -142,6 +142,8 @@ class Ledger:
         """Store the response of ``run`` in the last entry, and perform its new operations."""
         execution, opened = self.run.execution, list[Operation]()
         assert execution is not None
+        if self.running is not None:
+            execution.pause_if_bug_escapes()
         if self.running is not None and execution.wants_something and not self._must_wait():
             opened = [] if self._is_full() else execution.open_wanted(entry.at, self._child_id)
         entries = [entry]
