@@ -150,12 +150,13 @@ class WorkflowTask(asyncio.Task[T]):
     is_shielded: bool = False
     was_cancelled: bool = False
     is_observed: bool = False
-    _ignored = 0
 
     def __init__(self, coroutine: Coroutine[Any, Any, T], loop: WorkflowLoop, number: int, **options: Any) -> None:
         self.number: int = number
         self.creator: WorkflowTask[Any] | None = loop.running_task
         self.held: list[CancelRequest] = []
+        self._ignored = [0]  # the undelivered requests of anyio's scopes: before, between and after the delivered ones
+        self._requests: list[CancelRequest] = []  # of other code in the workflow, until it withdraws them
         self._owner = loop
         self._inherited = loop.current_clean_up()
         super().__init__(coroutine, loop=loop, **options)
@@ -173,10 +174,11 @@ class WorkflowTask(asyncio.Task[T]):
         if self.done():
             return False
         if request.is_repeated:
-            self._ignored += 1
+            self._ignored[-1] += 1
             self._owner.scope_requests.append((self, request))
         elif not (request.is_from_outside and any(each.is_from_outside for each in self.held)):
             self.held.append(request)
+            self._requests += [] if request.is_from_outside else [request]
             self.offer(request)
         return True
 
@@ -210,11 +212,11 @@ class WorkflowTask(asyncio.Task[T]):
 
     @property
     def holds_cancellation(self) -> bool:
-        return bool(self.held or self._ignored)
+        return bool(self.held) or any(self._ignored)
 
     def interrupt_clean_up(self) -> None:
         """Cancel the task although it is in a clean-up."""
-        self._ignored = 0
+        self._ignored = [0]
         self.held[:] = [request := CancelRequest(None, is_from_outside=True)]
         if self.outcome is None:
             self.deliver(request)
@@ -225,23 +227,25 @@ class WorkflowTask(asyncio.Task[T]):
     def deliver(self, request: CancelRequest) -> None:
         """Raise the cancellation in the task, as asyncio does."""
         if request.is_repeated:
-            self._ignored = max(0, self._ignored - 1)
+            self._ignored[-1:] = max(0, self._ignored[-1] - 1), 0
         elif request in self.held:
             self.held.remove(request)
         self.was_cancelled = True
         super().cancel(request.message)
 
     def uncancel(self) -> int:
-        """A scope or a timeout has ended, and withdraws its request."""
-        inner = [each for each in self.held if not each.is_from_outside]
-        is_scope = _is_called_by(AsyncioCancelScope.__exit__)
-        if is_scope and self._ignored:
-            self._ignored -= 1
-        elif inner and not is_scope:
-            self.held.remove(inner[-1])
-        else:
-            super().uncancel()
-        return super().cancelling()
+        """A scope or a timeout has ended, and withdraws its request. That is the newest one, because they are nested."""
+        if not _is_called_by(AsyncioCancelScope.__exit__):
+            newest = self._requests.pop() if self._requests else None
+            if any(each is newest for each in self.held):
+                self.held[:] = [each for each in self.held if each is not newest]
+                return super().cancelling()
+        elif self._ignored[-1]:
+            self._ignored[-1] -= 1
+            return super().cancelling()
+        elif len(self._ignored) > 1:
+            self._ignored.pop()
+        return super().uncancel()
 
     def cancelling(self) -> int:
         """anyio calls this when it enters a scope. The first scope of a clean-up becomes a shield against outer scopes."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from typing import Any
 
 import anyio
 import pytest
@@ -129,6 +131,33 @@ async def test_timeout_inside_a_clean_up_works(office: Office, clean_up: Script)
     await office.job.cancel()
     await office.wait_until_cancelled()
     assert office.plan.attempts == ["hang", "end"]
+
+
+@pytest.mark.parametrize("inner", [anyio.fail_after, asyncio.timeout], ids=["anyio inside", "asyncio inside"])
+@pytest.mark.parametrize("outer", [anyio.fail_after, asyncio.timeout], ids=["anyio outside", "asyncio outside"])
+async def test_timeout_inside_a_clean_up_works_after_an_outer_one_has_expired(
+    office: Office, outer: Any, inner: Any
+) -> None:
+    """F6: the inner one withdraws its own request, and not the one that the clean-up holds back."""
+
+    async def run_with(timeout: Any, seconds: float, work: Callable[[], Awaitable[object]]) -> None:
+        with suppress(TimeoutError):
+            async with AsyncExitStack() as stack:
+                limit = timeout(seconds)
+                await stack.enter_async_context(limit) if timeout is asyncio.timeout else stack.enter_context(limit)
+                await work()
+
+    async def clean_up(job: Job) -> None:
+        await anyio.sleep(2)
+        await run_with(inner, 1, lambda: anyio.sleep(DAY))
+
+    async def script(job: Job) -> None:
+        with suppress(DeclinedError):
+            await run_with(outer, 1, lambda: with_clean_up(clean_up, decline)(job))
+
+    await office.start(script)
+    await office.job.result()
+    assert office.plan.attempts == ["end"]
 
 
 @pytest.mark.parametrize(
