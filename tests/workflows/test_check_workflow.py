@@ -467,7 +467,7 @@ def selling(cls: type[Sale]) -> Callable[[ScenarioSystem], Awaitable[object]]:
 @pytest.mark.long
 def test_cancellation_that_breaks_a_check_is_found() -> None:
     title, difference, cause = report_of(selling(Sale))
-    assert title == "a cancellation after the step Sale.book fails"
+    assert title == "a cancellation after the step Payment.book fails"
     assert "has returned False" in difference
     assert "does not undo its work" in cause
 
