@@ -21,6 +21,7 @@ loops. anyio has no public way to list the scopes of a task, and Trio has none t
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import gc
 import heapq
 import inspect
@@ -29,8 +30,8 @@ import sys
 import threading
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
-from contextlib import suppress
 from contextvars import Context, copy_context
+from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar, cast
 
@@ -137,7 +138,7 @@ class WorkflowTask(asyncio.Task[T]):
 
     Attributes:
         outcome: the operation for which it waits.
-        has_started: whether its code has run.
+        last_context: the context in which its code has run; None before its start.
         is_at_checkpoint: whether it waits only for its turn.
         is_shielded: whether it was passed to ``asyncio.shield``.
         was_cancelled: whether a cancellation has reached it.
@@ -145,7 +146,7 @@ class WorkflowTask(asyncio.Task[T]):
     """
 
     outcome: OperationWait | None = None
-    has_started: bool = False
+    last_context: Context | None = None
     is_at_checkpoint: bool = False
     is_shielded: bool = False
     was_cancelled: bool = False
@@ -541,17 +542,33 @@ class WorkflowLoop(EventLoop):
             self.mistake, self._cancelled_up_to = None, 0
             self.run(self._cancel_by_force)
         for task in list(self.tasks):  # they swallow each cancellation
-            with suppress(BaseException):
-                self.run(cast("Coroutine[Any, Any, Any]", task.get_coro()).close)
+            self.run(partial(self._finalize_task, task))
         for collection in (self.tasks, self.failed_tasks, self.scope_clean_ups, self.shields, self._ready, self._parked):
             collection.clear()
         self.mistake = None
+
+    def _finalize_task(self, task: WorkflowTask[Any]) -> None:
+        """Run the finalizers of a task's coroutines now, while their operations still wait instead of raising.
+
+        ``close()`` is not enough: the garbage collector would close them again outside the loop, where a loop with a bare
+        ``except`` never ends. CPython runs a finalizer only once, and only its C API can request that.
+        """
+        coroutines: list[Any] = [task.get_coro()]
+        while inspect.iscoroutine(inner := getattr(coroutines[-1], "cr_await", None)):
+            coroutines.append(inner)
+        asyncio._enter_task(self, task)
+        try:
+            for coroutine in reversed(coroutines):
+                (task.last_context or Context()).run(ctypes.pythonapi.PyObject_CallFinalizer, ctypes.py_object(coroutine))
+        finally:
+            asyncio._leave_task(self, task)
+            self._ready.clear()
 
     def _cancel_by_force(self) -> None:
         while self._generators:
             self.create_task(self._generators.pop().aclose())
         for task in list(self.tasks):
-            if task.has_started or task.was_cancelled:
+            if task.last_context is not None or task.was_cancelled:
                 task.deliver(CancelRequest(None))
             task.was_cancelled = True
 
@@ -573,7 +590,7 @@ class WorkflowLoop(EventLoop):
         )
         self._handle, self.running_task = handle, task
         if task is not None:
-            task.has_started, task.is_at_checkpoint, self._steps = True, False, self._steps + 1
+            task.last_context, task.is_at_checkpoint, self._steps = handle.context, False, self._steps + 1
             self._ready += self._parked  # the task may start a wait that a cancelled scope has to end
             self._parked.clear()
         try:

@@ -250,6 +250,34 @@ async def test_run_that_swallows_every_exception_leaves_the_memory_without_effec
     assert (await stage.result(), stage.effects) == ("end", [])
 
 
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # Python reports the ignored GeneratorExit
+@pytest.mark.parametrize("place", ["run", "asyncio task", "anyio task"])
+async def test_endless_loop_with_a_bare_except_is_not_left_to_the_garbage_collector(stage: Stage, place: str) -> None:
+    """F11: outside its workflow, each operation would raise immediately, so the loop would block the node."""
+    errors: set[type[BaseException]] = set()
+
+    async def script(play: Play) -> None:
+        async def poll() -> None:
+            for _ in range(10_000):
+                try:
+                    await play.note()
+                    return
+                except BaseException as error:  # noqa: BLE001 - the mistake under test
+                    errors.add(type(error))
+
+        if place == "anyio task":
+            async with anyio.create_task_group() as group:
+                group.start_soon(poll)
+        else:
+            await (poll() if place == "run" else asyncio.create_task(poll()))
+
+    await stage.start(script)
+    await stage.send("end")
+    gc.collect()
+    assert await stage.result() is None
+    assert errors == {asyncio.CancelledError, GeneratorExit}
+
+
 async def test_abandoned_generator_cleans_up_once(stage: Stage) -> None:
     async def script(play: Play) -> None:
         async def pages() -> AsyncIterator[str]:
