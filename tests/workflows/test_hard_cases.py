@@ -251,7 +251,7 @@ async def test_run_that_swallows_every_exception_leaves_the_memory_without_effec
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # Python reports the ignored GeneratorExit
-@pytest.mark.parametrize("place", ["run", "asyncio task", "anyio task"])
+@pytest.mark.parametrize("place", ["run", "asyncio task", pytest.param("anyio task", marks=pytest.mark.long)])
 async def test_endless_loop_with_a_bare_except_is_not_left_to_the_garbage_collector(stage: Stage, place: str) -> None:
     """F11: outside its workflow, each operation would raise immediately, so the loop would block the node."""
     errors: set[type[BaseException]] = set()
