@@ -313,7 +313,7 @@ def _is_called_by(function: Any) -> bool:
 def _argument_of_as_completed() -> object:
     """The awaitables of ``asyncio.as_completed``, if that has called the caller of this function; otherwise None."""
     frame: FrameType | None = sys._getframe(2)
-    while frame is not None and frame.f_globals is vars(asyncio.tasks):
+    while frame is not None and frame.f_globals.get("__name__") == "asyncio.tasks":
         if frame.f_code.co_name == "as_completed":
             return frame.f_locals["fs"]
         frame = frame.f_back
