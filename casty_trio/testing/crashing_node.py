@@ -13,12 +13,13 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import anyio
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import running_task
+from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.running_method import current_method
@@ -314,7 +315,7 @@ class CrashingNode(TestSystem):
     async def _run_step(self, step: Attempt, perform: Callable[[], Awaitable[None]]) -> None:
         task = running_task()
         assert task is not None  # it is a task of the workflow's entity
-        entity = task.cell.context.entity
+        entity = cast("ActorCell[Any]", task.cell).context.entity
         await self._pass(f"before the step {step.title}")
         self._course.attempts[step.title, step.call_id] += 1
         attempt = TrackedAttempt(step, (f"{entity.shard_type}/{entity.entity_id}", step.number))

@@ -25,7 +25,8 @@ from casty_trio.transport.messages import ShardQuery
 from casty_trio.validation import check_callable, check_seconds
 from casty_trio.workflows.access import WorkflowAccess
 from casty_trio.workflows.results import ReadWorkflow, WorkflowReply
-from casty_trio.workflows.workflow import Workflow, as_seconds, is_workflow, options_of
+from casty_trio.workflows.steps import as_seconds
+from casty_trio.workflows.workflow import Workflow, is_workflow, options_of
 
 P = ParamSpec("P")
 T = TypeVar("T")
