@@ -218,7 +218,8 @@ class WorkflowTask(asyncio.Task[T]):
     def interrupt_clean_up(self) -> None:
         """Cancel the task although it is in a clean-up."""
         self._ignored = [0]
-        self.held[:] = [request := CancelRequest(None, is_from_outside=True)]
+        request = CancelRequest(None, is_from_outside=True)
+        self.held[:] = [request, *(each for each in self.held if not each.is_from_outside)]  # a timeout withdraws its own
         if self.outcome is None:
             self.deliver(request)
         elif not self.outcome.is_set:
@@ -509,7 +510,7 @@ class WorkflowLoop(EventLoop):
         interrupted = [task for task in tasks if task.clean_up() is not None or (task.outcome and task.outcome.request)]
         has_clean_up = any(task.clean_up() is not None for task in interrupted)
         for task in self.tasks:
-            task.was_cancelled = task.outcome is not None and task.outcome.request is not None and bool(task.held)
+            task.was_cancelled = False
         for task in interrupted:
             task.was_cancelled = True
             task.interrupt_clean_up()

@@ -234,3 +234,22 @@ async def test_cancellation_reaches_tasks_of_all_kinds(office: Office) -> None:
     await office.job.cancel()
     await office.wait_until_cancelled()
     assert sorted(office.plan.attempts) == ["alone", "anyio", "asyncio"]
+
+
+@pytest.mark.parametrize("cancels", [1, 2])
+async def test_timeout_that_has_expired_does_not_swallow_the_cancellation(office: Office, cancels: int) -> None:
+    """F6: both arrive while the task waits for the clean-up of its child."""
+
+    async def script(job: Job) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                await job.ctx.child(Job, "child")
+        await job.act("next")
+
+    office.plan.scripts["child"] = with_clean_up(CLEAN_UPS["sleep"])
+    await office.start(script)
+    await anyio.sleep(2)
+    for _ in range(cancels):
+        await office.job.cancel()
+    await office.wait_until_cancelled()
+    assert "next" not in office.plan.attempts
