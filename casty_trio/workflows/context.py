@@ -222,9 +222,11 @@ class WorkflowContext:
         return self._outside.handle(cls, id)
 
     @overload
-    def child(self, cls: type[WorkflowShape[None, R]], /, *, id: str | None = None) -> Coroutine[Any, Any, R]: ...
+    def child(self, cls: type[WorkflowShape[None, R]], /, *, id: str | None = None) -> Coroutine[None, None, R]: ...
     @overload
-    def child(self, cls: type[WorkflowShape[A, R]], argument: A, /, *, id: str | None = None) -> Coroutine[Any, Any, R]: ...
+    def child(
+        self, cls: type[WorkflowShape[A, R]], argument: A, /, *, id: str | None = None
+    ) -> Coroutine[None, None, R]: ...
     def child(self, cls: Any, argument: Any = None, /, *, id: str | None = None) -> Coroutine[Any, Any, Any]:  # noqa: A002 - the usual name
         """Run another workflow, and return its result. If the caller is cancelled, it cancels the child and waits for it.
 
@@ -255,11 +257,11 @@ class WorkflowContext:
         key: object,
         returns: Any = ...,
         **options: Unpack[StepKeywords],
-    ) -> Coroutine[Any, Any, T]: ...
+    ) -> Coroutine[None, None, T]: ...
     @overload
     def step(
         self, name: str, function: Callable[[], T], /, *, key: object, returns: Any = ..., **options: Unpack[StepKeywords]
-    ) -> Coroutine[Any, Any, T]: ...
+    ) -> Coroutine[None, None, T]: ...
     def step(
         self,
         name: str,

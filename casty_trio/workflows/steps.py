@@ -91,13 +91,13 @@ class StepDecorator(Protocol):
     @overload
     def __call__(self, function: F, /) -> F: ...  # type: ignore[overload-overlap] # async functions match first
     @overload
-    def __call__(self, function: Callable[P, T], /) -> Callable[P, Coroutine[Any, Any, T]]: ...
+    def __call__(self, function: Callable[P, T], /) -> Callable[P, Coroutine[None, None, T]]: ...
 
 
 @overload
 def step(function: F, /) -> F: ...  # type: ignore[overload-overlap] # async functions match first
 @overload
-def step(function: Callable[P, T], /) -> Callable[P, Coroutine[Any, Any, T]]: ...
+def step(function: Callable[P, T], /) -> Callable[P, Coroutine[None, None, T]]: ...
 @overload
 def step(
     *, name: str | None = None, key: Callable[..., object] | None = None, **options: Unpack[StepKeywords]
