@@ -97,8 +97,9 @@ class Checkout(Workflow[str, str], retention=FAR, num_shards=2):
         return f"{task} by the {self.run_name}"
 
     async def run(self, kind: str) -> str:
+        year = self.ctx.now().year
         done = [await self.work("reserved"), f"balance {await self.ctx.entity(Account, self.ctx.id).deposit(5)}"]
-        done.append(f"in {self.ctx.now().year}")
+        done.append(f"in {year}")
         if kind == "waiting":
             approval = await self.ctx.receive(Approval, timeout=FAR)
             done.append(f"approved by {approval and approval.by}")
