@@ -158,6 +158,7 @@ class WorkflowTask(asyncio.Task[T]):
         self.held: list[CancelRequest] = []
         self._ignored = [0]  # the undelivered requests of anyio's scopes: before, between and after the delivered ones
         self._requests: list[CancelRequest] = []  # of other code in the workflow, until it withdraws them
+        self._delivered: CancelRequest | None = None  # the last request that no scope repeats
         self._owner = loop
         self._inherited = loop.current_clean_up()
         super().__init__(coroutine, loop=loop, **options)
@@ -232,6 +233,7 @@ class WorkflowTask(asyncio.Task[T]):
             self._ignored[-1:] = max(0, self._ignored[-1] - 1), 0
         elif request in self.held:
             self.held.remove(request)
+            self._delivered = request
         self.was_cancelled = True
         super().cancel(request.message)
 
@@ -259,7 +261,16 @@ class WorkflowTask(asyncio.Task[T]):
             if is_first and not scope.shield:
                 scope.shield = True
                 self._owner.shields.add(scope)
+        elif isinstance(clean_up, ExceptionGroup) and _is_called_by(AsyncioCancelScope.__exit__):
+            self._hold_again(sys._getframe(1).f_locals["self"])
         return super().cancelling()
+
+    def _hold_again(self, scope: AsyncioCancelScope) -> None:
+        """A task group raises its errors in place of a cancellation, which their handler must not swallow."""
+        if self._delivered is not None and super().cancelling() > scope._cancelling_at_enter:
+            super().uncancel()
+            self.held.append(self._delivered)
+            self._delivered = None
 
     def clean_up(self) -> BaseException | None:
         """The exception that the task handles, or that its creator has handled; None outside a clean-up."""

@@ -253,3 +253,25 @@ async def test_timeout_that_has_expired_does_not_swallow_the_cancellation(office
         await office.job.cancel()
     await office.wait_until_cancelled()
     assert "next" not in office.plan.attempts
+
+
+async def test_error_of_a_task_group_does_not_swallow_the_cancellation(office: Office) -> None:
+    """F6: the group raises the error in its place, so the cancellation comes after the handler."""
+
+    async def decline_late(job: Job) -> None:
+        await anyio.sleep(3)
+        await decline(job)
+
+    async def script(job: Job) -> None:
+        try:
+            async with anyio.create_task_group() as group:
+                group.start_soon(job.pay, "card")
+        except* DeclinedError:
+            await job.act("apologize")
+        await job.act("next")
+
+    await office.start(script, card=decline_late)
+    await anyio.sleep(1)
+    await office.job.cancel()
+    await office.wait_until_cancelled()
+    assert office.plan.attempts == ["card", "apologize"]
