@@ -12,6 +12,7 @@ In each run, no workflow may pause, no method may fail, and the functions of ``c
 from __future__ import annotations
 
 import logging
+import math
 import re
 import sys
 from collections import deque
@@ -79,6 +80,7 @@ def check_workflow(
     orders: int = 6,
     cancel: bool = True,
     backend: Literal["trio", "asyncio"] | None = None,
+    progress: bool = True,
 ) -> None:
     """Check a workflow with a crash and a cancellation at each point, and in several orders. Call it from a plain function.
 
@@ -94,7 +96,7 @@ def check_workflow(
     a run of the old version or of the new one.
 
     The runs use virtual time, which does not wait for sockets. The values of ``self.ctx.now()``, ``random()``, ``uuid()``
-    and ``call_id`` are the same in each run. A long check prints its progress to stderr.
+    and ``call_id`` are the same in each run.
 
     Parameters:
         scenario: an async function that creates its fakes, serves the classes, and drives the workflow. It returns the
@@ -102,6 +104,7 @@ def check_workflow(
         orders: the maximum number of orders. In the first one, the fastest step ends first.
         cancel: whether to make the runs with a cancellation.
         backend: the event loop. By default it is Trio, or asyncio if the first run fails for lack of it.
+        progress: whether to print the current run to stderr every two seconds.
 
     Raises:
         WorkflowCheckError: a run differs or fails. The message names the point, the difference and the likely cause.
@@ -124,6 +127,7 @@ def check_workflow(
     check_callable("the scenario", scenario)
     check_count("orders", orders, 1)
     check_flag("cancel", cancel)
+    check_flag("progress", progress)
     check_choice("backend", backend, (None, "trio", "asyncio"))
     _refuse_running_loop()
     first = _Run(scenario, CoursePlan(float(int(RealEnv().wall_time())), backend or "trio"))
@@ -134,7 +138,7 @@ def check_workflow(
     if not first.course.points:
         raise UsageError("the scenario has stored nothing, so there is nothing to check: let it start a workflow")
     with _without_logs():
-        _check_all(_in_other_orders(first, orders), cancel)
+        _check_all(_in_other_orders(first, orders), cancel, PROGRESS_INTERVAL if progress else math.inf)
 
 
 def _refuse_running_loop() -> None:
@@ -158,11 +162,11 @@ def _in_other_orders(first: _Run, limit: int) -> list[_Run]:
     return runs
 
 
-def _check_all(undisturbed: Sequence[_Run], cancel: bool) -> None:
+def _check_all(undisturbed: Sequence[_Run], cancel: bool, progress_interval: float) -> None:
     __tracebackhide__ = True
     crashes = {run: range(run.course.order.first_new_point, len(run.course.points)) for run in undisturbed}
     cancels = {run: run.course.cancel_points() if cancel else [] for run in undisturbed}
-    progress = _Progress(sum(map(len, [*crashes.values(), *cancels.values()])))
+    progress = _Progress(sum(map(len, [*crashes.values(), *cancels.values()])), progress_interval)
     for base in undisturbed:
         expected = [base]
         if base.has_new_version:  # at the first point, the old version has stored nothing yet
@@ -184,14 +188,14 @@ def _check_all(undisturbed: Sequence[_Run], cancel: bool) -> None:
 
 
 class _Progress:
-    def __init__(self, total: int) -> None:
-        self._total, self._started = total, 0
+    def __init__(self, total: int, interval: float) -> None:
+        self._total, self._interval, self._started = total, interval, 0
         self._now = RealEnv().wall_time
         self._shown_at = self._now()
 
     def start_run(self, text: str) -> None:
         self._started += 1
-        if self._now() - self._shown_at >= PROGRESS_INTERVAL:
+        if self._now() - self._shown_at >= self._interval:
             self._shown_at = self._now()
             sys.stderr.write(f"check_workflow: run {self._started} of {self._total}, {text}\n")
 

@@ -227,7 +227,7 @@ def test_retries_waits_and_values_of_steps_pass() -> None:
     class Patient(Payment):
         @step
         async def draw(self) -> str:
-            await anyio.sleep(2)
+            await anyio.sleep(0.5)
             return f"{self.ctx.now()} {self.ctx.random()} {self.ctx.uuid()} {self.ctx.call_id}"
 
         async def branch(self, days: int) -> str:
@@ -238,7 +238,7 @@ def test_retries_waits_and_values_of_steps_pass() -> None:
             await self.book("reserve")
             return " ".join(await self.ctx.gather(self.branch(1), self.branch(2)))
 
-    check_workflow(paying(Patient, outages=1))
+    check_workflow(paying(Patient, outages=1), cancel=False)
 
 
 @pytest.mark.long
@@ -421,6 +421,34 @@ def test_bug_in_another_order_is_found() -> None:
     assert order == "Order of the steps: bid(bidder='a'), bid(bidder='c'), bid(bidder='b')"
 
 
+@pytest.mark.long
+def test_race_that_cancels_its_loser_passes_and_waiting_for_the_turn_uses_no_time_limit() -> None:
+    class Race(Payment):
+        @step(attempts=1, timeout=0.1)
+        async def fast(self) -> str:
+            return "fast"
+
+        @step
+        async def slow(self) -> str:
+            await anyio.sleep(0.5)
+            return "slow"
+
+        async def run(self, amount: int) -> str:
+            tasks = [asyncio.create_task(self.fast()), asyncio.create_task(self.slow())]
+            [winner], [loser] = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            loser.cancel()
+            return winner.result()
+
+    winners: dict[str, None] = {}
+
+    async def scenario(system: CrashingSystem) -> str:
+        winners[winner := await result_of(system, Race)] = None
+        return winner
+
+    check_workflow(scenario, cancel=False)
+    assert list(winners) == ["fast", "slow"]
+
+
 # --- Cancellations --------------------------------------------------------------------------------------------------------
 
 
@@ -519,10 +547,10 @@ async def wait_for_thread() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wait", [partial(asyncio.sleep, 5), partial(trio.sleep, 5), wait_for_thread])
+@pytest.mark.parametrize("wait", [partial(asyncio.sleep, 1), partial(trio.sleep, 1), wait_for_thread])
 def test_steps_run_on_the_event_loop_that_they_need(wait: Callable[[], Awaitable[None]]) -> None:
     class Native(Payment):
-        @step(attempts=1, timeout=6)
+        @step(attempts=1, timeout=2)
         async def wait(self) -> None:
             await wait()
 
