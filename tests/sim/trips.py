@@ -66,7 +66,11 @@ SIMPLE: Final[tuple[Kind, ...]] = (
     *("step", "step", "step", "shielded step", "flaky step", "hanging step", "refused step"),
     *("call", "call", "refused call", "sleep", "anyio sleep", "values"),
 )
-TRIPS: Final[tuple[Kind, ...]] = ("child", "child", "child", "successor")
+BY_GENERATION: Final[tuple[tuple[Kind, ...], ...]] = (
+    ("receive", "receive", "receive", "child", "child", "child", "successor"),
+    ("child",),
+    (),
+)
 SCOPES: Final[tuple[Kind, ...]] = ("failing group", "race", "race", "timeout", "timeout", "asyncio timeout")
 BLOCKS: Final[tuple[Kind, ...]] = (*SCOPES, "gather", "group", "group", "asyncio group", "saga", "saga", "saga")
 DEPLOYS: Final[tuple[Kind, ...]] = ("drifting step", "vanishing step")
@@ -125,7 +129,7 @@ def starter_of(child: str) -> Action:
 def script_of(trip: str) -> Action:
     """The whole script, as a saga."""
     rng, generation = random.Random(trip), trip.count("/") + trip.count("+")
-    kinds = SIMPLE + (("receive",) * 3 + TRIPS, TRIPS[:1], ())[generation]
+    kinds = SIMPLE + BY_GENERATION[generation]
     whole = Action(f"{trip}:", "saga", is_in_scope=root_of(trip) != trip and starter_of(trip).is_in_scope)
     length, depth = (rng.randint(1, 2), 1) if generation else (rng.randint(2, 4), 2)
     body = list(_branch(whole, "", length, kinds, depth, rng))
