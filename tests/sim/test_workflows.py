@@ -13,7 +13,7 @@ FIGURES = (
 )
 
 
-@pytest.mark.parametrize("seed", [16, 154])
+@pytest.mark.parametrize("seed", [162, 16])
 def test_workflows_keep_their_guarantees_under_faults(seed: int) -> None:
     """F1, F2, F3, F4, F5, F6, F7, F8, F9, F10, F11."""
     figures = run_plan(workflows, SWARM.plan(seed)).figures
