@@ -175,7 +175,7 @@ async def test_next_system_continues_with_the_timers_and_the_time_of_its_store()
 
 
 async def test_endless_timers_raise_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(system_module, "MOST_ROUNDS", 5)
+    monkeypatch.setattr(system_module, "MAX_ROUNDS", 5)
     async with TestSystem() as system:
         system.serve(Diary)
         await system.entity(Diary, "ann").repeat("a", 0)
