@@ -170,6 +170,7 @@ plugins:
           options:
             extensions: [griffe_public_redundant_aliases] # a face re-exports "X as X"
             docstring_style: google
+            docstring_options: { warn_missing_types: false } # the keywords of a class have no signature
             docstring_section_style: list
             filters: public
             heading_level: 2

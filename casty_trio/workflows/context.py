@@ -287,9 +287,9 @@ class WorkflowContext:
             check_text("the name of a step", name)
             check_callable("the function of a step", function)
             if returns is _REQUIRED:
-                [returns] = resolved_annotation(function.func if isinstance(function, partial) else function, "return") or [
-                    Any
-                ]
+                given: Any = function
+                annotated = given.func if issubclass(type(function), partial) else given
+                [returns] = resolved_annotation(annotated, "return") or [Any]
             result = self._outside.steps.result_of(returns)
             work = StepWork(name, function, is_async(function), StepOptions.of(options), result, copy_context())
             request = Request("step", name, _key_arguments(key), work)
