@@ -73,15 +73,16 @@ class CancelRequest(NamedTuple):
         message: the argument of ``Task.cancel``.
         clean_up: the exception whose clean-up has made the request; None outside a clean-up.
         is_from_outside: whether it is the cancellation of the workflow.
+        is_repeated: whether the task is in the scope of anyio that has made the request. The scope repeats it by itself.
     """
 
     message: Any
     clean_up: BaseException | None = None
     is_from_outside: bool = False
+    is_repeated: bool = False
 
     @property
-    def is_repeated(self) -> bool:
-        """Whether it comes from a scope of anyio, which repeats it by itself."""
+    def is_from_scope(self) -> bool:
         return isinstance(self.message, str) and self.message.startswith(SCOPE_MESSAGE)
 
 
@@ -127,6 +128,7 @@ class OperationWait:
         """The running task raises the cancellation itself."""
         if self.request in self._task.held:
             self._task.held.remove(self.request)
+            self._task.raised += 1
 
     @property
     def is_set(self) -> bool:
@@ -143,6 +145,7 @@ class WorkflowTask(asyncio.Task[T]):
         is_shielded: whether it was passed to ``asyncio.shield``.
         was_cancelled: whether a cancellation has reached it.
         is_observed: whether somebody has asked for its result.
+        raised: the cancellations that it has raised itself, which asyncio has not counted.
     """
 
     outcome: OperationWait | None = None
@@ -151,6 +154,8 @@ class WorkflowTask(asyncio.Task[T]):
     is_shielded: bool = False
     was_cancelled: bool = False
     is_observed: bool = False
+    raised: int = 0
+    _last_request: CancelRequest | None = None
 
     def __init__(self, coroutine: Coroutine[Any, Any, T], loop: WorkflowLoop, number: int, **options: Any) -> None:
         self.number: int = number
@@ -159,6 +164,7 @@ class WorkflowTask(asyncio.Task[T]):
         self._ignored = [0]  # the undelivered requests of anyio's scopes: before, between and after the delivered ones
         self._requests: list[CancelRequest] = []  # of other code in the workflow, until it withdraws them
         self._delivered: CancelRequest | None = None  # the last request that no scope repeats
+        self.lent: list[CancelRequest] = []  # passed on to the task that it awaits
         self._owner = loop
         self._inherited = loop.current_clean_up()
         super().__init__(coroutine, loop=loop, **options)
@@ -169,16 +175,20 @@ class WorkflowTask(asyncio.Task[T]):
     # --- Cancellation -------------------------------------------------------------------------------------------------
 
     def cancel(self, msg: Any | None = None) -> bool:
-        return self.request_cancel(CancelRequest(msg, self._owner.current_clean_up()))
+        if (request := self._owner.passed_on) is not None:  # the task that passes it on may leave its scope earlier
+            return self.request_cancel(request._replace(is_repeated=False))
+        request = CancelRequest(msg, self._owner.current_clean_up())
+        return self.request_cancel(request._replace(is_repeated=request.is_from_scope))
 
     def request_cancel(self, request: CancelRequest) -> bool:
         """Cancel the task by the rules of the module. Returns False if it has ended."""
+        self._last_request = request
         if self.done():
             return False
         if request.is_repeated:
             self._ignored[-1] += 1
             self._owner.scope_requests.append((self, request))
-        elif not (request.is_from_outside and any(each.is_from_outside for each in self.held)):
+        elif not ((request.is_from_outside or request.is_from_scope) and request in self.held):
             self.held.append(request)
             self._requests += [] if request.is_from_outside else [request]
             self.offer(request)
@@ -216,11 +226,16 @@ class WorkflowTask(asyncio.Task[T]):
     def holds_cancellation(self) -> bool:
         return bool(self.held) or any(self._ignored)
 
-    def interrupt_clean_up(self) -> None:
-        """Cancel the task although it is in a clean-up."""
+    def release_held(self) -> None:
+        """Deliver one cancellation in place of all that the task holds."""
         self._ignored = [0]
+        self.held.clear()
+        self.interrupt_clean_up()
+
+    def interrupt_clean_up(self) -> None:
+        """Cancel the task although it is in a clean-up. Scopes and timeouts still withdraw their own requests."""
         request = CancelRequest(None, is_from_outside=True)
-        self.held[:] = [request, *(each for each in self.held if not each.is_from_outside)]  # a timeout withdraws its own
+        self.held[:] = [request, *(each for each in self.held if not each.is_from_outside)]
         if self.outcome is None:
             self.deliver(request)
         elif not self.outcome.is_set:
@@ -229,13 +244,38 @@ class WorkflowTask(asyncio.Task[T]):
 
     def deliver(self, request: CancelRequest) -> None:
         """Raise the cancellation in the task, as asyncio does."""
+        self.was_cancelled, awaited = True, cast("Any", self)._fut_waiter
+        if isinstance(awaited, WorkflowTask) and not awaited.done():
+            if request.is_repeated:  # asyncio would count each repetition, and hide a timeout inside the scope
+                awaited.request_cancel(request._replace(is_repeated=False))
+                return
+            self.lent.append(request)
         if request.is_repeated:
             self._ignored[-1:] = max(0, self._ignored[-1] - 1), 0
         elif request in self.held:
             self.held.remove(request)
             self._delivered = request
-        self.was_cancelled = True
+        outer, self._owner.passed_on = self._owner.passed_on, request
         super().cancel(request.message)
+        self._owner.passed_on = outer
+
+    def take_back(self) -> None:
+        """The task continues. asyncio has passed its cancellation on to the task that it has awaited.
+
+        If that task has ended with the result of an operation, the cancellation comes at the next wait of this one.
+        """
+        awaited: WorkflowTask[Any] = cast("Any", self)._fut_waiter
+        lent, self.lent = self.lent, []
+        if awaited.held and not awaited.cancelled():
+            for request in lent:
+                super().uncancel()
+                self.held.append(request)
+
+    def _make_cancelled_error(self) -> CancelledError:
+        """A cancelled ``gather`` raises this, however the task has ended. A scope recognizes its error by the message."""
+        if self._last_request is not None and self._last_request.is_from_scope:
+            return CancelledError(self._last_request.message)
+        return super()._make_cancelled_error()
 
     def uncancel(self) -> int:
         """A scope or a timeout has ended, and withdraws its request. That is the newest one, because they are nested."""
@@ -243,13 +283,15 @@ class WorkflowTask(asyncio.Task[T]):
             newest = self._requests.pop() if self._requests else None
             if any(each is newest for each in self.held):
                 self.held[:] = [each for each in self.held if each is not newest]
-                return super().cancelling()
+                return super().cancelling() + self.raised
         elif self._ignored[-1]:
             self._ignored[-1] -= 1
-            return super().cancelling()
+            return super().cancelling() + self.raised
         elif len(self._ignored) > 1:
             self._ignored.pop()
-        return super().uncancel()
+        if self.raised and not super().cancelling():
+            self.raised -= 1
+        return super().uncancel() + self.raised
 
     def cancelling(self) -> int:
         """anyio calls this when it enters a scope. The first scope of a clean-up becomes a shield against outer scopes."""
@@ -263,7 +305,7 @@ class WorkflowTask(asyncio.Task[T]):
                 self._owner.shields.add(scope)
         elif isinstance(clean_up, ExceptionGroup) and _is_called_by(AsyncioCancelScope.__exit__):
             self._hold_again(sys._getframe(1).f_locals["self"])
-        return super().cancelling()
+        return super().cancelling() + self.raised
 
     def _hold_again(self, scope: AsyncioCancelScope) -> None:
         """A task group raises its errors in place of a cancellation, which their handler must not swallow."""
@@ -349,7 +391,7 @@ def _exception_handled_by(coroutine: object) -> BaseException | None:
 class Handle:
     """A scheduled callback. ``clean_up`` is that of the code that has scheduled it."""
 
-    __slots__ = ("args", "callback", "clean_up", "context", "time", "timers")
+    __slots__ = ("args", "callback", "clean_up", "context", "start", "time", "timers")
 
     def __init__(
         self, callback: Any, args: tuple[Any, ...], context: Context | None, clean_up: BaseException | None
@@ -360,6 +402,7 @@ class Handle:
         self.clean_up: BaseException | None = clean_up
         self.timers: LoopTimers | None = None
         self.time: float = 0.0
+        self.start: int = 0
 
     def cancel(self) -> None:
         self.callback = None
@@ -383,10 +426,12 @@ class LoopTimers:
 
     Attributes:
         count: the number of timers, without those that never fire.
+        starts: a checksum of the times at which these timers were set.
     """
 
     def __init__(self) -> None:
         self.count: int = 0
+        self.starts: int = 0
         self._by_time: dict[float, dict[Handle, None]] = {}
         self._times: list[float] = []
 
@@ -403,19 +448,24 @@ class LoopTimers:
             heapq.heappop(self._times)
         return self._times[0] if self._times else math.inf
 
-    def add(self, time: float, handle: Handle) -> None:
+    def add(self, time: float, handle: Handle, now: float) -> None:
         if time not in self._by_time:
             heapq.heappush(self._times, time)
         self._by_time.setdefault(time, {})[handle] = None
-        handle.timers, handle.time = self, time
-        self.count += time < math.inf
+        handle.timers, handle.time, handle.start = self, time, round(now * 1000)
+        self._count(handle, 1)
 
     def remove(self, handle: Handle) -> None:
         handles, handle.timers = self._by_time[handle.time], None
         del handles[handle]
-        self.count -= handle.time < math.inf
+        self._count(handle, -1)
         if not handles:
             del self._by_time[handle.time]
+
+    def _count(self, handle: Handle, sign: int) -> None:
+        if handle.time < math.inf:
+            self.count += sign
+            self.starts = (self.starts + sign * handle.start) % 2**32
 
     def take(self, time: float) -> list[Handle]:
         handles = list(self._by_time[time])
@@ -444,6 +494,7 @@ class WorkflowLoop(EventLoop):
         thread: the thread that runs the loop now; otherwise 0.
         operations: the owner counts them here, as a sign of progress.
         running_task: the task whose code runs now.
+        passed_on: the request that asyncio passes on now, to an awaited task or to the tasks of a ``gather``.
         scope_clean_ups: the scopes that were entered in a clean-up, with its exception.
         shields: those of them that the loop has turned into shields.
         scope_requests: the cancellations that anyio has made in the current callback. It takes the tasks from a set, so
@@ -457,6 +508,7 @@ class WorkflowLoop(EventLoop):
         self.failed_tasks: list[WorkflowTask[Any]] = []
         self.mistake: BaseException | None = None
         self.running_task: WorkflowTask[Any] | None = None
+        self.passed_on: CancelRequest | None = None
         self.scope_clean_ups: dict[anyio.CancelScope, BaseException] = {}
         self.shields: set[anyio.CancelScope] = set()
         self._ready: deque[Handle] = deque()
@@ -544,7 +596,7 @@ class WorkflowLoop(EventLoop):
     def release_held(self) -> None:
         """Nothing can wake the tasks any more, so deliver the cancellations that their clean-ups have held back."""
         for task in [task for task in self.tasks if task.holds_cancellation]:
-            task.interrupt_clean_up()
+            task.release_held()
 
     def close(self) -> None:
         """End all tasks, so that the garbage collector finds no suspended code. The owner ignores what they do."""
@@ -605,6 +657,8 @@ class WorkflowLoop(EventLoop):
             task.last_context, task.is_at_checkpoint, self._steps = handle.context, False, self._steps + 1
             self._ready += self._parked  # the task may start a wait that a cancelled scope has to end
             self._parked.clear()
+            if task.lent:
+                task.take_back()
         try:
             self._spend()
             handle.context.run(handle.callback, *handle.args)
@@ -613,7 +667,7 @@ class WorkflowLoop(EventLoop):
         except BaseException as error:  # noqa: BLE001 - of a callback, or a `SystemExit` in a task
             self.mistake = self.mistake or error
         self._handle = self.running_task = None
-        if self.scope_requests:
+        while self.scope_requests:  # `wait_for_all` passes a request on
             requests, self.scope_requests = self.scope_requests, []
             for each, request in sorted(requests, key=lambda pair: pair[0].number):
                 each.offer(request)
@@ -738,7 +792,7 @@ class WorkflowLoop(EventLoop):
         if math.isnan(when):
             raise ValueError("the time of a timer must not be NaN")
         handle = self._new_handle(callback, args, context)
-        self.timers.add(max(float(when), self.now), handle)
+        self.timers.add(max(float(when), self.now), handle, self.now)
         return handle
 
     def _new_handle(self, callback: object, args: tuple[Any, ...], context: Context | None) -> Handle:

@@ -157,7 +157,8 @@ class Execution:
         self._in_doubt: dict[tuple[str, bytes], list[int]] = {}  # steps that have ended with an unknown outcome
         self._applied = self._cancels = self._missed_timers = 0
         self._seen = 0  # the number of entries that an earlier execution has applied
-        self._has_skipped = self._is_finishing = self._is_forced = False
+        self._skipped: set[float] = set()  # the times of the timers that were fired early
+        self._has_changed_wait = self._has_repeated = self._is_finishing = self._is_forced = False
         self._may_skip = True
         self._is_trial = False
         self._checked_failures = 0
@@ -204,7 +205,7 @@ class Execution:
             if entry.kind == "deploy":
                 self._skip_waits(partial(self._misses_one_of, opened))
                 self._repeat_cancelled()
-                self._has_skipped = False  # an earlier replay has accepted it
+                self._skipped.clear()  # an earlier replay has accepted them
             opened += len(entry.opened)
             if place == len(entries):
                 self._skip_waits(partial(self._misses_one_of, opened))
@@ -215,7 +216,7 @@ class Execution:
         if self.phase is REPLAYING and self._stored.missing and not force:
             self._pause_for_difference(self._describe_left_over())
         if self.phase is REPLAYING:
-            self._has_skipped |= self._repeat_cancelled()
+            self._has_repeated = self._repeat_cancelled()
         if self.phase is REPLAYING:
             self._enter(RUNNING)
             self._settle(lambda: None)
@@ -228,7 +229,7 @@ class Execution:
     @property
     def moved(self) -> tuple[int, ...] | None:
         """The `JournalEntry.numbers` of an entry ``deploy``, which later replays need; None if there is no such need."""
-        return tuple(self._stored.moved) if self._stored.moved or self._has_skipped else None
+        return tuple(self._stored.moved) if self._stored.moved or self._skipped or self._has_repeated else None
 
     def _misses_one_of(self, count: int) -> bool:
         """Whether one of the first operations is not found yet."""
@@ -237,9 +238,11 @@ class Execution:
     def _skip_waits(self, is_needed: Callable[[], bool]) -> None:
         """Fire timers early: a deploy has added or lengthened a wait that is over."""
         for _ in range(MAX_SKIPPED):
-            if not (self.phase is REPLAYING and self._may_skip and self.timer < math.inf and is_needed()):
+            # The timer might be the timeout of a wanted operation, which would expire before the operation has started.
+            if self.wanted or not (self.phase is REPLAYING and self._may_skip and self.timer < math.inf and is_needed()):
                 return
-            self._has_skipped = True
+            self._skipped.add(self.timer)
+            self._has_changed_wait = True
             self._settle(partial(self.loop.fire, self.timer))
 
     def _repeat_cancelled(self) -> bool:
@@ -254,13 +257,16 @@ class Execution:
         return bool(numbers)
 
     def _check_timers(self, entry: JournalEntry) -> None:
-        """A running wait has to be found again like an operation. Otherwise, it would be cut short or start again."""
-        self._may_skip = not entry.timers
+        """A running wait has to be found again, by its start. Otherwise, it would be cut short or start again."""
+        self._may_skip, timers = not entry.timers, self.loop.timers
         if self.phase is not REPLAYING or self._stored.missing or not entry.timers:
             return
-        has_lost_timer = self.loop.timers.count < entry.timers
-        has_other_timer = has_lost_timer or entry.next_timer not in self.loop.timers
-        if (self._has_skipped and has_other_timer) or (has_lost_timer and (self.wanted or self._is_finishing)):
+        if timers.count == entry.timers:
+            is_lost = timers.starts != entry.timer_starts
+        else:  # harmless if a deploy has only added or removed a timeout
+            has_moved_on = timers.count < entry.timers and bool(self.wanted or self._is_finishing)
+            is_lost = has_moved_on or self._has_changed_wait
+        if is_lost or (entry.next_timer in self._skipped and not self._missed_timers):
             self._pause_for_difference("waits for a timer")
 
     def _pause_for_difference(self, stored: str) -> None:
@@ -305,6 +311,7 @@ class Execution:
         elif entry.kind == "timer" and entry.due in loop.timers:
             loop.fire(entry.due)
         elif entry.kind == "timer":  # a deploy has changed the wait
+            self._has_changed_wait = True
             self._missed_timers += self.timer > entry.due
             if self.timer <= entry.due:
                 loop.fire(self.timer)

@@ -155,7 +155,7 @@ class Ledger:
         ]
         for place, each in enumerate(entries):
             each.opened = tuple(opened[place * OPENED_PER_ENTRY : (place + 1) * OPENED_PER_ENTRY])
-            each.timers = execution.loop.timers.count
+            each.timers, each.timer_starts = execution.loop.timers.count, execution.loop.timers.starts
             each.next_timer = execution.timer if each.timers else 0.0
         for operation in opened:
             if operation.kind in REPLIED:

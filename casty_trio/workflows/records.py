@@ -81,6 +81,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True):
         opened: the operations that ``run`` has started in response.
         timers: the number of timers for which ``run`` waits afterwards; -1 if it was paused, and has not seen the entry.
         next_timer: the time of the earliest one.
+        timer_starts: a checksum of the times at which they were set.
     """
 
     kind: EntryKind
@@ -95,6 +96,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True):
     opened: tuple[Operation, ...] = ()
     timers: int = 0
     next_timer: float = 0.0
+    timer_starts: int = 0
 
 
 class Phase(Enum):

@@ -1,0 +1,189 @@
+"""Drives an `Execution` of a generated program by hand: no node, no store and no clock, so an example takes milliseconds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final, Literal, NamedTuple
+
+import pytest
+from hypothesis import strategies as st
+
+from casty_trio.entities.application_errors import ErrorCodec
+from casty_trio.event_loop.workflow_loop import wait_for_all
+from casty_trio.serialization.codec import Codec
+from casty_trio.serialization.state_codec import StateCodec, encode
+from casty_trio.workflows.execution import RUNNING, Execution, Request
+from casty_trio.workflows.journal import Journal
+from casty_trio.workflows.matching import Arguments
+from casty_trio.workflows.records import EntryKind, JournalEntry, OperationKind
+from tests.workflows.programs import Block, Interpreter, RefusedError
+
+ERRORS: Final = ErrorCodec(StateCodec(Codec(), lambda _: None, lambda *_: pytest.fail("there is no ref")))
+
+
+class Input(NamedTuple):
+    """The next thing that happens to a workflow.
+
+    Attributes:
+        choice: selects one of the open operations, or the timer.
+        action: how the operation ends; ``cancel`` cancels the workflow instead.
+        delay: the seconds before it. It may pass a timer, as an outage does.
+    """
+
+    choice: int = 0
+    action: Literal["ok", "ok anyway", "error", "cancel"] = "ok"
+    delay: int = 0
+
+
+inputs: Final = st.builds(
+    Input,
+    st.integers(0, 5),
+    st.sampled_from(["ok"] * 7 + ["ok anyway"] * 3 + ["error", "cancel"]),
+    st.sampled_from([0, 1, 1, 2, 4, 40]),
+)
+
+
+class DirectOperations:
+    """Takes the place of ``ctx``, and keeps all requests."""
+
+    def __init__(self, execution: Execution) -> None:
+        self.requests: list[Request] = []
+        self._execution = execution
+
+    async def perform(self, kind: OperationKind, name: str, argument: str, timeout: float) -> str | None:
+        self.requests.append(request := Request(kind, name, Arguments.of({"value": encode(argument)})))
+        result: str | None = await self._execution.perform(request, name, bytes.decode, self._execution.loop.now + timeout)
+        return result
+
+    async def gather(self, *awaitables: Awaitable[None]) -> None:
+        if failures := [failure for task in await wait_for_all(awaitables) if (failure := task.failure()) is not None]:
+            raise min(failures, key=lambda failure: isinstance(failure, Exception))
+
+
+class Driver:
+    """Plays the host of one workflow.
+
+    Attributes:
+        entries: the stored journal.
+        execution: the current one; `load` replaces it.
+        interpreter: that of the execution.
+        operations: those of the execution.
+    """
+
+    execution: Execution
+    interpreter: Interpreter
+    operations: DirectOperations
+
+    def __init__(self, entries: list[JournalEntry]) -> None:
+        self.entries: list[JournalEntry] = entries
+        self.now: float = entries[-1].at
+
+    def load(self, program: Block, *, is_new: bool = False) -> None:
+        """Replay the journal with a program. Nothing is stored."""
+        if hasattr(self, "execution"):
+            self.execution.close()
+
+        async def main(_: Execution, __: bytes) -> bytes:
+            return (await interpreter.run(program)).encode()
+
+        self.execution = Execution(Journal("run", self.entries), main, ERRORS)
+        self.operations = DirectOperations(self.execution)
+        self.interpreter = interpreter = Interpreter(self.operations)
+        for _ in self.execution.replay(self.now, is_new=is_new):
+            pass
+
+    def deploy(self, program: Block) -> bool:
+        """Continue with another program. Returns False if that pauses the workflow."""
+        self.load(program)
+        execution = self.execution
+        if execution.pause is not None:
+            return False
+        if execution.moved is not None:
+            self._append(JournalEntry("deploy", execution.loop.now, numbers=execution.moved))
+            self.commit()
+        elif execution.wants_something or self.entries[-1].timers != execution.loop.timers.count:
+            self._append(JournalEntry("more", self.now))
+            self.commit()
+        return True
+
+    @property
+    def is_running(self) -> bool:
+        return self.execution.phase is RUNNING
+
+    def take(self, happening: Input) -> None:
+        """Turn an input into an entry."""
+        self.now += happening.delay
+        choices: list[Callable[[], None]] = [
+            partial(self._end, each, happening.action) for each in sorted(self.execution.open)
+        ]
+        choices += [self.fire] if self.execution.timer < math.inf else []
+        if happening.action == "cancel":
+            self.add("cancel")
+        else:
+            choices[happening.choice % len(choices)]()
+
+    def fire(self) -> None:
+        self.now = max(self.now, self.execution.timer)
+        self.add("timer", due=self.execution.timer)
+
+    def _end(self, number: int, action: str) -> None:
+        request = self.execution.open[number]
+        if request.cancels and action == "ok":
+            self.add("cancelled", number=number)
+        elif action == "error" and request.kind != "receive":
+            self.add("error", number=number, error=ERRORS.encode(RefusedError(number)))
+        else:
+            self.add("ok", number=number, value=str(number).encode())
+
+    def add(self, kind: EntryKind, **fields: Any) -> None:
+        self._append(entry := JournalEntry(kind, self.now, **fields))
+        self.execution.apply(entry, entry.at)
+        self.commit()
+
+    def _append(self, entry: JournalEntry) -> None:
+        self.execution.journal.add(entry)
+        self.entries.append(entry)
+
+    def commit(self) -> None:
+        """Complete the last entry with what ``run`` has done in response."""
+        execution, entry = self.execution, self.entries[-1]
+        entry.opened = tuple(execution.open_wanted(self.now, str))
+        entry.timers, entry.timer_starts = execution.loop.timers.count, execution.loop.timers.starts
+        entry.next_timer = execution.timer if entry.timers else 0.0
+
+    def snapshot(self) -> dict[str, object]:
+        """Everything that a replay has to reach again."""
+        execution = self.execution
+        return {
+            "pause": execution.pause and execution.pause.reason,
+            "wanted": [each.name for each in execution.wanted],
+            "open": {number: (each.name, each.cancels) for number, each in execution.open.items()},
+            "timers": (execution.loop.timers.count, execution.timer),
+            "events": self.interpreter.events[:],
+            "phase": execution.phase,
+            "end": execution.end,
+        }
+
+
+@contextmanager
+def started(program: Block) -> Iterator[Driver]:
+    driver = Driver([JournalEntry("start", 0.0)])
+    driver.load(program, is_new=True)
+    try:
+        driver.commit()
+        yield driver
+    finally:
+        driver.execution.close()
+
+
+@contextmanager
+def replayed(program: Block, entries: list[JournalEntry]) -> Iterator[Driver]:
+    driver = Driver(entries[:])
+    driver.load(program)
+    try:
+        yield driver
+    finally:
+        driver.execution.close()

@@ -1,0 +1,286 @@
+"""Generated workflows: a syntax tree, its interpreter, and strategies for programs and for deploys that change them."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Iterator
+from dataclasses import dataclass, replace
+from itertools import count
+from typing import Final, Literal, NamedTuple, Protocol, TypeAlias
+
+import anyio
+from hypothesis import strategies as st
+
+from casty_trio import ApplicationError
+from casty_trio.workflows.records import OperationKind
+
+Kind: TypeAlias = Literal[
+    "step", "poll", "report", "locked", "ask", "receive", "timed receive", "child", "sleep", "note", "checkpoint", "fail",
+    "anyio group", "asyncio group", "gather", "ctx gather", "anyio race", "asyncio race", "anyio timeout", "asyncio timeout",
+    "shield", "task", "finally", "compensate", "recover",
+]  # fmt: skip
+
+STEPS: Final[tuple[Kind, ...]] = ("step", "step", "step", "poll", "report", "locked")
+OTHER_LEAVES: Final[tuple[Kind, ...]] = ("ask", "receive", "timed receive", "child", "note", "checkpoint", "fail")
+BRANCHING: Final[tuple[Kind, ...]] = ("anyio group", "asyncio group", "gather", "ctx gather", "anyio race", "asyncio race")
+TIMEOUTS: Final[tuple[Kind, ...]] = ("anyio timeout", "asyncio timeout")
+WRAPPERS: Final[tuple[Kind, ...]] = (*TIMEOUTS, *TIMEOUTS, "shield", "task")
+HANDLERS: Final[tuple[Kind, ...]] = ("finally", "compensate", "recover")
+
+
+class RefusedError(ApplicationError):
+    pass
+
+
+@dataclass(frozen=True)
+class Statement:
+    """A node of the tree. `Interpreter.statement` gives each kind its meaning.
+
+    Attributes:
+        blocks: the branches of a group or a race; else the body, and then the handler.
+        seconds: the length of a sleep or a timeout.
+        label: unique in its program. A deploy keeps the labels of the statements that it does not change.
+    """
+
+    kind: Kind
+    blocks: tuple[Block, ...] = ()
+    seconds: int = 0
+    label: int = 0
+
+    def __repr__(self) -> str:
+        parts = [self.kind, self.label, *([self.seconds] if self.seconds else []), *map(list, self.blocks)]
+        return f"<{' '.join(map(str, parts))}>"
+
+
+Block: TypeAlias = tuple[Statement, ...]
+
+
+class Event(NamedTuple):
+    """Something that a statement has seen, at a time of the workflow's clock."""
+
+    label: int
+    what: Literal["started", "got", "expired", "ended"]
+    at: float
+    value: str = ""
+
+
+class Operations(Protocol):
+    async def perform(self, kind: OperationKind, name: str, argument: str, timeout: float) -> str | None:
+        """Returns None after the timeout, which only a ``receive`` has."""
+
+    async def gather(self, *awaitables: Awaitable[None]) -> object: ...
+
+
+class Interpreter:
+    """One pass through a program."""
+
+    def __init__(self, operations: Operations) -> None:
+        self.events: list[Event] = []
+        self._operations = operations
+        self._shared: list[str] = []
+
+    async def run(self, program: Block) -> str:
+        self._lock = anyio.Lock()
+        await self.block(program)
+        return " ".join(self._shared)
+
+    async def block(self, block: Block) -> None:
+        for each in block:
+            self._record(each, "started")
+            try:  # no await in the handler, so this is no clean-up
+                await self.statement(each)
+            except BaseException as error:
+                self._record(each, "ended", type(error).__name__)
+                raise
+            self._record(each, "ended")
+
+    async def statement(self, node: Statement) -> None:
+        if node.kind in BRANCHING:
+            await self._branch(node)
+        elif node.kind in WRAPPERS:
+            await self._wrap(node, *node.blocks)
+        elif node.kind in HANDLERS:
+            await self._handle(node, *node.blocks)
+        else:
+            await self._leaf(node)
+
+    async def _leaf(self, node: Statement) -> None:
+        match node.kind:
+            case "step" | "child":
+                await self._operation(node, node.kind, node.kind, str(node.label))
+            case "poll":  # all polls are equal
+                await self._operation(node, "step", "poll")
+            case "report":  # its argument depends on the order of everything before it
+                await self._operation(node, "step", f"report {node.label}", " ".join(self._shared))
+            case "locked":
+                async with self._lock:
+                    await self._operation(node, "step", "step", str(node.label))
+            case "ask":
+                await self._operation(node, "step", "ask", str(node.label))
+                await self._operation(node, "receive", "receive answer")
+            case "receive" | "timed receive":
+                await self._operation(node, "receive", "receive")
+            case "sleep":
+                await anyio.sleep(node.seconds)
+                self._record(node, "expired")
+            case "note":
+                self._shared.append(f"note{node.label}")
+            case "checkpoint":
+                await anyio.lowlevel.checkpoint()
+            case _:
+                raise RefusedError(node.label)
+
+    async def _branch(self, node: Statement) -> None:
+        if node.kind == "asyncio group":
+            async with asyncio.TaskGroup() as tasks:
+                for block in node.blocks:
+                    tasks.create_task(self.block(block))
+        elif node.kind == "gather":  # after a failure, the other branches continue
+            await asyncio.gather(*map(self.block, node.blocks))
+        elif node.kind == "ctx gather":
+            await self._operations.gather(*map(self.block, node.blocks))
+        elif node.kind == "asyncio race":
+            racers = [asyncio.create_task(self.block(block)) for block in node.blocks]
+            try:
+                done, _ = await asyncio.wait(racers, return_when=asyncio.FIRST_COMPLETED)
+                self._shared.append(f"winner{racers.index(done.pop())}")
+            finally:
+                for racer in racers:
+                    racer.cancel()
+                await asyncio.gather(*racers, return_exceptions=True)
+        else:
+
+            async def branch(block: Block) -> None:
+                await self.block(block)
+                if node.kind == "anyio race":
+                    group.cancel_scope.cancel()
+
+            async with anyio.create_task_group() as group:
+                for block in node.blocks:
+                    group.start_soon(branch, block)
+
+    async def _wrap(self, node: Statement, body: Block) -> None:
+        if node.kind == "anyio timeout":
+            with anyio.move_on_after(node.seconds) as scope:
+                await self.block(body)
+            if scope.cancelled_caught:
+                self._record(node, "expired")
+        elif node.kind == "asyncio timeout":
+            try:
+                async with asyncio.timeout(node.seconds):
+                    await self.block(body)
+            except TimeoutError:
+                self._record(node, "expired")
+        elif node.kind == "shield":
+            with anyio.CancelScope(shield=True):
+                await self.block(body)
+        else:
+            await asyncio.create_task(self.block(body))
+
+    async def _handle(self, node: Statement, body: Block, handler: Block) -> None:
+        if node.kind == "finally":
+            try:
+                await self.block(body)
+            finally:
+                await self.block(handler)
+        elif node.kind == "compensate":
+            try:
+                await self.block(body)
+            except BaseException:
+                await self.block(handler)
+                raise
+        else:
+            try:
+                await self.block(body)
+            except* RefusedError:
+                await self.block(handler)
+
+    async def _operation(self, node: Statement, kind: OperationKind, name: str, argument: str = "") -> None:
+        value = await self._operations.perform(kind, name, argument, node.seconds or math.inf)
+        self._shared.append(str(value))
+        self._record(node, "expired" if value is None else "got", value or "")
+
+    def _record(self, node: Statement, what: Literal["started", "got", "expired", "ended"], value: str = "") -> None:
+        self.events.append(Event(node.label, what, asyncio.get_running_loop().time(), value))
+
+
+def statements(block: Block) -> Iterator[Statement]:
+    for each in block:
+        yield each
+        for inner in each.blocks:
+            yield from statements(inner)
+
+
+def unprotected(block: Block) -> Iterator[Statement]:
+    """The statements outside shields and handlers."""
+    for each in block:
+        yield each
+        for inner in () if each.kind == "shield" else each.blocks[:1] if each.kind in HANDLERS else each.blocks:
+            yield from unprotected(inner)
+
+
+def labelled(block: Block, labels: Iterator[int]) -> Block:
+    """Give the statements new labels."""
+    return tuple(
+        replace(each, label=next(labels), blocks=tuple(labelled(inner, labels) for inner in each.blocks)) for each in block
+    )
+
+
+# --- Strategies ---------------------------------------------------------------------------------------------------------
+
+seconds: Final = st.sampled_from([10, 3, 5, 30])
+steps: Final = st.sampled_from(STEPS).map(Statement)
+sleeps: Final = st.builds(Statement, st.just("sleep"), seconds=seconds)
+
+
+@st.composite
+def _blocks(draw: st.DrawFn, depth: int, min_size: int = 1) -> Block:
+    families = [STEPS, ("sleep",), OTHER_LEAVES, *([BRANCHING, WRAPPERS, HANDLERS] if depth else [])]
+    block: list[Statement] = []
+    for _ in range(draw(st.integers(min_size, min_size + 1))):
+        kind: Kind = draw(st.sampled_from(draw(st.sampled_from(families))))
+        width = draw(st.integers(2, 3)) if kind in BRANCHING else 2 if kind in HANDLERS else kind in WRAPPERS
+        blocks = tuple(draw(_blocks(depth - 1)) for _ in range(width))
+        block.append(Statement(kind, blocks, draw(seconds) if kind in ("sleep", "timed receive", *TIMEOUTS) else 0))
+    return tuple(block)
+
+
+@st.composite
+def programs(draw: st.DrawFn) -> Block:
+    depth = draw(st.sampled_from([0, 1, 1, 2, 2, 3]))
+    return labelled(draw(_blocks(depth, draw(st.integers(1, 4 - depth)))), count(1))
+
+
+def _edits(block: Block, new: Statement, labels: Iterator[int]) -> Iterator[Block]:
+    """All blocks that differ from this one by one edit. ``new`` is the step or the sleep that an edit may add."""
+    yield (*block, new)
+    for place, each in enumerate(block):
+        before, after = block[:place], block[place + 1 :]
+        yield (*before, new, each, *after)
+        if each.kind == "sleep" or each.kind in STEPS:
+            yield (*before, *after)
+            yield (*before, new, *after)
+        if each.seconds and new.seconds:
+            yield (*before, replace(each, seconds=new.seconds, label=next(labels)), *after)
+        if after and not (each.blocks or after[0].blocks):
+            # A sleep that has another place is another wait.
+            first, second = (replace(s, label=next(labels)) if s.seconds else s for s in (each, after[0]))
+            yield (*before, second, first, *after[1:])
+            yield (*before, Statement("anyio group", ((first,), (second,)), label=next(labels)), *after[1:])
+        for index, inner in enumerate(each.blocks):
+            for edited in _edits(inner, new, labels):
+                yield (*before, replace(each, blocks=(*each.blocks[:index], edited, *each.blocks[index + 1 :])), *after)
+
+
+@st.composite
+def releases(draw: st.DrawFn) -> list[Block]:
+    """A program, and one or two later versions. Each adds, removes, reorders or changes some steps and waits."""
+    versions, labels = [draw(programs())], count(1000)
+    for edits in draw(st.lists(st.sampled_from([1, 1, 2, 3]), min_size=1, max_size=2)):
+        program = versions[-1]
+        for _ in range(edits):
+            candidates = list(_edits(program, replace(draw(sleeps | steps), label=next(labels)), labels))
+            program = candidates[draw(st.integers(0, len(candidates) - 1))]
+        versions.append(program)
+    return versions

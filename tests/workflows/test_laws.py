@@ -1,0 +1,279 @@
+"""Laws that hold for all generated workflows, inputs and deploys (F1, F4, F8)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import chain, count, repeat
+
+import pytest
+from hypothesis import assume, event, given, note, settings, strategies as st
+from msgspec.msgpack import decode
+
+from casty_trio.workflows.execution import ENDED
+from tests.workflows.driver import Driver, Input, inputs, replayed, started
+from tests.workflows.programs import (
+    TIMEOUTS,
+    Block,
+    Event,
+    Kind,
+    Statement,
+    labelled,
+    programs,
+    releases,
+    statements,
+    unprotected,
+)
+
+many = settings(max_examples=max(settings().max_examples, 300))  # an example is cheap
+
+
+def check_replay(driver: Driver, program: Block) -> None:
+    with replayed(program, driver.entries) as again:
+        assert again.snapshot() == driver.snapshot()
+        assert again.execution.moved is None
+
+
+def run_with_replays(driver: Driver, program: Block, happenings: Sequence[Input], *, to_the_end: bool) -> None:
+    """Apply inputs, and compare a replay with the running workflow after each entry."""
+    check_replay(driver, program)
+    for happening in chain(happenings, repeat(Input(delay=1), 1000 if to_the_end else 0)):
+        if not driver.is_running:
+            break
+        driver.take(happening)
+        check_replay(driver, program)
+    assert driver.execution.pause is None
+    assert driver.execution.phase is ENDED or not to_the_end
+
+
+@many
+@given(programs(), st.lists(inputs, min_size=6, max_size=20))
+def test_replay_after_any_entry_reaches_the_same_operations_and_result(program: Block, happenings: list[Input]) -> None:
+    note(repr((program, [tuple(each) for each in happenings])))
+    with started(program) as driver:
+        run_with_replays(driver, program, happenings, to_the_end=True)
+        assert driver.execution.end is not None
+        assert not driver.execution.journal.open
+        event(driver.execution.end.status)
+        event(f"entries: {min(len(driver.entries) // 4 * 4, 12)} or more")
+
+
+def run_with_cancellations(program: Block, happenings: Sequence[Input]) -> None:
+    """Check that no step starts after a cancellation or a timeout. An error could replace those, so there is none."""
+    nodes, cancelled = {each.label: each for each in statements(program)}, set[int]()
+    with started(program) as driver:
+        for happening in chain(happenings, repeat(Input(action="ok anyway", delay=1), 1000)):
+            if not driver.is_running:
+                break
+            starts = {each.label: each.at for each in driver.interpreter.events if each.what == "started"}
+            driver.take(happening._replace(action="ok") if happening.action == "error" else happening)
+            entry = driver.entries[-1]
+            if entry.kind == "cancel":
+                cancelled |= {each.label for each in unprotected(program)}
+            for label, start in starts.items():
+                if nodes[label].kind in TIMEOUTS and entry.kind == "timer" and entry.due == start + nodes[label].seconds:
+                    cancelled |= {each.label for each in unprotected(nodes[label].blocks[0])}
+            opened = [decode(each.arguments)["value"] for each in entry.opened if each.name in ("step", "child")]
+            assert cancelled.isdisjoint(map(int, opened))
+        assert driver.execution.phase is ENDED, driver.execution.pause
+
+
+@many
+@given(programs(), st.lists(inputs, min_size=6, max_size=20))
+def test_only_clean_up_starts_after_a_cancellation_or_a_timeout(program: Block, happenings: list[Input]) -> None:
+    note(repr((program, [tuple(each) for each in happenings])))
+    assume(all(each.kind != "fail" for each in statements(program)))
+    run_with_cancellations(program, happenings)
+
+
+class History:
+    """The facts that all versions of a workflow have created so far, and the laws about them."""
+
+    def __init__(self) -> None:
+        self._starts: dict[int, float] = {}
+        self._over: set[int] = set()
+        self._results: dict[tuple[int, int], str] = {}
+        self._call_ids: dict[int, str] = {}
+
+    def excuse_changed_waits(self, driver: Driver, previous: Block, program: Block) -> None:
+        """A wait that a deploy has put into the past may be over.
+
+        Waits have no names. So to remove the first of several is the same as to change them all, and remove the last.
+        """
+        old, new = ([each.label for each in statements(block) if each.seconds] for block in (previous, program))
+        self._over |= {each.label for each in driver.interpreter.events} - set(old)
+        self._over |= {label for place, label in enumerate(new[:-1]) if label in old[place + 1 :]}
+
+    def check(self, driver: Driver, program: Block, deployed: float) -> None:
+        """``deployed`` is the time of the last deploy."""
+        nodes, events = {each.label: each for each in statements(program)}, driver.interpreter.events
+        self._check_operations(driver)
+        self._check_results([each for each in events if nodes[each.label].kind not in ("poll", "receive", "timed receive")])
+        for each in events:
+            if each.what == "started":
+                self._starts.setdefault(each.label, each.at)
+            elif each.what == "ended":
+                self._over.add(each.label)
+            elif each.what == "expired" and each.label not in self._over:
+                self._over.add(each.label)
+                lasted = max(each.at, deployed) - self._starts[each.label]
+                assert lasted >= nodes[each.label].seconds, f"{nodes[each.label]} is cut short"
+
+    def _check_operations(self, driver: Driver) -> None:
+        journal = driver.execution.journal
+        found = [each for each in driver.operations.requests if each.number]
+        finished = {entry.number for entry in driver.entries if entry.kind in ("ok", "error")}
+        numbers = {each.number for each in found}
+        assert len(numbers) == len(found), "an operation serves two requests"
+        assert numbers >= {*finished, *journal.open}, "an operation is left over"
+        owners: dict[str, tuple[str, bytes]] = {}
+        spent: set[str] = set()
+        for request in sorted(found, key=lambda each: each.number):
+            call_id, identity = journal.call_id(request.number), (request.name, request.arguments.encoded)
+            assert self._call_ids.setdefault(request.number, call_id) == call_id
+            assert owners.setdefault(call_id, identity) == identity, "a call_id serves different operations"
+            assert call_id not in spent, "a call_id serves a finished or running operation, and another one"
+            if request.number in finished or request.number in journal.open:
+                spent.add(call_id)
+
+    def _check_results(self, events: list[Event]) -> None:
+        """A statement keeps its results, unless others are equal to it. Each attempt returns another value."""
+        counts = Counter[int]()
+        for each in events:
+            if each.what == "got":
+                counts[each.label] += 1
+                earlier = self._results.setdefault((each.label, counts[each.label]), each.value)
+                assert each.value == earlier, f"statement {each.label} has run again, or has the result of another one"
+
+
+def run_deploys(versions: Sequence[Block], happenings: Sequence[Sequence[Input]]) -> str:
+    """Run each version with its inputs, and the last one to its end. Returns what the last deploy has done."""
+    history, program, deployed, outcome = History(), versions[0], 0.0, "ended before the deploy"
+    with started(program) as driver:
+        for version, before in zip(versions[1:], happenings, strict=False):
+            run_with_replays(driver, program, before, to_the_end=False)
+            history.check(driver, program, deployed)
+            if not driver.is_running:
+                return outcome
+            if driver.deploy(version):
+                history.excuse_changed_waits(driver, program, version)
+                program, deployed = version, driver.now
+                outcome = "continued on another way" if driver.entries[-1].kind == "deploy" else "continued"
+            else:
+                outcome = "paused"
+                assert driver.deploy(program), "a rollback continues"
+            if not driver.is_running:  # nobody replays a workflow that has ended
+                break
+        else:
+            run_with_replays(driver, program, happenings[-1], to_the_end=True)
+        history.check(driver, program, deployed)
+    return outcome
+
+
+@many
+@given(releases(), st.tuples(*[st.lists(inputs, max_size=6)] * 3))
+def test_deploy_pauses_a_workflow_or_lets_it_continue_rightly(versions: list[Block], happenings: list[list[Input]]) -> None:
+    note(repr((versions, [[tuple(each) for each in part] for part in happenings])))
+    event(run_deploys(versions, happenings))
+
+
+# --- Examples that have broken a law ------------------------------------------------------------------------------------
+
+
+def node(kind: Kind, *blocks: Sequence[Statement], seconds: int = 0) -> Statement:
+    return Statement(kind, tuple(map(tuple, blocks)), seconds)
+
+
+def sleep(seconds: int, label: int = 0) -> Statement:
+    return Statement("sleep", seconds=seconds, label=label)
+
+
+STEP, RECEIVE = node("step"), node("receive")
+FIRST, SECOND, THIRD, CANCEL = Input(0), Input(1), Input(2), Input(action="cancel")
+"""The end of the first, second or third open operation. The timer comes after the last one."""
+
+CANCELLATIONS: dict[str, tuple[list[Statement], list[Input]]] = {
+    "scope around a gather whose steps have results": (
+        [node("anyio timeout", [node("gather", [STEP], [STEP])], seconds=10), STEP],
+        [FIRST, SECOND],
+    ),
+    "scope around a gather that ends before one of its tasks": (
+        [node("anyio timeout", [node("gather", [STEP, STEP], [STEP])], seconds=10), STEP],
+        [THIRD, SECOND],
+    ),
+    "scope around a gather whose last task has ended": (
+        [node("anyio timeout", [node("asyncio race", [STEP], [RECEIVE])], seconds=10)],
+        [SECOND, SECOND],
+    ),
+    "scope around a gather in a clean-up": (
+        [node("compensate", [RECEIVE], [node("anyio timeout", [node("gather", [STEP, STEP], [STEP])], seconds=10)])],
+        [CANCEL, FIRST, THIRD],
+    ),
+    "scope around an expired timeout and an awaited task": (
+        [node("anyio timeout", [node("asyncio timeout", [node("task", [STEP])], seconds=3)], seconds=30)],
+        [SECOND, SECOND, FIRST],
+    ),
+    "cancel of an awaited task whose step has a result": ([node("task", [STEP]), STEP], [CANCEL]),
+    "cancel after a timeout": ([node("asyncio timeout", [STEP], seconds=10), STEP], [SECOND, CANCEL]),
+    "cancel before the timeout around ctx.gather": (
+        [node("asyncio timeout", [node("ctx gather", [STEP], [RECEIVE])], seconds=3), STEP],
+        [CANCEL, THIRD, FIRST, FIRST],
+    ),
+    "second cancel after a timeout": (
+        [node("asyncio timeout", [STEP], seconds=5), STEP],
+        [SECOND, CANCEL, CANCEL, FIRST],
+    ),
+    "second cancel in the clean-up of a scope": (
+        [node("anyio timeout", [node("finally", [sleep(10)], [sleep(3)])], seconds=3), STEP],
+        [FIRST, CANCEL, CANCEL],
+    ),
+}
+
+
+@pytest.mark.parametrize("name", CANCELLATIONS)
+def test_cancellation_is_neither_lost_nor_leaves_its_scope(name: str) -> None:
+    program, happenings = CANCELLATIONS[name]
+    run_with_cancellations(labelled(tuple(program), count(1)), happenings)
+
+
+A, B = Statement("step", label=1), Statement("step", label=2)
+
+
+def group(*blocks: Block) -> Statement:
+    return Statement("anyio group", blocks, label=3)
+
+
+def timeout(*body: Statement) -> Statement:
+    return Statement("anyio timeout", (body,), 10, label=4)
+
+
+PAUSING_DEPLOYS: dict[str, tuple[list[Block], list[Input]]] = {
+    "step under a timeout that was over": ([(timeout(), A), (timeout(B), A)], []),
+    "sleep that ends together with a running one": (
+        [(group((A,), (sleep(10, 5), sleep(10, 6))),), (group((sleep(10, 7), A), (sleep(10, 5), sleep(10, 6))),)],
+        [],
+    ),
+    "second sleep beside a running one": (
+        [(group((*added, A), (sleep(10, 5),)),) for added in ((), (sleep(5, 6),), (sleep(5, 6), sleep(10, 7)))],
+        [],
+    ),
+    "no sleep before a running timeout": ([(sleep(30, 5), timeout(A)), (timeout(A),)], [FIRST]),
+    "no sleep before a running sleep": ([(sleep(3, 5), sleep(10, 6)), (sleep(10, 6),)], [FIRST]),
+}
+
+
+@pytest.mark.parametrize("name", PAUSING_DEPLOYS)
+def test_deploy_pauses_instead_of_cutting_another_wait_short(name: str) -> None:
+    versions, before = PAUSING_DEPLOYS[name]
+    assert run_deploys(versions, [before, [], []]) == "paused"
+
+
+@pytest.mark.parametrize("seconds", [5, 20])
+def test_deploy_may_change_the_sleep_of_a_polling_loop(seconds: int) -> None:
+    versions = [labelled((node("poll"), sleep(each)) * 3, count(100 * each)) for each in (10, seconds)]
+    assert run_deploys(versions, [[FIRST] * 3, []]).startswith("continued")
+
+
+def test_skipped_sleep_may_have_the_time_of_a_later_one() -> None:
+    versions = [(A, B, sleep(5, 5)), (sleep(10, 6), A, B, sleep(5, 5))]
+    assert run_deploys(versions, [[], [Input(delay=5), FIRST]]) == "continued on another way"
