@@ -279,19 +279,30 @@ class WorkflowTask(asyncio.Task[T]):
 
     def uncancel(self) -> int:
         """A scope or a timeout has ended, and withdraws its request. That is the newest one, because they are nested."""
-        if not _is_called_by(AsyncioCancelScope.__exit__):
-            newest = self._requests.pop() if self._requests else None
-            if any(each is newest for each in self.held):
-                self.held[:] = [each for each in self.held if each is not newest]
-                return super().cancelling() + self.raised
-        elif self._ignored[-1]:
-            self._ignored[-1] -= 1
-            return super().cancelling() + self.raised
-        elif len(self._ignored) > 1:
-            self._ignored.pop()
-        if self.raised and not super().cancelling():
+        is_delivered = self._withdraw_repeated() if _is_called_by(AsyncioCancelScope.__exit__) else self._withdraw_newest()
+        if is_delivered and self.raised and not super().cancelling():
             self.raised -= 1
-        return super().uncancel() + self.raised
+        elif is_delivered:
+            super().uncancel()
+        return self._count_requests(for_timeout=_is_called_by(asyncio.Timeout.__aexit__))
+
+    def _withdraw_repeated(self) -> bool:
+        if self._ignored[-1]:
+            self._ignored[-1] -= 1
+            return False
+        if len(self._ignored) > 1:
+            self._ignored.pop()
+        return True
+
+    def _withdraw_newest(self) -> bool:
+        newest = self._requests.pop() if self._requests else None
+        count = len(self.held)
+        self.held[:] = [each for each in self.held if each is not newest]
+        return len(self.held) == count
+
+    def _count_requests(self, *, for_timeout: bool) -> int:
+        """The delivered requests. A timeout need not yield to a scope, which would not recognize its error, and repeats."""
+        return super().cancelling() + self.raised - (len(self._ignored) - 1 if for_timeout else 0)
 
     def cancelling(self) -> int:
         """anyio calls this when it enters a scope. The first scope of a clean-up becomes a shield against outer scopes."""
@@ -305,7 +316,7 @@ class WorkflowTask(asyncio.Task[T]):
                 self._owner.shields.add(scope)
         elif isinstance(clean_up, ExceptionGroup) and _is_called_by(AsyncioCancelScope.__exit__):
             self._hold_again(sys._getframe(1).f_locals["self"])
-        return super().cancelling() + self.raised
+        return self._count_requests(for_timeout=_is_called_by(asyncio.Timeout.__aenter__))
 
     def _hold_again(self, scope: AsyncioCancelScope) -> None:
         """A task group raises its errors in place of a cancellation, which their handler must not swallow."""

@@ -213,6 +213,10 @@ CANCELLATIONS: dict[str, tuple[list[Statement], list[Input]]] = {
         [node("anyio timeout", [node("asyncio timeout", [node("task", [STEP])], seconds=3)], seconds=30)],
         [SECOND, SECOND, FIRST],
     ),
+    "scope around an expired timeout and a task group": (
+        [node("anyio timeout", [node("asyncio timeout", [node("anyio group", [STEP])], seconds=5)], seconds=3)],
+        [SECOND, SECOND],
+    ),
     "cancel of an awaited task whose step has a result": ([node("task", [STEP]), STEP], [CANCEL]),
     "cancel after a timeout": ([node("asyncio timeout", [STEP], seconds=10), STEP], [SECOND, CANCEL]),
     "cancel before the timeout around ctx.gather": (
