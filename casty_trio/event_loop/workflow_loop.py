@@ -320,7 +320,7 @@ class WorkflowTask(asyncio.Task[T]):
 
     def _hold_again(self, scope: AsyncioCancelScope) -> None:
         """A task group raises its errors in place of a cancellation, which their handler must not swallow."""
-        if self._delivered is not None and super().cancelling() > scope._cancelling_at_enter:
+        if self._delivered is not None and super().cancelling() + self.raised > scope._cancelling_at_enter:
             super().uncancel()
             self.held.append(self._delivered)
             self._delivered = None

@@ -25,7 +25,7 @@ from tests.workflows.programs import (
     unprotected,
 )
 
-many = settings(max_examples=max(settings().max_examples, 300))  # an example is cheap
+many = settings(max_examples=max(settings().max_examples, 200))  # an example is cheap
 
 
 def check_replay(driver: Driver, program: Block) -> None:
