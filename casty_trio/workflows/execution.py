@@ -485,8 +485,8 @@ class Execution:
                 self._settle(self.loop.interrupt_cancelled)
         return self.pause
 
-    def open_wanted(self, at: float, child_id: Callable[[str], str]) -> list[Operation]:
-        """Add the wanted operations to the journal's index. ``child_id`` derives the id of a child from its call id."""
+    def open_wanted(self, at: float, child_id: Callable[[int, str], str]) -> list[Operation]:
+        """Add the wanted operations to the journal's index. ``child_id`` takes the number and the call id of a child."""
         try:
             stored_forms = [request.arguments.stored_form() for request in self.wanted]
         except CastyError as error:
@@ -500,7 +500,10 @@ class Execution:
             doubts = self._in_doubt and self._in_doubt.get((request.name, request.arguments.key))
             number, repeats = len(journal.operations) + 1, doubts.pop(0) if doubts else 0
             new = partial(Operation, number, request.kind, request.name, *stored_form, request.after, repeats)
-            target = request.target and (request.target[0], request.target[1] or child_id(journal.next_call_id(new())))
+            target = request.target and (
+                request.target[0],
+                request.target[1] or child_id(number, journal.next_call_id(new())),
+            )
             opened.append(new(target))
             journal.add_operation(opened[-1], at)
             request.number, self.open[number] = number, request

@@ -183,8 +183,9 @@ class Ledger:
             )
         return self.run.pause is not None
 
-    def _child_id(self, call_id: str) -> str:
-        return f"{self._effects.workflow_id[:MAX_PARENT_ID]}/{call_id[-16:]}"
+    def _child_id(self, number: int, call_id: str) -> str:
+        """The number keeps the children of one commit together in the indexes of the store, so it writes fewer pages."""
+        return f"{self._effects.workflow_id[:MAX_PARENT_ID]}/{number}-{call_id[-16:]}"
 
     def fire_timers(self, until: float) -> None:
         while (execution := self.running) is not None and execution.timer <= until and len(self.entries) < MAX_IMMEDIATE:
