@@ -5,11 +5,22 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatch
 from typing import Literal, get_args
 
-from tests.bench.programs.measuring import BRANCHES, CLUSTERS, CROWD, IDLE_NODES, LEAVES, MANY_ENTITIES, NODES
+from tests.bench.programs.measuring import (
+    AGENT_TURNS,
+    BRANCHES,
+    CLUSTERS,
+    CROWD,
+    FAN_OUTS,
+    IDLE_NODES,
+    LEAVES,
+    MANY_ENTITIES,
+    NODES,
+)
 
 __all__ = [
     "CALL_ROWS",
     "CLUSTER_ROWS",
+    "COST_ROWS",
     "CROWD_ROWS",
     "DURABLE_ROWS",
     "LOOPS",
@@ -140,6 +151,7 @@ OURS_WORKFLOWS = Program("casty_trio", "workflows", ("postgres",))
 RESTATE_WORKFLOWS = Program("restate", "calls_restate", ("workflows",))
 DBOS_WORKFLOWS = Program("dbos", "calls_dbos", ("workflows",))
 TEMPORAL_WORKFLOWS = Program("temporal", "calls_temporal", ("workflows",))
+OURS_COSTS = {work: Program("casty_trio", "workflow_costs", (work,)) for work in ("steps", "children", "agent", "short")}
 
 # Programs that are compared run one after the other, so that a slow minute of the machine affects both.
 PROGRAMS = (
@@ -192,6 +204,7 @@ PROGRAMS = (
     OURS_WORKFLOWS,
     RESTATE_WORKFLOWS,
     TEMPORAL_WORKFLOWS,
+    *OURS_COSTS.values(),
     OURS_MONITORED_CALLS,
 )
 
@@ -206,13 +219,14 @@ BUSY = "busy_ask_per_s"
 ENTITY_GOAL = 0.67
 """A tell to an entity takes at most one and a half times as long as one to an actor that is not sharded."""
 METHOD_GOAL = 0.8
+FAN_OUT_GOAL = 2.0
 
 
 def row(name: str, title: str, goal: float | None, **figures: tuple[Program, str]) -> Row:
     """Create a row. The keywords are sources, each with a program and the key of the figure in its output."""
     [(_, key), *_] = figures.values()
     endings: dict[str, Unit] = {"per_s": "/s", "kib_per_actor": "KiB", "_ms": "ms"}
-    endings |= {"kib_per_client": "KiB", "_bytes": "B/s", "_s": "s"}
+    endings |= {"kib_per_client": "KiB", "_kib": "KiB", "_bytes": "B/s", "_s": "s"}
     unit = next(unit for ending, unit in endings.items() if key.endswith(ending))
     return Row(name, title, unit, goal, {source: Figure(*figures[source]) for source in SOURCES if source in figures})
 
@@ -433,6 +447,29 @@ WORKFLOW_ROWS = tuple(
 )
 """Workflows of three steps, from the start to the result, on PostgreSQL. Restate and Temporal have their own stores."""
 
+COST_ROWS = (
+    *(
+        row(
+            f"cost_{work}_{name}",
+            f"one of {FAN_OUTS[1]:_} concurrent {work}: {title}".replace("_", " "),
+            FAN_OUT_GOAL,
+            casty_trio=(OURS_COSTS[work], f"of_{FAN_OUTS[1]}_{unit}"),
+            limit=(OURS_COSTS[work], f"of_{FAN_OUTS[0]}_{unit}"),
+        )
+        for work in ("steps", "children")
+        for name, title, unit in (("time", "CPU time", "ms"), ("bytes", "written bytes", "kib"))
+    ),
+    *(
+        row(f"cost_{key}", f"{title}: CPU time", None, casty_trio=(OURS_COSTS[work], f"{key}_ms"))
+        for work, key, title in (
+            ("agent", "wake", f"waking an agent with {AGENT_TURNS} turns"),
+            ("short", "short", "a workflow of three steps, one caller"),
+            ("short", "short_64", "a workflow of three steps, 64 callers"),
+        )
+    ),
+)
+"""The costs of workflows on one node with SQLite. The limit of a large fan-out is an operation in a small one."""
+
 MONITORING_ROWS = tuple(
     row(
         f"monitoring_{variant}_{load}",
@@ -542,6 +579,7 @@ ROWS = (
     *DURABLE_ROWS,
     *CALL_ROWS,
     *WORKFLOW_ROWS,
+    *COST_ROWS,
     *MONITORING_ROWS,
 )
 

@@ -41,6 +41,8 @@ CALLS_BEGIN = "<!-- figures of calls: written by python -m tests.bench --update-
 CALLS_END = "<!-- end of figures of calls -->"
 WORKFLOWS_BEGIN = "<!-- figures of workflows: written by python -m tests.bench --update-docs, not by hand -->"
 WORKFLOWS_END = "<!-- end of figures of workflows -->"
+COSTS_BEGIN = "<!-- costs of workflows: written by python -m tests.bench --update-docs, not by hand -->"
+COSTS_END = "<!-- end of costs of workflows -->"
 MONITORING_BEGIN = "<!-- figures of monitoring: written by python -m tests.bench --update-docs, not by hand -->"
 MONITORING_END = "<!-- end of figures of monitoring -->"
 PEERS: dict[Source, str] = {
@@ -66,6 +68,7 @@ COLUMNS: dict[Part, tuple[int, ...]] = {
     "durable": (0, 1, 2, 3, 7),
     "calls": (0, 1, 2, 3, 4, 14, 15, 16, 17, 18),
     "workflows": (0, 1, 15, 19, 16, 20, 17, 21),
+    "costs": (0, 1, 2, 3, 4),
     "monitoring": (0, 1, 2, 3, 4),
 }
 """The columns of the table of each part."""
@@ -78,6 +81,7 @@ COMMENTS: dict[Part, tuple[str, str]] = {
     "durable": (DURABLE_BEGIN, DURABLE_END),
     "calls": (CALLS_BEGIN, CALLS_END),
     "workflows": (WORKFLOWS_BEGIN, WORKFLOWS_END),
+    "costs": (COSTS_BEGIN, COSTS_END),
     "monitoring": (MONITORING_BEGIN, MONITORING_END),
 }
 """The comments before and after the tables of each part."""

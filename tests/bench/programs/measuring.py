@@ -49,6 +49,8 @@ WORKFLOW_STEPS = 3
 WORKFLOW_WARM_UP_SECONDS = 2.0
 WORKFLOW_SECONDS = 8.0
 """Long enough to include the work that a framework does some seconds after a workflow has ended."""
+FAN_OUTS = (100, 10_000)
+AGENT_TURNS = 200
 
 PEER_TELLS = 50_000
 PEER_ASKS = 10_000
