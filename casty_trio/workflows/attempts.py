@@ -343,7 +343,7 @@ class StepAttempts:
     async def _in_thread(self, attempt: Attempt, function: Callable[[], object]) -> object:
         deadline, attempt.is_in_thread = current_time() + attempt.work.options.timeout, True
         try:
-            value = await self._cell.runtime.env.run_sync(function)
+            [value] = await self._cell.runtime.env.run_sync(lambda: [function()])  # Trio refuses a bare coroutine
         finally:
             attempt.is_in_thread = False
         if not inspect.isawaitable(value):
