@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import random
+import signal
 import uuid
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,12 +14,23 @@ from typing import Final, Literal
 import anyio
 import msgspec
 
-from casty_trio import ApplicationError, Backoff, ClusteredActorSystem, Entity, Workflow, WorkflowCancelled, step
+from casty_trio import (
+    ApplicationError,
+    Backoff,
+    ClusteredActorSystem,
+    Entity,
+    Workflow,
+    WorkflowCancelled,
+    current_workflow,
+    step,
+)
 
 APPROVAL_SECONDS: Final = 8.0
 """Long enough for a waiting workflow to leave the memory."""
 
-Plan = Literal["plain", "approved", "unanswered", "cancelled", "declined", "undeliverable"]
+COURIERS: Final = ("bike", "van")
+
+Plan = Literal["preordered", "approved", "plain", "unanswered", "cancelled", "declined", "undeliverable"]
 
 
 @dataclass
@@ -26,6 +38,12 @@ class Order:
     item: str
     count: int
     total: int
+    plan: Plan
+
+
+@dataclass
+class Parcel:
+    courier: str
     plan: Plan
 
 
@@ -44,13 +62,13 @@ class RefusedError(ApplicationError):
 
 
 class Attempt(msgspec.Struct, frozen=True):
-    """The beginning of a step. The step returns `token`, or raises it, so the journal shows which attempt has finished.
+    """The start of a step. The step returns `token`, or raises it, so the journal shows which attempt has finished.
 
     Attributes:
         amount: the money that the attempt has moved. The payment service counts it once for each `call_id`.
     """
 
-    order_id: str
+    workflow_id: str
     step: str
     call_id: str
     token: str
@@ -61,9 +79,10 @@ class Services:
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
-    async def call(self, order_id: str, name: str, call_id: str, amount: int = 0) -> str:
+    async def call(self, name: str, amount: int = 0) -> str:
         """Record an attempt, and take some time, so that kills interrupt steps."""
-        attempt = Attempt(order_id, name, call_id, f"token-{uuid.uuid4().hex}", amount)
+        ctx = current_workflow()
+        attempt = Attempt(ctx.id, name, ctx.call_id, f"token-{uuid.uuid4().hex}", amount)
         os.write(self._file, msgspec.json.encode(attempt) + b"\n")
         await anyio.sleep(random.uniform(0, 0.6))
         return attempt.token
@@ -81,78 +100,147 @@ class Till(Entity[Count], num_shards=12):
         self.state.value += amount
 
 
-class Shipment(Workflow[Order, bool], num_shards=12):
+class Shipment(Workflow[Parcel, str], num_shards=12):
+    """Returns the courier. The parcel of an order that will be cancelled is never collected."""
+
     def __init__(self, services: Services) -> None:
         self.services = services
 
     @step(backoff=Backoff(0.1, 1), attempts=20)
-    async def label(self) -> str:
-        token = await self.services.call(self.ctx.id, "label", self.ctx.call_id)
+    async def label(self, courier: str) -> str:
+        token = await self.services.call("label")
         if random.random() < 0.03:
             raise ConnectionError("the printer is busy")
         return token
 
     @step()
     async def pack(self) -> str:
-        return await self.services.call(self.ctx.id, "pack", self.ctx.call_id)
+        return await self.services.call("pack")
 
-    async def run(self, order: Order) -> bool:
-        await self.ctx.gather(self.label(), self.pack())
-        await self.ctx.sleep(1)
-        return order.plan != "undeliverable"
+    @step()
+    async def unpack(self) -> str:
+        return await self.services.call("unpack")
+
+    async def run(self, parcel: Parcel) -> str:
+        try:
+            async with anyio.create_task_group() as group:
+                group.start_soon(self.label, parcel.courier)
+                group.start_soon(self.pack)
+            await anyio.sleep(86_400 if parcel.plan == "cancelled" else 1)
+            if parcel.plan == "undeliverable":
+                raise RefusedError("not delivered")
+        except (RefusedError, WorkflowCancelled):
+            await self.unpack()
+            raise
+        return parcel.courier
 
 
-class Checkout(Workflow[Order, int], num_shards=12):
-    """Returns the money that it has kept."""
+class Checkout(Workflow[Order, str], num_shards=12):
+    """The first release. Returns the courier."""
 
     def __init__(self, services: Services) -> None:
         self.services = services
 
+    @step()
+    async def quote(self, courier: str) -> str:
+        return await self.services.call(f"quote {courier}")
+
     @step(shield=True)
-    async def charge(self, order: Order) -> str:
+    async def charge(self, order: Order, courier: str) -> str:
         if order.plan == "declined":
-            raise RefusedError(await self.services.call(self.ctx.id, "charge", self.ctx.call_id))
+            raise RefusedError(await self.services.call("charge"))
         await self.ctx.entity(Till, order.item).book(order.total)  # an attempt that is interrupted below must not book again
-        return await self.services.call(self.ctx.id, "charge", self.ctx.call_id, order.total)
+        return await self.services.call("charge", order.total)
 
     @step()
     async def refund(self, order: Order) -> str:
-        return await self.services.call(self.ctx.id, "refund", self.ctx.call_id, -order.total)
+        return await self.services.call("refund", -order.total)
 
-    async def run(self, order: Order) -> int:
+    async def run(self, order: Order) -> str:
         stock = self.ctx.entity(Stock, order.item)
         await stock.take(order.count)
         try:
-            await self._sell(order)
+            return await self._sell(order)
         except (RefusedError, WorkflowCancelled):
             await stock.take(-order.count)
             raise
-        return order.total
 
-    async def _sell(self, order: Order) -> None:
-        if order.plan in ("approved", "cancelled"):
+    async def _sell(self, order: Order) -> str:
+        if order.plan == "preordered":
             await self.ctx.receive(Approval)
-        elif order.plan == "unanswered" and await self.ctx.receive(Approval, timeout=APPROVAL_SECONDS) is None:
-            raise RefusedError("not approved")
-        await self.charge(order)
-        shipment = self.ctx.workflow(Shipment, f"{self.ctx.id}/shipment")
-        await shipment.start(order)
-        if not await shipment.result():
+        await self.before_quotes()
+        courier = await self._fastest_courier()
+        if order.plan in ("approved", "unanswered"):
+            with anyio.move_on_after(APPROVAL_SECONDS if order.plan == "unanswered" else 86_400) as timeout:
+                await self.ctx.receive(Approval)
+            if timeout.cancelled_caught:
+                raise RefusedError("not approved")
+        await self.charge(order, courier)
+        try:
+            return await self.ctx.child(Shipment, Parcel(courier, order.plan), id=f"{self.ctx.id}/shipment")
+        except (RefusedError, WorkflowCancelled):
             await self.refund(order)
             await self.ctx.entity(Till, order.item).book(-order.total)
-            raise RefusedError("not delivered")
+            raise
+
+    async def before_quotes(self) -> None:
+        """The place where the next release adds a step."""
+
+    async def _fastest_courier(self) -> str:
+        """A race. If a replay had another winner, the workflow would pause at `charge`."""
+        couriers: list[str] = []
+
+        async def ask(courier: str) -> None:
+            await self.quote(courier)
+            couriers.append(courier)
+            group.cancel_scope.cancel()
+
+        async with anyio.create_task_group() as group:
+            for courier in COURIERS:
+                group.start_soon(ask, courier)
+        return couriers[0]
 
 
-async def run_node(store: str, path: Path) -> None:
+class UnpatchedCheckout(Checkout, name="Checkout", num_shards=12):
+    """The second release, without `patched`. It is only checked, and never rolled out."""
+
+    @step()
+    async def screen(self) -> str:
+        return await self.services.call("screen")
+
+    async def before_quotes(self) -> None:
+        await self.screen()
+
+
+class PatchedCheckout(UnpatchedCheckout, name="Checkout", num_shards=12):
+    """The second release."""
+
+    async def before_quotes(self) -> None:
+        if self.ctx.patched("screening"):
+            await self.screen()
+
+
+class Desk(Entity[Count], num_shards=12):
+    """Cancels the checkout with its id once, however often a caller repeats it: a second `cancel` would end the clean-up."""
+
+    async def cancel(self) -> None:
+        if not self.state.value:
+            self.state.value = 1
+            self.ctx.tell(self.ctx.workflow(Checkout, self.ctx.id).cancel)
+
+
+async def run_node(store: str, path: Path, release: type[Checkout]) -> None:
     services = Services(path)
-    async with ClusteredActorSystem("shop", store=store) as system:
-        system.serve(Stock)
-        system.serve(Till)
-        system.serve(Shipment, services)
-        system.serve(Checkout, services)
-        await anyio.sleep_forever()
+    with anyio.open_signal_receiver(signal.SIGTERM) as signals:
+        async with ClusteredActorSystem("shop", store=store) as system:
+            for entity in (Stock, Till, Desk):
+                system.serve(entity)
+            system.serve(Shipment, services)
+            system.serve(release, services)
+            os.write(1, b"serving")
+            await anext(signals)
 
 
-def main(store: str, path: str, loop: str) -> None:
+def main(store: str, path: str, loop: str, release: str) -> None:
     logging.basicConfig(level="WARNING", format="%(asctime)s %(process)d %(levelname)s %(message)s")
-    anyio.run(run_node, store, Path(path), backend=loop)
+    anyio.run(run_node, store, Path(path), globals()[release], backend=loop)

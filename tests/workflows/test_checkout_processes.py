@@ -1,18 +1,15 @@
-"""Three processes on PostgreSQL run checkouts, while they are killed and the database is restarted.
-
-For five minutes instead of one, run it with ``CHECKOUT_SECONDS=300 pytest -s -o faulthandler_timeout=0``.
-"""
+"""Three processes on PostgreSQL run checkouts, while they are killed, the database restarts, and a release is rolled out."""
 
 from __future__ import annotations
 
-import os
+import json
 import random
 import re
 import subprocess
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import cycle
 from pathlib import Path
@@ -24,19 +21,36 @@ import trio
 
 from casty_trio import ClusterClient
 from casty_trio.errors import AskError, WorkflowEndedError
+from casty_trio.serialization.state_codec import decode_row
 from tests.stores.postgres import crash, postgres_server, query
-from tests.workflows.checkout_node import Approval, Attempt, Checkout, Order, Plan, Shipment, Stock, Till
+from tests.workflows import checkout_node
+from tests.workflows.checkout_node import (
+    Approval,
+    Attempt,
+    Checkout,
+    Desk,
+    Order,
+    PatchedCheckout,
+    Plan,
+    Shipment,
+    Stock,
+    Till,
+    UnpatchedCheckout,
+)
 
 T = TypeVar("T")
 
 ROOT: Final = Path(__file__).parents[2]
-SECONDS: Final = float(os.environ.get("CHECKOUT_SECONDS", "60"))
 ORDERS_PER_SECOND: Final = 5
-SECONDS_BETWEEN_FAULTS: Final = (6, 12)
+MAX_RUNNING: Final = 40
+"""Checkouts that run, without those that wait for the rollout. So a slow machine gets fewer orders."""
+SECONDS_BETWEEN_FAULTS: Final = (4, 9)
 SECONDS_TO_END: Final = 180
 ITEMS: Final = ("piano", "flute", "drum", "harp")
-STATUSES: Final[dict[Plan, str]] = {"plain": "completed", "approved": "completed", "cancelled": "cancelled"}
-"""The status in which an order has to end. Orders with other plans fail."""
+PLANS: Final[tuple[Plan, ...]] = get_args(Plan)
+SOLD: Final[tuple[str, ...]] = ("plain", "preordered", "approved")
+SHIPMENTS: Final[dict[str, str]] = dict.fromkeys(SOLD, "completed") | {"undeliverable": "failed", "cancelled": "cancelled"}
+"""The status in which the shipment of an order has to end, and so does the order. Orders without a shipment fail."""
 
 
 class Shop:
@@ -47,29 +61,43 @@ class Shop:
         self.store: str = server.get_uri()
         self.attempts = folder / "attempts"
         self.log = folder / "nodes.log"
-        self.nodes: list[subprocess.Popen[bytes]] = []
+        self.nodes: list[trio.Process] = []
         self.faults: Counter[str] = Counter()
+        self.release: type[Checkout] = Checkout
+        self.named_by_check: set[str] = set()
+        self.is_rolled_out = trio.Event()
         self._loops = cycle(("trio", "asyncio"))
+        kill_one, kill_all = partial(self.replace_nodes, 1), partial(self.replace_nodes, 3)
+        stop_database = partial(self.restart_database, server.stop)
+        crash_database = partial(self.restart_database, partial(crash, server))
+        self._next_faults = cycle((crash_database, kill_one, stop_database, kill_one, kill_all, kill_one))
 
-    def start_nodes(self) -> None:
+    async def start_nodes(self) -> None:
+        """Start the missing nodes, and wait until they serve."""
         program = "import sys, tests.workflows.checkout_node as node; node.main(*sys.argv[1:])"
+        known = len(self.nodes)
         with self.log.open("ab") as log:
             while len(self.nodes) < 3:
-                command = [sys.executable, "-c", program, self.store, str(self.attempts), next(self._loops)]
-                self.nodes.append(subprocess.Popen(command, cwd=ROOT, stderr=log))
+                arguments = [self.store, str(self.attempts), next(self._loops), self.release.__name__]
+                command = [sys.executable, "-c", program, *arguments]
+                self.nodes.append(await trio.lowlevel.open_process(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=log))
+        for node in self.nodes[known:]:
+            assert node.stdout is not None  # it is a pipe
+            async with node.stdout:
+                assert await node.stdout.receive_some(), f"a node has not started; see {self.log}"
 
-    def kill(self, number: int) -> None:
+    async def kill(self, number: int) -> None:
+        assert [node.poll() for node in self.nodes] == [None] * 3, f"a node has ended by itself; see {self.log}"
         for node in random.sample(self.nodes, number):
             node.kill()
-            node.wait()
+            await node.wait()
             self.nodes.remove(node)
+        self.faults["killed nodes"] += number
 
     async def replace_nodes(self, number: int) -> None:
-        assert [node.poll() for node in self.nodes] == [None] * 3, f"a node has ended by itself; see {self.log}"
-        self.kill(number)
-        self.faults["killed nodes"] += number
+        await self.kill(number)
         await trio.sleep(random.uniform(0, 2))
-        self.start_nodes()
+        await self.start_nodes()
 
     async def restart_database(self, stop: Callable[[], None]) -> None:
         await trio.to_thread.run_sync(stop)
@@ -77,28 +105,87 @@ class Shop:
         await trio.sleep(random.uniform(0, 3))
         await trio.to_thread.run_sync(self.server.ensure_postgres_running)
 
-    async def cause_faults(self, end: float) -> None:
-        """The last fault is a kill at `end`, so that it leaves workflows behind that get no more messages."""
-        kill_one = partial(self.replace_nodes, 1)
-        stop_database = partial(self.restart_database, self.server.stop)
-        crash_database = partial(self.restart_database, partial(crash, self.server))
-        for fault in cycle((kill_one, crash_database, kill_one, stop_database, kill_one, partial(self.replace_nodes, 3))):
-            await trio.sleep_until(min(end, trio.current_time() + random.uniform(*SECONDS_BETWEEN_FAULTS)))
-            if trio.current_time() >= end:
-                break
-            await fault()
-        await kill_one()
+    async def cause_faults(self, seconds: float) -> None:
+        """Cause faults until so many seconds are over. The last one may come later."""
+        end = trio.current_time() + seconds
+        while trio.current_time() < end:
+            await trio.sleep(random.uniform(*SECONDS_BETWEEN_FAULTS))
+            await next(self._next_faults)()
+
+    async def check(self, release: type[Checkout]) -> dict[str, str]:
+        """Run `workflows check`, and return the reasons by the ids of the workflows."""
+        arguments = ["workflows", "check", f"{checkout_node.__name__}:{release.__name__}", "--store", self.store, "--json"]
+        command = [sys.executable, "-m", "casty_trio", *arguments]
+        done = await trio.run_process(command, cwd=ROOT, capture_stdout=True, check=False)
+        reasons = {each["id"]: each["reason"] for each in json.loads(done.stdout)["workflows"]}
+        assert done.returncode == (1 if reasons else 0)
+        return reasons
+
+    async def wait_for_the_first_orders(self) -> None:
+        """Until the rollout, one of them stays before the place of the new step, and the other one behind it."""
+        while True:
+            unfinished = await trio.to_thread.run_sync(unfinished_checkouts, self.store)
+            if "order-0" in unfinished and "quote" in unfinished.get("order-1", ()):
+                return
+            await trio.sleep(0.5)
+
+    async def check_releases(self) -> None:
+        """Kill all nodes first, so that the journals stand still, with checkouts at every point."""
+        await self.kill(3)
+        reasons = await self.check(UnpatchedCheckout)
+        assert await self.check(PatchedCheckout) == {}
+        self.named_by_check = set(reasons)
+        unfinished = unfinished_checkouts(self.store)
+        assert self.named_by_check == {order_id for order_id, names in unfinished.items() if "quote" in names}
+        assert "screen" in reasons["order-1"]  # a checkout that was cancelled meanwhile wants its clean-up instead
+        assert [reason for reason in reasons.values() if "quote" not in reason or "patched" not in reason] == []
+        await self.start_nodes()
+
+    async def roll_out(self) -> None:
+        self.release = PatchedCheckout
+        for node in list(self.nodes):
+            node.terminate()
+            assert await node.wait() == 0, f"see {self.log}"
+            self.nodes.remove(node)
+            await self.start_nodes()
+        self.is_rolled_out.set()
+
+    async def operate(self, seconds: float) -> None:
+        """The last fault is a kill, so that it leaves workflows behind that get no more messages."""
+        await self.cause_faults(seconds / 2)
+        await self.wait_for_the_first_orders()
+        await self.check_releases()
+        await self.roll_out()
+        await self.cause_faults(seconds / 2 - SECONDS_BETWEEN_FAULTS[1])
+        await self.kill(1)
 
 
-@contextmanager
-def open_shop(folder: Path) -> Generator[Shop]:
+@asynccontextmanager
+async def open_shop(folder: Path) -> AsyncGenerator[Shop]:
     with postgres_server(fsync=False) as server:
         shop = Shop(server, folder)
         try:
-            shop.start_nodes()
+            await shop.start_nodes()
             yield shop
         finally:
-            shop.kill(len(shop.nodes))
+            with trio.CancelScope(shield=True):
+                for node in shop.nodes:
+                    node.kill()
+                    await node.wait()
+
+
+def unfinished_checkouts(store: str) -> dict[str, set[str]]:
+    """The names of the stored operations of each checkout that has not ended. This needs no node, and no replay."""
+    states = query(store, "SELECT id, state FROM casty_entity WHERE kind = 'Checkout' AND state IS NOT NULL")
+    names = {order_id: set[str]() for order_id, state in states if fields_of(state)["phase"] != "ended"}
+    for order_id, entry in query(store, "SELECT id, event FROM casty_event WHERE kind = 'Checkout'"):
+        if order_id in names:
+            names[order_id].update(operation["name"] for operation in fields_of(entry).get("opened", ()))
+    return names
+
+
+def fields_of(row: bytes) -> dict[str, Any]:
+    return msgspec.msgpack.decode(decode_row(row)[2], type=dict[str, Any])
 
 
 async def until_answered(call: Callable[[], Awaitable[T]]) -> T:
@@ -109,26 +196,46 @@ async def until_answered(call: Callable[[], Awaitable[T]]) -> T:
             await trio.sleep(1)
 
 
-async def place_order(client: ClusterClient, order_id: str, order: Order) -> None:
+async def follow_up(client: ClusterClient, order_id: str, order: Order, may_approve: trio.Event | None) -> None:
     checkout = client.workflow(Checkout, order_id)
-    await until_answered(partial(checkout.start, order))
-    if order.plan in ("approved", "cancelled"):
-        await trio.sleep(random.uniform(0, 8))
-        with suppress(WorkflowEndedError):  # a call without an answer has had its effect
-            await until_answered(checkout.cancel if order.plan == "cancelled" else partial(checkout.send, Approval()))
+    await trio.sleep(random.uniform(0, 5))
+    if order.plan == "cancelled":
+        await until_answered(client.entity(Desk, order_id).cancel)
+    elif order.plan in ("preordered", "approved"):
+        if may_approve is not None:
+            await may_approve.wait()
+        with suppress(WorkflowEndedError):  # a call without a reply has had its effect
+            await until_answered(partial(checkout.send, Approval()))
 
 
-async def place_orders(client: ClusterClient, shop: Shop) -> dict[str, Order]:
+async def place_orders(client: ClusterClient, shop: Shop, seconds: float) -> dict[str, Order]:
+    """Place orders while the shop is operated. Half of the orders that need an approval get it only after the rollout."""
     orders: dict[str, Order] = {}
-    end = trio.current_time() + SECONDS
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(shop.cause_faults, end)
-        while trio.current_time() < end:
-            order_id = f"order-{len(orders)}"
-            plan = random.choice(get_args(Plan))
+    held: set[str] = set()
+
+    async def count_running() -> int:
+        running = {order_id async for order_id, _ in client.find(Checkout, status="running")}
+        return len(running if shop.is_rolled_out.is_set() else running - held)
+
+    async def place(order_id: str) -> None:
+        await until_answered(partial(client.workflow(Checkout, order_id).start, orders[order_id]))
+        await follow_up(client, order_id, orders[order_id], shop.is_rolled_out if order_id in held else None)
+
+    async def place_all() -> None:
+        for number, plan in enumerate(cycle(PLANS)):
+            while plan == PLANS[0] and await until_answered(count_running) > MAX_RUNNING:  # noqa: ASYNC110 - no event announces it
+                await trio.sleep(1)
+            order_id = f"order-{number}"
+            if plan in ("preordered", "approved") and number // len(PLANS) % 2 == 0:
+                held.add(order_id)
             orders[order_id] = Order(random.choice(ITEMS), random.randint(1, 5), random.randint(1, 1000), plan)
-            nursery.start_soon(place_order, client, order_id, orders[order_id])
+            customers.start_soon(place, order_id)
             await trio.sleep(1 / ORDERS_PER_SECOND)
+
+    async with trio.open_nursery() as customers, trio.open_nursery() as opening_hours:
+        opening_hours.start_soon(place_all)
+        await shop.operate(seconds)
+        opening_hours.cancel_scope.cancel()
     return orders
 
 
@@ -140,28 +247,52 @@ async def wait_for_the_ends(client: ClusterClient) -> dict[str, str]:
         return checkouts | {shipment_id: info.status async for shipment_id, info in client.find(Shipment)}
 
     end = trio.current_time() + SECONDS_TO_END
-    while "running" in (found := await until_answered(statuses)).values() and trio.current_time() < end:  # noqa: ASYNC110 - no event announces it
-        await trio.sleep(2)
-    return found
+    while True:
+        found = await until_answered(statuses)
+        if {"running", "paused"}.isdisjoint(found.values()) or trio.current_time() >= end:
+            return found
+        await trio.sleep(1)
 
 
-def expected_statuses(orders: dict[str, Order]) -> dict[str, str]:
-    shipped = [order_id for order_id, order in orders.items() if order.plan in ("plain", "approved", "undeliverable")]
-    statuses = {order_id: STATUSES.get(order.plan, "failed") for order_id, order in orders.items()}
-    return statuses | {f"{order_id}/shipment": "completed" for order_id in shipped}
+def expected_statuses(orders: dict[str, Order], found: dict[str, str]) -> dict[str, str]:
+    """An order that is cancelled early has no shipment."""
+    statuses = {order_id: SHIPMENTS.get(order.plan, "failed") for order_id, order in orders.items()}
+    for order_id, order in orders.items():
+        if order.plan in SHIPMENTS and (order.plan != "cancelled" or f"{order_id}/shipment" in found):
+            statuses[f"{order_id}/shipment"] = SHIPMENTS[order.plan]
+    return statuses
 
 
-def check_steps(attempts: list[Attempt], store: str) -> int:
+def check_steps(attempts: list[Attempt], store: str, orders: dict[str, Order]) -> int:
     """Check that the journal has the outcome of each step's last attempt, and of no earlier one. Returns the steps."""
     events = b"".join(event for (event,) in query(store, "SELECT event FROM casty_event"))
     finished = {token.decode() for token in re.findall(rb"token-[0-9a-f]{32}", events)}
     steps: defaultdict[tuple[str, str], list[Attempt]] = defaultdict(list)
     for attempt in attempts:
-        steps[attempt.order_id, attempt.step].append(attempt)
-    for of_step in steps.values():
-        assert [attempt for attempt in of_step if attempt.token in finished] == of_step[-1:], of_step
+        steps[attempt.workflow_id, attempt.step].append(attempt)
+    for (workflow_id, name), of_step in steps.items():
+        is_cancelled = orders[workflow_id.removesuffix("/shipment")].plan == "cancelled"
+        may_be_cancelled = name.startswith("quote") or (is_cancelled and name in ("screen", "label", "pack"))
+        stored = [attempt for attempt in of_step if attempt.token in finished]
+        assert stored == of_step[-1:] or (may_be_cancelled and not stored), of_step
         assert len({attempt.call_id for attempt in of_step}) == 1, of_step
+    assert len({attempt.call_id for attempt in attempts}) == len(steps)
     return len(steps)
+
+
+def check_clean_ups(attempts: list[Attempt], statuses: dict[str, str]) -> None:
+    """Check that each shipment without success was unpacked before its order was refunded."""
+    places = {(attempt.workflow_id, attempt.step): place for place, attempt in enumerate(attempts)}
+    for workflow_id, status in statuses.items():
+        if workflow_id.endswith("/shipment") and status != "completed":
+            assert places[workflow_id, "unpack"] < places[workflow_id.removesuffix("/shipment"), "refund"], workflow_id
+
+
+def check_new_step(attempts: list[Attempt], shop: Shop) -> None:
+    """The first order has waited before the place of the new step, and those that `workflows check` has named behind it."""
+    screened = {attempt.workflow_id for attempt in attempts if attempt.step == "screen"}
+    assert "order-0" in screened
+    assert not screened & shop.named_by_check
 
 
 async def check_stock_and_money(client: ClusterClient, sold: list[Order], attempts: list[Attempt]) -> None:
@@ -173,19 +304,24 @@ async def check_stock_and_money(client: ClusterClient, sold: list[Order], attemp
 
 
 @pytest.mark.slow
-@pytest.mark.long
-@pytest.mark.timeout(SECONDS + 2 * SECONDS_TO_END)
-async def test_checkouts_end_and_add_up_while_nodes_are_killed_and_the_database_restarts(tmp_path: Path) -> None:
-    with open_shop(tmp_path) as shop:
-        async with ClusterClient(system_name="shop", store=shop.store, connect_timeout=60) as client:
-            orders = await place_orders(client, shop)
-            last_message = trio.current_time()
-            assert await wait_for_the_ends(client) == expected_statuses(orders), f"see {shop.log}"
-            seconds = trio.current_time() - last_message
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("seconds", [4, pytest.param(300, marks=pytest.mark.long)], ids=["short", "five minutes"])
+async def test_checkouts_end_and_add_up_through_kills_restarts_and_a_rollout(tmp_path: Path, seconds: float) -> None:
+    async with (
+        open_shop(tmp_path) as shop,
+        ClusterClient(system_name="shop", store=shop.store, connect_timeout=60) as client,
+    ):
+        orders = await place_orders(client, shop, seconds)
+        last_message = trio.current_time()
+        statuses = await wait_for_the_ends(client)
+        assert statuses == expected_statuses(orders, statuses), f"see {shop.log}"
+        waited = trio.current_time() - last_message
 
-            attempts = msgspec.json.Decoder(Attempt).decode_lines(shop.attempts.read_bytes())
-            steps = check_steps(attempts, shop.store)
-            sold = [order for order in orders.values() if STATUSES.get(order.plan) == "completed"]
-            await check_stock_and_money(client, sold, attempts)
+        attempts = msgspec.json.Decoder(Attempt).decode_lines(shop.attempts.read_bytes())
+        steps = check_steps(attempts, shop.store, orders)
+        check_clean_ups(attempts, statuses)
+        check_new_step(attempts, shop)
+        await check_stock_and_money(client, [order for order in orders.values() if order.plan in SOLD], attempts)
     assert not re.search(r"failed, and (goes on|stops)", shop.log.read_text(encoding="utf-8")), f"see {shop.log}"
-    print(f"{len(orders)} orders, {len(attempts)} attempts of {steps} steps, {dict(shop.faults)}, end after {seconds:.0f} s")
+    print(f"{len(orders)} orders, {len(attempts)} attempts of {steps} steps, {dict(shop.faults)}, end after {waited:.0f} s")
+    print(f"workflows check has named {len(shop.named_by_check)} checkouts")
