@@ -6,6 +6,7 @@ The groups have the base classes `UsageError`, `AskError` and `LinkError`. Names
 
 from __future__ import annotations
 
+import math
 from datetime import timedelta
 from typing import Any, Literal, TypeAlias
 
@@ -137,6 +138,8 @@ class RetryAfter(Exception):  # noqa: N818 - it reports no fault
     def __init__(self, seconds: float | timedelta) -> None:
         super().__init__(seconds)
         self.seconds: float = seconds.total_seconds() if isinstance(seconds, timedelta) else float(seconds)
+        if not math.isfinite(self.seconds):
+            raise SettingsError(f"RetryAfter needs a finite number of seconds: {seconds!r}")
 
 
 class AwaitedWorkflowCancelledError(ApplicationError):

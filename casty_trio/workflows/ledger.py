@@ -278,7 +278,7 @@ class Ledger:
         failure = self.state.failures.setdefault(attempt.number, StepFailure())
         failure.calls = failed.calls or failure.calls
         if isinstance(error, RetryAfter):
-            failure.due = self.now + (error.seconds if 0 < error.seconds < math.inf else 0.0)
+            failure.due = self.now + max(0.0, error.seconds)
             return
         failure.attempts = attempt.attempt
         cause = self.state.last_failure = short_text(describe_error(error))
