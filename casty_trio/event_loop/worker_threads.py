@@ -12,7 +12,7 @@ import threading
 from contextvars import Context, ContextVar
 from functools import partial
 from types import BuiltinMethodType, FrameType
-from typing import Any, Final
+from typing import Any, Final, cast
 
 LIBRARY_FRAMES: Final = 7
 """The outermost frames of a worker thread that belong to `threading` and to the library."""
@@ -46,7 +46,7 @@ def _contexts_in(value: Any, depth: int = 4) -> list[Context]:
     if isinstance(value, Context):
         return [value]
     if type(value).__name__ == "_WorkItem":
-        parts = list(vars(value).values())
+        parts: list[object] = list(cast("dict[str, object]", vars(value)).values())
     else:
         parts = gc.get_referents(value) if type(value) in (partial, BuiltinMethodType, tuple) else []
     return [context for part in parts if depth for context in _contexts_in(part, depth - 1)]

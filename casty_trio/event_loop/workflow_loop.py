@@ -37,7 +37,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar, cas
 
 import anyio
 import sniffio
-from anyio._backends._asyncio import CancelScope as AsyncioCancelScope, _task_states
+from anyio._backends._asyncio import (
+    CancelScope as AsyncioCancelScope,
+    _task_states,  # pyright: ignore[reportUnknownVariableType] # tasks with any result
+)
 from trio._core._run import GLOBAL_RUN_CONTEXT
 
 T = TypeVar("T")
@@ -126,7 +129,7 @@ class OperationWait:
 
     def count_as_delivered(self) -> None:
         """The running task raises the cancellation itself."""
-        if self.request in self._task.held:
+        if self.request is not None and self.request in self._task.held:
             self._task.held.remove(self.request)
             self._task.raised += 1
 
@@ -164,6 +167,7 @@ class WorkflowTask(asyncio.Task[T]):
         self._ignored = [0]  # the undelivered requests of anyio's scopes: before, between and after the delivered ones
         self._requests: list[CancelRequest] = []  # of other code in the workflow, until it withdraws them
         self._delivered: CancelRequest | None = None  # the last request that no scope repeats
+        self._newest_task: int = 0  # the number of the newest task at that time
         self.lent: list[CancelRequest] = []  # passed on to the task that it awaits
         self._owner = loop
         self._inherited = loop.current_clean_up()
@@ -254,7 +258,7 @@ class WorkflowTask(asyncio.Task[T]):
             self._ignored[-1:] = max(0, self._ignored[-1] - 1), 0
         elif request in self.held:
             self.held.remove(request)
-            self._delivered = request
+            self._delivered, self._newest_task = request, self._owner.created
         outer, self._owner.passed_on = self._owner.passed_on, request
         super().cancel(request.message)
         self._owner.passed_on = outer
@@ -275,7 +279,8 @@ class WorkflowTask(asyncio.Task[T]):
         """A cancelled ``gather`` raises this, however the task has ended. A scope recognizes its error by the message."""
         if self._last_request is not None and self._last_request.is_from_scope:
             return CancelledError(self._last_request.message)
-        return super()._make_cancelled_error()
+        error: CancelledError = cast("Any", super())._make_cancelled_error()
+        return error
 
     def uncancel(self) -> int:
         """A scope or a timeout has ended, and withdraws its request. That is the newest one, because they are nested."""
@@ -321,6 +326,10 @@ class WorkflowTask(asyncio.Task[T]):
     def _hold_again(self, scope: AsyncioCancelScope) -> None:
         """A task group raises its errors in place of a cancellation, which their handler must not swallow."""
         if self._delivered is not None and super().cancelling() + self.raised > scope._cancelling_at_enter:
+            self._hold_delivered(only_from_outside=False)
+
+    def _hold_delivered(self, *, only_from_outside: bool = True) -> None:
+        if self._delivered is not None and (self._delivered.is_from_outside or not only_from_outside):
             super().uncancel()
             self.held.append(self._delivered)
             self._delivered = None
@@ -343,8 +352,11 @@ class WorkflowTask(asyncio.Task[T]):
         super().add_done_callback(fn, context=context)
 
     def exception(self) -> BaseException | None:
-        self.is_observed = True
-        return super().exception()
+        self.is_observed, error = True, super().exception()
+        is_in_group = sys.version_info < (3, 13) and _is_called_by(vars(asyncio.TaskGroup)["_on_task_done"])
+        if is_in_group and error is not None and self.creator is not None and self.number <= self.creator._newest_task:
+            self.creator._hold_delivered()  # the group raises this error instead; from 3.13 on, it cancels its host again
+        return error
 
     def result(self) -> T:
         self.is_observed = True
@@ -502,6 +514,7 @@ class WorkflowLoop(EventLoop):
         tasks: the tasks that have not ended.
         failed_tasks: the tasks that have ended with an exception, which nobody had asked for by then.
         mistake: the first mistake of the code on the loop. No callback runs after it.
+        created: the number of tasks so far.
         thread: the thread that runs the loop now; otherwise 0.
         operations: the owner counts them here, as a sign of progress.
         running_task: the task whose code runs now.
@@ -533,7 +546,7 @@ class WorkflowLoop(EventLoop):
         self._generators: list[AsyncGenerator[Any, Any]] = []  # abandoned between two runs
         self._cancelled_up_to = 0  # the number of the newest task that `cancel_all` has to reach
         self._listed: dict[object, WorkflowTask[Any]] = {}  # started for `asyncio.as_completed`, by their coroutines
-        self._created = 0
+        self.created: int = 0
         self._budget = 0
         self.thread: int = 0
         self.operations: int = 0
@@ -568,7 +581,7 @@ class WorkflowLoop(EventLoop):
     @property
     def progress(self) -> tuple[int, int, int]:
         """Changes as long as the code on the loop gets on."""
-        return self._steps, self._created, self.operations
+        return self._steps, self.created, self.operations
 
     def fire(self, time: float) -> None:
         """Schedule the timers for a time, also if that has not come yet. Call it inside `run`."""
@@ -588,7 +601,7 @@ class WorkflowLoop(EventLoop):
         for task in interrupted:
             task.was_cancelled = True
             task.interrupt_clean_up()
-        self._cancelled_up_to = self._created
+        self._cancelled_up_to = self.created
         return has_clean_up
 
     def interrupt_cancelled(self) -> None:
@@ -598,7 +611,7 @@ class WorkflowLoop(EventLoop):
 
     def cancel_remaining(self) -> None:
         """Cancel the tasks that no cancellation has reached so far. Call it inside `run`."""
-        self._cancelled_up_to = self._created
+        self._cancelled_up_to = self.created
 
     @property
     def holds_cancellation(self) -> bool:
@@ -761,7 +774,7 @@ class WorkflowLoop(EventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(self, coro: Any, *, name: str | None = None, context: Any = None, **_: Any) -> WorkflowTask[Any]:  # type: ignore[override, unused-ignore] # differs between versions
+    def create_task(self, coro: Any, *, name: Any = None, context: Any = None, **_: Any) -> WorkflowTask[Any]:  # type: ignore[override, unused-ignore] # differs between versions
         if not self._listed and (awaitables := _argument_of_as_completed()) is not None:
             self._start_in_order(awaitables)
         return self._listed.pop(coro, None) or self._new_task(coro, name, context)
@@ -777,9 +790,9 @@ class WorkflowLoop(EventLoop):
             )
 
     def _new_task(self, coro: Any, name: str | None, context: Context | None) -> WorkflowTask[Any]:
-        self._created += 1
-        self._budget += CALLBACKS_PER_TASK if self._created <= MAX_TASKS else 0
-        task: WorkflowTask[Any] = WorkflowTask(coro, self, self._created, name=name, context=context)
+        self.created += 1
+        self._budget += CALLBACKS_PER_TASK if self.created <= MAX_TASKS else 0
+        task: WorkflowTask[Any] = WorkflowTask(coro, self, self.created, name=name, context=context)
         self.tasks[task] = None
         return task
 

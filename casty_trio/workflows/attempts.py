@@ -310,7 +310,7 @@ class StepAttempts:
                 async with self._limits.thread(work.options.timeout):
                     value = await self._within_limit(attempt, nested, partial(self._in_thread, attempt, function))
         except (LoopMistake, BaseExceptionGroup) as error:
-            mistakes = [each for each in leaf_errors(error) if isinstance(each, LoopMistake)]  # pyright: ignore[reportUnknownArgumentType] # any
+            mistakes = [each for each in leaf_errors(error) if isinstance(each, LoopMistake)]
             if not mistakes:
                 raise
             return Failed(mistakes[0], True)

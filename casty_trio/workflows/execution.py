@@ -22,7 +22,7 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
-from itertools import accumulate, islice
+from itertools import islice
 from typing import Any, Final, NamedTuple, NoReturn
 
 from casty_trio.entities.application_errors import ErrorCodec, application_error_in
@@ -199,8 +199,10 @@ class Execution:
         self._is_forced, self._may_skip = force, not force
         if is_new:
             self._enter(RUNNING)
-        times = accumulate(reversed(entries), lambda later, each: later if each.timers < 0 else each.at, initial=now)
-        for place, (entry, at) in enumerate(zip(entries, list(times)[:0:-1], strict=True), 1):
+        times = [now]
+        for entry in reversed(entries):
+            times.append(times[-1] if entry.timers < 0 else entry.at)
+        for place, (entry, at) in enumerate(zip(entries, times[:0:-1], strict=True), 1):
             self.apply(entry, at)
             if entry.kind == "deploy":
                 self._skip_waits(partial(self._misses_one_of, opened))
@@ -497,7 +499,7 @@ class Execution:
             opened.append(Operation(len(journal.operations) + 1, "patch", name))
             journal.add_operation(opened[-1], at)
         for request, stored_form in zip(self.wanted, stored_forms, strict=True):
-            doubts = self._in_doubt and self._in_doubt.get((request.name, request.arguments.key))
+            doubts = self._in_doubt.get((request.name, request.arguments.key)) if self._in_doubt else None
             number, repeats = len(journal.operations) + 1, doubts.pop(0) if doubts else 0
             new = partial(Operation, number, request.kind, request.name, *stored_form, request.after, repeats)
             target = request.target and (
@@ -593,7 +595,7 @@ def _names(names: list[str]) -> str:
 
 
 def _classes_of_bugs(error: BaseException | None) -> set[type]:
-    leaves = [] if error is None else leaf_errors(error)
+    leaves = () if error is None else leaf_errors(error)
     return {type(each) for each in leaves if isinstance(each, Exception) and not isinstance(each, ApplicationError)}
 
 

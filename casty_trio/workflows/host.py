@@ -326,14 +326,14 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         self._commit(ledger)
 
     def _new_ledger(self, run: LoadedRun) -> Ledger:
-        self._turn, rng = -1, self._env.rng
+        self._turn = -1
         effects = Effects(
             self.ctx.id,
             self._served.type.options.journal_limit,
             self._gateway.errors,
             self._send,
             self._cancel_child,
-            lambda backoff, failures: backoff.delay(failures, rng),
+            self._env.rng,
             self._report_failure,
             self._report_pause,
         )

@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
+from random import Random
 from typing import Final, NamedTuple
 
 from casty_trio.entities.application_errors import ErrorCodec
@@ -17,7 +18,6 @@ from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import RetryAfter, StepFailedError
 from casty_trio.held_calls import hold
 from casty_trio.model.failures import describe_error
-from casty_trio.model.restart_strategies import Backoff
 from casty_trio.serialization.state_codec import stored_name
 from casty_trio.workflows.attempts import Attempt, Failed, StepAttempts, StepWork
 from casty_trio.workflows.execution import ENDED, RUNNING, Execution, PauseReason, Request
@@ -70,7 +70,7 @@ class Effects(NamedTuple):
     Attributes:
         send: sends the message of a new operation; takes it, its request and its call id.
         cancel_child: takes the operation, its call id, and `Request.cancels`.
-        delay: returns the back-off after a number of failures.
+        rng: the source of the jitter between attempts.
         report_failure: logs the failure of an attempt; takes what follows.
         report_pause: logs and counts a pause.
     """
@@ -80,7 +80,7 @@ class Effects(NamedTuple):
     errors: ErrorCodec
     send: Callable[[Operation, Request, str], None]
     cancel_child: Callable[[Operation, str, int], None]
-    delay: Callable[[Backoff, int], float]
+    rng: Random
     report_failure: Callable[[Attempt, BaseException, str], None]
     report_pause: Callable[[PauseReason], None]
 
@@ -283,7 +283,7 @@ class Ledger:
         failure.attempts = attempt.attempt
         cause = self.state.last_failure = short_text(describe_error(error))
         if not failed.is_mistake and attempt.attempt < options.attempts:
-            failure.due = self.now + self._effects.delay(options.backoff, attempt.attempt)
+            failure.due = self.now + options.backoff.delay(attempt.attempt, self._effects.rng)
             hold(self._effects.report_failure, attempt, error, "is repeated")
         elif options.on_failure == "raise" and not failed.is_mistake:
             hold(self._effects.report_failure, attempt, error, "was the last one")

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from datetime import timedelta
 from functools import cached_property
-from typing import Any, Final, Generic, TypeAlias, TypedDict, TypeVar, Unpack
+from typing import Any, Final, Generic, TypeAlias, TypedDict, TypeVar, Unpack, cast
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -111,7 +111,9 @@ class Workflow(ABC, Generic[A, R]):
             given["retention"] = as_seconds(given["retention"])
         if "retired" in given:
             names = given["retired"]
-            given["retired"] = tuple(names) if isinstance(names, list | tuple | set | frozenset) else (names,)
+            given["retired"] = (
+                tuple(cast("Iterable[object]", names)) if isinstance(names, list | tuple | set | frozenset) else (names,)
+            )
         options = inherit_options(cls, given, _options, WorkflowOptions())
         options.check()
         _options[cls] = replace(options, name=options.name or cls.__name__)

@@ -5,7 +5,7 @@ import asyncio
 import anyio
 import pytest
 
-from casty_trio import Workflow, WorkflowCancelled, step
+from casty_trio import ApplicationError, Workflow, WorkflowCancelled, step
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
 
@@ -79,3 +79,35 @@ async def test_exception_that_run_handles_cancels_the_siblings() -> None:
         await system.workflow(Order, "1").start("handled")
         assert await system.workflow(Order, "1").result() == "done"
     assert effects == ["look up", "refund", "apologize"]
+
+
+class DeclinedError(ApplicationError):
+    pass
+
+
+class Catching(Workflow[None, str]):
+    async def work(self) -> None:
+        try:
+            await anyio.sleep_forever()
+        except WorkflowCancelled:
+            raise DeclinedError from None
+
+    async def run(self, _: None) -> str:
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self.work())
+        except* DeclinedError:
+            pass
+        await anyio.sleep(60)
+        return "not cancelled"
+
+
+async def test_error_of_a_group_of_asyncio_does_not_swallow_the_cancellation() -> None:
+    """F6."""
+    async with TestSystem() as system:
+        system.serve(Catching)
+        workflow = system.workflow(Catching, "1")
+        await workflow.start()
+        await workflow.cancel()
+        await system.advance(61)
+        assert await workflow.status() == "cancelled"
