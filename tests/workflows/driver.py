@@ -150,7 +150,7 @@ class Driver:
     def commit(self) -> None:
         """Complete the last entry with what ``run`` has done in response."""
         execution, entry = self.execution, self.entries[-1]
-        entry.opened = tuple(execution.open_wanted(self.now, str))
+        entry.opened = tuple(execution.open_wanted(self.now, lambda _, call_id: call_id))
         entry.timers, entry.timer_starts = execution.loop.timers.count, execution.loop.timers.starts
         entry.next_timer = execution.timer if entry.timers else 0.0
 
