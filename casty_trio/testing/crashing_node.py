@@ -50,7 +50,7 @@ CRASHED_CALL: Final = 3.0
 """Seconds for which a crashed node's call of the store hangs before it fails. The node ends before it logs that."""
 
 
-class Point(NamedTuple):
+class FaultPoint(NamedTuple):
     """A moment at which the node may crash.
 
     Attributes:
@@ -105,7 +105,7 @@ class Course:
     def __init__(self, plan: CoursePlan) -> None:
         self.plan: CoursePlan = plan
         self.order: StepOrder = StepOrder(plan.picks, plan.follows)
-        self.points: list[Point] = []
+        self.points: list[FaultPoint] = []
         self.attempts: Counter[tuple[str, str]] = Counter()
         self.step_errors: list[BaseException] = []
         self.drawing_steps: set[str] = set()
@@ -273,7 +273,7 @@ class CrashingNode(TestSystem):
         # A crash would save a failed step one back-off, and so change all later times. The step runs again anyway.
         if not course.takes_points or self._unstored_failures:
             return
-        course.points.append(point := Point(text, lost_methods, may_cancel and bool(course.cancellable())))
+        course.points.append(point := FaultPoint(text, lost_methods, may_cancel and bool(course.cancellable())))
         if course.has_crashed:
             self.crash()
         elif point.may_cancel and course.plan.cancel_at is not None and len(course.points) > course.plan.cancel_at:

@@ -1,4 +1,4 @@
-"""Finds the stored operations in a replay: by name and arguments, and never by position (F8).
+"""Matches the operations of a replay with the stored ones, by name and arguments (F8).
 
 Equal operations, such as a ``receive`` in a loop, are told apart by the preceding operation of their task, and then by their
 order. If no encoding is equal, the arguments are compared after decoding, because their classes may have changed.
