@@ -19,6 +19,8 @@ nav:
           - Run tasks and children: how-to/tasks-in-a-workflow.md
           - Cancel and compensate: how-to/cancel-a-workflow.md
           - Change and repair: how-to/change-a-workflow.md
+      - Background jobs:
+          - Run background jobs: how-to/run-background-jobs.md
       - Actors:
           - Write a behaviour: how-to/write-a-behaviour.md
           - Ask an actor: how-to/ask-an-actor.md
