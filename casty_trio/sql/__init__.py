@@ -1,1 +1,5 @@
 """Works in the transactions of your own database, with SQLAlchemy, Django, psycopg, asyncpg or sqlite3."""
+
+from casty_trio.sql.recorded_calls import first_time, first_time_sync, prune_calls, prune_calls_sync
+
+__all__ = ["first_time", "first_time_sync", "prune_calls", "prune_calls_sync"]
