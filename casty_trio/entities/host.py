@@ -27,6 +27,7 @@ from casty_trio.durable.state import DELETED_STATE, NewState
 from casty_trio.durable.transaction import ActorStorage, Transaction
 from casty_trio.entities.application_errors import application_error_in, fields_of
 from casty_trio.entities.context import EntityContext
+from casty_trio.entities.django_connections import close_broken_async_connections
 from casty_trio.entities.entity_object import EntityObject, ObjectClass
 from casty_trio.entities.entity_type import EntityType, Method, may_suspend
 from casty_trio.entities.gateway import EntityGateway
@@ -186,9 +187,11 @@ class EntityHost(Runner):
             place = "at an unknown line" if actor_task is None else waiting_place(actor_task)
             task.cancel()
 
-        def function() -> Coroutine[Any, Any, None]:
+        async def function() -> None:
             invocation.run.nested.task_id = id(self._runtime.loop.current_task())
-            return self._await_method(invocation)
+            await self._await_method(invocation)
+            if isinstance(invocation.run.error, Exception):
+                await close_broken_async_connections(invocation.run.error)
 
         if self._resources is not None:
             self._resources.user = task

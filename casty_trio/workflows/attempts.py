@@ -20,6 +20,7 @@ import anyio
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.tracing_switch import leave_trace
 from casty_trio.entities.application_errors import ErrorCodec, application_error_in
+from casty_trio.entities.django_connections import close_broken_async_connections, with_working_connections
 from casty_trio.entities.entity_type import Method
 from casty_trio.entities.messages import Raised, Returned
 from casty_trio.entities.nested_calls import NestedCalls
@@ -335,7 +336,12 @@ class StepAttempts:
         limit = self._cell.runtime.call_later(timeout + THREAD_INTERVAL * attempt.work.is_async, time_out)
         try:
             with StopScope(deadline), allow_clean_up():
-                return await function()
+                try:
+                    return await function()
+                except Exception as failure:
+                    if attempt.work.is_async:
+                        await close_broken_async_connections(failure)
+                    raise
         finally:
             limit.close()
         raise timeout_error()
@@ -343,7 +349,8 @@ class StepAttempts:
     async def _in_thread(self, attempt: Attempt, function: Callable[[], object]) -> object:
         deadline, attempt.is_in_thread = current_time() + attempt.work.options.timeout, True
         try:
-            [value] = await self._cell.runtime.env.run_sync(lambda: [function()])  # Trio refuses a bare coroutine
+            # The list is for Trio, which refuses a bare coroutine.
+            [value] = await self._cell.runtime.env.run_sync(lambda: [with_working_connections(function)])
         finally:
             attempt.is_in_thread = False
         if not inspect.isawaitable(value):
