@@ -62,6 +62,7 @@ from casty_trio.model.lease import Lease
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.projection import PersistedEvent
 from casty_trio.model.pubsub import ClientReceptionist, Delivery, PubSub, Topic
+from casty_trio.model.recurrence import Cron, Every
 from casty_trio.model.ref import ActorRef, BroadcastRef, DaemonsRef
 from casty_trio.model.restart_strategies import (
     AllForOneStrategy,
@@ -71,6 +72,7 @@ from casty_trio.model.restart_strategies import (
     RestForOneStrategy,
     SupervisionStrategy,
 )
+from casty_trio.model.schedule import ScheduleInfo
 from casty_trio.model.services import (
     Deregister,
     Find,
@@ -86,6 +88,7 @@ from casty_trio.model.services import (
 from casty_trio.model.shared_data import SharedCounter, SharedData, SharedFlag, SharedMap, SharedRegister, SharedSet
 from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo
 from casty_trio.receive_channel import MailboxReceiveChannel
+from casty_trio.schedules.access import Schedules
 from casty_trio.serialization.codec import Serializer, as_converter
 from casty_trio.serialization.type_names import message
 from casty_trio.settings import Settings, ShardingSettings
@@ -121,6 +124,7 @@ __all__ = [
     "ClusterState",
     "ClusteredActorSystem",
     "ConnectError",
+    "Cron",
     "DaemonsRef",
     "Decision",
     "Delivery",
@@ -133,6 +137,7 @@ __all__ = [
     "EntityInfo",
     "Env",
     "EventStream",
+    "Every",
     "ExplicitShards",
     "Find",
     "KeepLease",
@@ -162,6 +167,8 @@ __all__ = [
     "RendezvousHash",
     "RestForOneStrategy",
     "RetryAfter",
+    "ScheduleInfo",
+    "Schedules",
     "Serializer",
     "ServiceEntry",
     "ServiceInstance",

@@ -23,6 +23,7 @@ __all__ = [
     "CircularAskError",
     "ConnectError",
     "DeathPactError",
+    "DeclaredScheduleError",
     "DecodeError",
     "DiscoveryError",
     "EncodeError",
@@ -66,6 +67,7 @@ __all__ = [
     "StoreUnavailableError",
     "SystemClosedError",
     "UnknownActorError",
+    "UnknownScheduleError",
     "UnknownTypeNameError",
     "UnknownWorkflowError",
     "UnsafeRetryError",
@@ -156,6 +158,14 @@ class WorkflowPausedError(CastyError):
 
 class UnknownWorkflowError(ApplicationError):
     """No workflow with this id was started, or its retention is over."""
+
+
+class UnknownScheduleError(ApplicationError):
+    """There is no schedule with this name."""
+
+
+class DeclaredScheduleError(ApplicationError):
+    """The schedule comes from ``schedule=`` of a class, so only a deploy can change or remove it."""
 
 
 class WorkflowEndedError(ApplicationError):

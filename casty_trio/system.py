@@ -54,6 +54,7 @@ from casty_trio.monitoring.requests import GetWorkers, unpack
 from casty_trio.monitoring.service import InspectionService
 from casty_trio.remote.addresses import NodeAddresses
 from casty_trio.remote.node import Node
+from casty_trio.schedules.access import ScheduleAccess, Schedules
 from casty_trio.serialization import refs
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec
@@ -74,7 +75,6 @@ from casty_trio.validation import (
     import_extra,
     refuse,
 )
-from casty_trio.workflows.access import WorkflowAccess
 from casty_trio.workflows.workflow import Workflow, is_workflow
 
 if TYPE_CHECKING:
@@ -492,7 +492,7 @@ class ActorSystem(System):
         return self._runtime.tree()
 
 
-class ClusteredActorSystem(WorkflowAccess, ActorSystem):
+class ClusteredActorSystem(ScheduleAccess, ActorSystem):
     """An actor system that is a node of a cluster. Other nodes and clients connect to it over TCP.
 
     With a store, a node needs no other argument: all nodes with the same name and store form one cluster.
@@ -675,7 +675,19 @@ class ClusteredActorSystem(WorkflowAccess, ActorSystem):
             >>> system.serve(Account)
             >>> system.serve(Order, payments)
         """
-        (self._cluster.workflows if is_workflow(cls) else self._cluster.entities).serve(cls, args, kwargs)
+        if is_workflow(cls):
+            self._cluster.workflows.serve(cls, args, kwargs)
+            self._serve_schedule(cls)
+        else:
+            self._cluster.entities.serve(cls, args, kwargs)
+
+    def _serve_schedule(self, cls: object) -> None:
+        self._cluster.schedules.serve(cls)
+
+    @property
+    def schedules(self) -> Schedules:
+        """Sets, lists, pauses, triggers and deletes the schedules of the cluster."""
+        return Schedules(self._entities, self._cluster.schedules.wait_declared)
 
     @property
     def _entities(self) -> EntityGateway:

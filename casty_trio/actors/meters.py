@@ -209,6 +209,8 @@ class Meters:
         classes: the number of message classes that have a meter.
         cancelled_work: see `NodeReport`.
         asks: the number of ended asks by their outcome.
+        skipped_runs: the planned times without a run, by the type of the entity or workflow, and by the reason:
+            ``missed``, ``overlap`` or ``failed``.
         reply_outcomes: the outcomes of the replies that are not ``ok``, by their class and by their wire name.
         other: the meter for the types beyond the limit.
     """
@@ -219,10 +221,15 @@ class Meters:
         self.classes: int = 0
         self.cancelled_work: int = 0
         self.asks: dict[str, int] = dict.fromkeys(ASK_OUTCOMES, 0)
+        self.skipped_runs: Counter[tuple[str, str]] = Counter()
         self.reply_outcomes: dict[object, str] = {}
         self.other: TypeMeter = TypeMeter(self, OTHER, "actor")
         self.types: dict[str, TypeMeter] = {}
         self._count_of_kind = Counter[str]()
+
+    def count_skipped_runs(self, type_name: str, reason: str, number: int) -> None:
+        has_room = (type_name, reason) in self.skipped_runs or len(self.skipped_runs) < MOST_TYPES
+        self.skipped_runs[type_name if has_room else OTHER, reason] += number
 
     def type_for(self, name: str, kind: ActorKind) -> TypeMeter:
         """The meter for a new top-level actor."""

@@ -54,6 +54,7 @@ from casty_trio.model.services import Listing, ServiceEntry, ServiceKey
 from casty_trio.model.shared_data import SharedData
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.inspector import Inspector
+from casty_trio.schedules.access import ScheduleAccess
 from casty_trio.serialization.codec import Codec, Serializer, as_converter
 from casty_trio.settings import ASK_TIMEOUT, LinkSettings, Settings, SettingsSection, merge_settings
 from casty_trio.stores.member_directory import StoreDirectory
@@ -75,7 +76,6 @@ from casty_trio.validation import (
     check_types,
     refuse,
 )
-from casty_trio.workflows.access import WorkflowAccess
 
 log: Log = library_logger("client")
 
@@ -109,7 +109,7 @@ class ClientStatistics(msgspec.Struct, frozen=True):
     topics: int = 0
 
 
-class ClusterClient(WorkflowAccess, Asker):
+class ClusterClient(ScheduleAccess, Asker):
     """Connects a program outside the cluster to its actors, as an ``async with`` block; on Trio and on asyncio.
 
     Inside the block, the client knows the state of the cluster, and messages go directly to the right nodes.

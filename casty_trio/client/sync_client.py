@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from functools import partial
+from operator import itemgetter
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, overload
 
@@ -24,7 +25,10 @@ from casty_trio.entities.proxy import NoSuchMethodError
 from casty_trio.errors import CastyError, SettingsError, WaitTimeoutError
 from casty_trio.model.address import AddressMap
 from casty_trio.model.context import EntityShape
+from casty_trio.model.recurrence import Cron, Every
+from casty_trio.model.schedule import ScheduleInfo
 from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo, WorkflowShape, WorkflowStatus
+from casty_trio.schedules.access import NO_ARGUMENT
 from casty_trio.serialization.codec import Serializer
 from casty_trio.settings import Settings, SettingsSection
 from casty_trio.stores.state_store import StateStore
@@ -150,6 +154,15 @@ class SyncClient:
             >>> checkout.result(timeout=30)
         """
         return SyncWorkflowHandle(self._connection, cls, id, _check_timeout(timeout))
+
+    @property
+    def schedules(self) -> SyncSchedules:
+        """Sets, lists, pauses, triggers and deletes the schedules of the cluster.
+
+        Examples:
+            >>> client.schedules.set("digest/ann", Digest, Cron("0 9 * * MON"), argument="ann")
+        """
+        return SyncSchedules(self._connection)
 
     @overload
     def find(
@@ -322,6 +335,70 @@ class SyncWorkflowHandle(Generic[A, R]):
             return function(client.workflow(self._cls, self.id, timeout=self._timeout))
 
         return self._connection.call(call, self._timeout)
+
+
+class SyncSchedules:
+    """The value of `SyncClient.schedules`. Its methods are those of `Schedules`, but block."""
+
+    __slots__ = ("_connection",)
+
+    def __init__(self, connection: SyncConnection) -> None:
+        self._connection = connection
+
+    def set(
+        self,
+        name: str,
+        cls: type[WorkflowShape[A, Any]],
+        when: Cron | Every,
+        /,
+        *,
+        argument: A = NO_ARGUMENT,
+        key: str | None = None,
+        priority: int = 0,
+    ) -> None:
+        """Create or change a schedule; see `Schedules.set`."""
+        self._connection.call(
+            lambda client: client.schedules.set(name, cls, when, argument=argument, key=key, priority=priority)
+        )
+
+    def info(self, name: str, /) -> ScheduleInfo:
+        """Return the status of a schedule; see `Schedules.info`."""
+        return self._connection.call(lambda client: client.schedules.info(name))
+
+    def list(self, *, prefix: str = "", after: str = "") -> Iterator[ScheduleInfo]:
+        """Iterate over the schedules in the order of their names; see `Schedules.list`."""
+
+        def start(client: ClusterClient, last: str) -> AsyncIterator[tuple[str, ScheduleInfo]]:
+            return _NamedSchedules(client.schedules.list(prefix=prefix, after=last))
+
+        return map(itemgetter(1), _SyncIterator(self._connection, start, after))
+
+    def pause(self, name: str, /) -> None:
+        """Start no workflows until `resume`; see `Schedules.pause`."""
+        self._connection.call(lambda client: client.schedules.pause(name))
+
+    def resume(self, name: str, /) -> None:
+        """Continue with the next planned time; see `Schedules.resume`."""
+        self._connection.call(lambda client: client.schedules.resume(name))
+
+    def trigger(self, name: str, /) -> str:
+        """Start a workflow now, and return its id; see `Schedules.trigger`."""
+        return self._connection.call(lambda client: client.schedules.trigger(name))
+
+    def delete(self, name: str, /) -> bool:
+        """Delete a schedule, and return False if there was none; see `Schedules.delete`."""
+        return self._connection.call(lambda client: client.schedules.delete(name))
+
+
+class _NamedSchedules(AsyncIterator[tuple[str, ScheduleInfo]]):
+    """An async generator would end with its first error, and the list would look complete."""
+
+    def __init__(self, schedules: AsyncIterator[ScheduleInfo]) -> None:
+        self._schedules = schedules
+
+    async def __anext__(self) -> tuple[str, ScheduleInfo]:
+        info = await anext(self._schedules)
+        return info.name, info
 
 
 class _SyncIterator(Iterator[tuple[K, T]]):

@@ -18,15 +18,15 @@ from casty_trio.model.pubsub import PubSub
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import Listing, ReceptionistMessage, ServiceKey
 from casty_trio.model.shared_data import SharedData
+from casty_trio.schedules.access import ScheduleAccess
 from casty_trio.settings import ASK_TIMEOUT
-from casty_trio.workflows.access import WorkflowAccess
 
 M = TypeVar("M")
 
 NEEDS_NODE = (Broadcasted, Durable, Projection, Sharded, Singleton)
 
 
-class ClientSystem(WorkflowAccess, System):
+class ClientSystem(ScheduleAccess, System):
     """The client as its actors see it. `ClusterClient` describes the methods."""
 
     def __init__(self, refs: ClientRefs, data: ClientData) -> None:

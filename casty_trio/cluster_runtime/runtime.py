@@ -16,6 +16,7 @@ Programs use it through `ClusteredActorSystem`.
 | `ShardingService`, `SingletonService` | entities, daemons and singletons |
 | `EntityService` | entities with methods |
 | `WorkflowService` | workflows |
+| `ScheduleService` | schedules |
 | `MemberLifeCycle` | leaving the cluster, and joining it again |
 """
 
@@ -52,6 +53,7 @@ from casty_trio.model.events import Event, EventTypes
 from casty_trio.registry.receptionist import ReceptionistService
 from casty_trio.registry.topics import TopicService
 from casty_trio.remote.node import Node
+from casty_trio.schedules.service import ScheduleService
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.sharding.service import ShardingService
 from casty_trio.sharding.singleton import SingletonService
@@ -98,6 +100,7 @@ class ClusterRuntime:
         self.workflows: WorkflowService = WorkflowService(
             self.entities, calls, self.sharding.resolve_stored, node.runtime.meters
         )
+        self.schedules: ScheduleService = ScheduleService(cluster, self.entities, calls, self.sharding.resolve_stored)
         self.clients: ClientSubscriptions = ClientSubscriptions(
             cluster, self.receptionist, self.topics, self.sharding.topology
         )
@@ -126,6 +129,7 @@ class ClusterRuntime:
             self.data.open(),
             self.sharding.open(),
             self._singletons.open(),
+            self.schedules.open(),
             self.life_cycle.open(),
             runtime.run_actors(),
         ):
@@ -148,6 +152,7 @@ class ClusterRuntime:
             self.topics.cluster_changed,
             self._singletons.cluster_changed,
             self.sharding.topology.changed,
+            self.schedules.cluster_changed,
         ]
         cluster.on_merged.append(self.sharding.reload_remembered)
         if runtime.persistence is not None:  # or actors would answer from old states

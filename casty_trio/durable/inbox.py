@@ -32,6 +32,10 @@ MAX_MEMORY: Final = 32 * 1024 * 1024
 RETRY_DELAYS: Final = tuple(min(2.0**number, MAX_RETRY_DELAY) for number in range(19))
 """Seconds between the attempts to handle a stored message, together about an hour. Then the message is set aside."""
 
+RECURRING: Final = " (recurring)"
+"""The end of the name of a timer that only sets other timers; see `entities.recurring_timers`. It runs no code of the
+program. So it does not wait behind a message that has failed, and is never suspected of a crash."""
+
 RETRY_ADVICE: Final = "After a correction, send it again with 'python -m casty_trio state retry STORE %d'"
 
 WAITING_ADVICE: Final = "The dashboard and 'python -m casty_trio state messages STORE' show it with the number %d"
@@ -57,7 +61,8 @@ class ActorInbox:
     Attributes:
         current: the message that the actor handles now, if it comes from the store.
         timers: the names of the timers that wait in the store after all changes so far. For timers that an earlier instance
-            started, only those that are due next.
+            started, only those that are due next. The value is empty, or the message of a `RECURRING` timer.
+        knows_all_timers: whether ``timers`` lacks none.
     """
 
     def __init__(
@@ -68,7 +73,8 @@ class ActorInbox:
         on_newer: Callable[[int, CastyError], None],
     ) -> None:
         self.current: StoredItem | None = None
-        self.timers: dict[str, None] = {}
+        self.timers: dict[str, bytes] = {}
+        self.knows_all_timers: bool = True
         self._actor = actor
         self._decode_message = decode
         self._read = read
@@ -94,7 +100,8 @@ class ActorInbox:
 
     def is_repeated(self, item: StoredItem) -> bool:
         """Whether a message may have been under way during a crash."""
-        return item.stored.position in self._repeated or item.stored.attempts > 0
+        stored: StoredMessage = item.stored
+        return (stored.position in self._repeated or stored.attempts > 0) and not stored.name.endswith(RECURRING)
 
     def has(self, position: int) -> bool:
         """Whether the actor has read a stored message, and has not handled it."""
@@ -117,7 +124,7 @@ class ActorInbox:
             if stored.position in self._unhandled:
                 continue
             is_blocked = is_blocked or stored.is_blocking
-            if is_blocked:
+            if is_blocked and (stored.is_blocking or not stored.name.endswith(RECURRING)):
                 continue
             ready.append(stored)
         items = self._decode_first(ready)
@@ -141,10 +148,11 @@ class ActorInbox:
 
     def _restore_timers(self, found: list[StoredMessage], *, is_complete: bool) -> None:
         if is_complete:  # an operator may have discarded a timer that has failed
-            self.timers = {stored.name: None for stored in found if stored.name in self.timers}
+            self.timers = {stored.name: _kept_message(stored) for stored in found if stored.name in self.timers}
+            self.knows_all_timers = True
         for stored in found:
             if stored.name and stored.position not in self._unhandled:
-                self.timers[stored.name] = None
+                self.timers[stored.name] = _kept_message(stored)
             if stored.name and stored.delay:
                 self._actor.restore_timer(stored.name, stored.delay)
 
@@ -219,4 +227,8 @@ class ActorInbox:
             if stored is None:
                 self.timers.pop(name, None)
             else:
-                self.timers[name] = None
+                self.timers[name] = _kept_message(stored)
+
+
+def _kept_message(timer: StoredMessage) -> bytes:
+    return timer.message if timer.name.endswith(RECURRING) else b""

@@ -35,7 +35,7 @@ from casty_trio.durable.durable_actor import UNCLEAR, DurableActor
 from casty_trio.durable.event_reader import EventReader, check_tag
 from casty_trio.durable.event_retention import EventRetention
 from casty_trio.durable.histories import Histories
-from casty_trio.durable.inbox import MAX_MESSAGES
+from casty_trio.durable.inbox import MAX_MESSAGES, ActorInbox
 from casty_trio.durable.index_filling import IndexFiller
 from casty_trio.durable.message_handler import MessageHandler
 from casty_trio.durable.outcome import Outcome
@@ -302,6 +302,7 @@ class PersistenceService:
             cell.present.loaded = now - (current_time() - began), now
         self._runtime.publish(StateRecovered, cell.ref, current_time() - began, events)
         if stored.has_messages:
+            actor.inbox.knows_all_timers = False
             await actor.inbox.read()
         return Behaviors.receive(MessageHandler(actor, self.calls).handle)
 
@@ -491,6 +492,10 @@ class PersistenceService:
         """An actor cannot read a message of a newer version or an unknown class. Do not wake actors for it."""
         self._newer.add(position)
         self._throttled_log.warning(str(error), "stored messages wait: %s", error)
+
+    def inbox_of(self, key: Key) -> ActorInbox:
+        """The inbox of an actor that has loaded its state."""
+        return self._actors[key].inbox
 
     def search_messages(self) -> None:
         """More entities belong to this node: search for all messages that wait for them."""

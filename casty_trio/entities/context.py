@@ -10,20 +10,23 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, ParamSpec, TypeVar
 
 from casty_trio.actors.timers import DelayUntil
+from casty_trio.durable.inbox import RECURRING
 from casty_trio.entities.find import FoundEntities
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.history import EntityEvents
-from casty_trio.entities.messages import Call
+from casty_trio.entities.messages import Call, Tick
 from casty_trio.entities.nested_calls import CalledMethod
 from casty_trio.entities.options import EntityBase
 from casty_trio.entities.proxy import ProxyWrapper, RemoteMethod, new_proxy, target_of
+from casty_trio.entities.recurring_timers import RecurringTimers
 from casty_trio.entities.running_method import RunningMethod, current_method, running_method
 from casty_trio.env import Env
 from casty_trio.errors import InvalidCallError, UsageError
 from casty_trio.held_calls import HeldCall, HeldTimer, start_holding, stop_holding
 from casty_trio.model.context import ActorContext, System
+from casty_trio.model.recurrence import Cron, Every
 from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
-from casty_trio.validation import check_seconds, refuse
+from casty_trio.validation import check_seconds, check_text, refuse
 
 E = TypeVar("E", bound=EntityBase[Any])
 P = ParamSpec("P")
@@ -40,7 +43,7 @@ class EntityContext:
 
     __slots__ = ("_actor", "_cls", "_env", "_gateway")
 
-    def __init__(self, cls: type[EntityBase[Any]], actor: ActorContext[Call], gateway: EntityGateway, env: Env) -> None:
+    def __init__(self, cls: type[EntityBase[Any]], actor: ActorContext[Any], gateway: EntityGateway, env: Env) -> None:
         self._cls = cls
         self._actor = actor
         self._gateway = gateway
@@ -61,6 +64,11 @@ class EntityContext:
         method = self._running("self.ctx.call_id")
         method.may_have_outside_effect = True
         return method.nested.call_id
+
+    @property
+    def planned_time(self) -> datetime | None:
+        """The time for which a recurring timer has called the running method, in the zone of its `Cron`; otherwise None."""
+        return self._running("self.ctx.planned_time").planned
 
     @property
     def system(self) -> System:
@@ -195,7 +203,7 @@ class EntityContext:
     def schedule(
         self,
         name: str,
-        when: float | timedelta | datetime,
+        when: float | timedelta | datetime | Cron | Every,
         method: Callable[P, Awaitable[object]],
         /,
         *args: P.args,
@@ -203,10 +211,13 @@ class EntityContext:
     ) -> None:
         """Call a method of this entity later, exactly once. The timer is stored, and starts the entity if necessary.
 
+        With `Cron` or `Every`, the timer recurs until it is replaced or cancelled, whether or not its method succeeds. A
+        call that fails is tried again until the next time. Setting it again with the same times keeps its next time.
+
         Parameters:
             name: the name of the timer. It replaces an earlier timer with this name.
             when: the seconds or the time after the commit, or a point in time with a time zone. A point in time counts by
-                the clock of `now`, however long the method takes. One in the past is due now.
+                the clock of `now`, however long the method takes. One in the past is due now. Or a `Cron` or an `Every`.
             method: a public method of ``self``.
 
         Raises:
@@ -215,18 +226,29 @@ class EntityContext:
 
         Examples:
             >>> self.ctx.schedule("reminder", timedelta(hours=1), self.remind, "Your cart is waiting")
+            >>> self.ctx.schedule("sweep", Every(minutes=5), self.sweep)
         """
         remote = self._remote_method("schedule", method)
         if (remote.target.type.name, remote.target.id) != (self._actor.entity.shard_type, self.id):
             raise UsageError(f"a timer calls a method of its own entity, not {remote!r}: schedule one that uses ctx.tell")
-        call, delay = self._new_call(remote, args, kwargs), seconds_until("when", when, self._env.wall_time())
-        with _holding(self._running("self.ctx.schedule").held):
-            self._actor.timers.once(name, delay, call)
+        if isinstance(name, str) and name.endswith(RECURRING):
+            refuse("the name of a timer", name, f"a name that does not end with {RECURRING!r}")
+        call, running = self._new_call(remote, args, kwargs), self._running("self.ctx.schedule")
+        recurring = RecurringTimers(self._actor, self._gateway)
+        with _holding(running.held):
+            if isinstance(when, Cron | Every):
+                check_text("the name of a timer", name)
+                recurring.set(running, name, when, call)
+            else:
+                self._actor.timers.once(name, seconds_until("when", when, self._env.wall_time()), call)
+                recurring.cancel(running, name)
 
     def unschedule(self, name: str) -> None:
         """Cancel a timer, if there is one with this name."""
-        with _holding(self._running("self.ctx.unschedule").held):
+        running = self._running("self.ctx.unschedule")
+        with _holding(running.held):
             self._actor.timers.cancel(name)
+            RecurringTimers(self._actor, self._gateway).cancel(running, name)
 
     def emit(self, event: object) -> None:
         """Append an event to those of this entity. ``history``, ``follow`` and projections read them.
@@ -258,6 +280,7 @@ class EntityContext:
         """
         method = self._running("self.ctx.delete")
         method.deletes = True
+        method.ticks.clear()
         method.held[:] = [call for call in method.held if not isinstance(call, HeldTimer)]
 
     def _running(self, member: str) -> RunningMethod:
@@ -284,6 +307,13 @@ class EntityContext:
     def _new_call(self, remote: RemoteMethod, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         arguments = remote.method.encode_arguments(remote.method.bind(args, kwargs), check=True)
         return Call(remote.method.name, arguments, id=self._env.token(16).hex())
+
+
+def start_ticks(ctx: EntityContext, tick: Tick) -> None:
+    """Set a recurring timer with a given next time, for an entity that keeps this time in its state."""
+    running = ctx._running("self.ctx.schedule")  # pyright: ignore[reportPrivateUsage] # it is private only for programs
+    with _holding(running.held):
+        RecurringTimers(ctx._actor, ctx._gateway).start(running, tick)  # pyright: ignore[reportPrivateUsage] # the same
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from typing import Any
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.entities.application_errors import ErrorCodec
 from casty_trio.entities.entity_type import EntityType
-from casty_trio.entities.messages import Call
+from casty_trio.entities.messages import Call, Tick
 from casty_trio.entities.options import EntityBase, options_of
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.ref import ActorRef
@@ -37,7 +37,7 @@ class EntityGateway:
     def __init__(
         self, runtime: ActorRuntime, codec: StateCodec, ask: Ask, entity_ref: Callable[[str, str], ActorRef[Any]]
     ) -> None:
-        codec.declare(Call, StoredHistory)
+        codec.declare(Call, Tick, StoredHistory)
         self.codec: StateCodec = codec
         self.ask: Ask = ask
         self.entity_ref: Callable[[str, str], ActorRef[Any]] = entity_ref

@@ -31,8 +31,9 @@ from casty_trio.entities.django_connections import close_broken_async_connection
 from casty_trio.entities.entity_object import EntityObject, ObjectClass
 from casty_trio.entities.entity_type import EntityType, Method, may_suspend
 from casty_trio.entities.gateway import EntityGateway
-from casty_trio.entities.messages import Call, Refused, Reply, Returned, stored_reply
+from casty_trio.entities.messages import Call, Refused, Reply, Returned, Tick, stored_reply
 from casty_trio.entities.nested_calls import NestedCalls
+from casty_trio.entities.recurring_timers import RecurringTimers
 from casty_trio.entities.resources import OpenResources
 from casty_trio.entities.running_method import RunningMethod, current_method
 from casty_trio.errors import (
@@ -82,7 +83,7 @@ class EntityHost(Runner):
         self,
         entity_type: EntityType,
         object_class: ObjectClass,
-        actor: ActorContext[Call],
+        actor: ActorContext[Any],
         gateway: EntityGateway,
         runtime: ActorRuntime,
     ) -> None:
@@ -123,6 +124,8 @@ class EntityHost(Runner):
     def run(self, transaction: Transaction) -> Outcome | Coroutine[Any, Any, Outcome]:
         call, state = transaction.message, transaction.storage.state
         try:
+            if type(call) is Tick and transaction.item is not None:
+                return self._on_tick(transaction, call)
             if not isinstance(call, Call):
                 raise UsageError(f"{self._type.name} is an entity with methods: call them through system.entity(...)")
             try:
@@ -136,11 +139,20 @@ class EntityHost(Runner):
         run = RunningMethod(
             self._context, state.value, transaction.outcome.held, partial(self._nested_calls, transaction, call)
         )
+        run.planned = call.planned
         invocation = Invocation(transaction, call, method, arguments, run, transaction.key is not None)
         if may_suspend(self._object.instance, method.name) or not (self._resources is None or self._resources.is_open):
             return self._run_in_task(invocation)
         copy_context().run(next, self._await_method(invocation).__await__(), None)  # it ends in its first step
         return self._end(invocation, run.error)
+
+    def _on_tick(self, transaction: Transaction, tick: Tick) -> Outcome:
+        start_holding(transaction.outcome.held)
+        try:
+            RecurringTimers(self._actor, self._gateway).on_tick(tick)
+        finally:
+            stop_holding()
+        return transaction.finish()
 
     def _refuse_arguments(self, transaction: Transaction, call: Call, reason: str) -> Outcome:
         if transaction.slot is not None:
@@ -404,7 +416,7 @@ def sharded_behavior(
     gateway.codec.encode(entity_type.initial_state())
     check_private_attributes(entity_type.initial_state())
 
-    def start(actor: ActorContext[Call]) -> Behavior[Call]:
+    def start(actor: ActorContext[Any]) -> Behavior[Call]:
         host = EntityHost(entity_type, object_class, actor, gateway, runtime)
         return DurableMethods(runner=host, state_type=entity_type.state_type, create_state=entity_type.initial_state)
 

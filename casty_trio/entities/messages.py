@@ -6,10 +6,12 @@ and store a call without the classes of the program, and the entity gets a copy 
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import TypeAlias
 
 import msgspec
 
+from casty_trio.model.recurrence import Cron, Every
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.secret_values import WithEncodedValues
 from casty_trio.serialization.state_codec import encode
@@ -68,12 +70,34 @@ class Call(WithEncodedValues, frozen=True, omit_defaults=True):
         reply_to: the caller; None for a tell or a timer.
         id: the random ``call_id`` of a stored message. An ask has its own id. With both ``reply_to`` and ``id``, the
             caller is a workflow, and gets a `stored_reply`.
+        planned: the time for which a recurring timer makes the call; None for other calls.
     """
 
     method: str
     arguments: dict[str, bytes]
     reply_to: ActorRef[Reply] | None = None
     id: str = ""
+    planned: datetime | None = None
+
+
+@message("casty_trio.Tick")
+class Tick(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The next time of a recurring timer. Times are seconds since 1970.
+
+    Attributes:
+        name: the name of the timer.
+        due: the planned time.
+        call: the call to make, without an id.
+        previous: the planned time of the last call; 0 for none.
+        reports_skips: False if the method itself counts and logs the missed times.
+    """
+
+    name: str
+    when: Cron | Every
+    due: float
+    call: Call
+    previous: float = 0.0
+    reports_skips: bool = True
 
 
 def stored_reply(call_id: str, reply: bytes) -> Call:

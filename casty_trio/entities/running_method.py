@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
+from datetime import datetime
 from typing import Any, Final
 
+from casty_trio.entities.messages import Tick
 from casty_trio.entities.nested_calls import NestedCalls
 from casty_trio.errors import UsageError
 from casty_trio.held_calls import HeldCall
@@ -19,6 +21,8 @@ class RunningMethod:
         state: the state, which the method changes or replaces.
         held: the sends and timers, which wait for the commit.
         held_for_rollback: the tells that are stored with a rollback, the newest first.
+        ticks: the recurring timers that it has set, or has cancelled (None), by name.
+        planned: see `Call`.
         events: the emitted events, encoded.
         has_used_state: whether the method has read or assigned ``self.state``.
         has_assigned_state: whether it has assigned ``self.state``.
@@ -45,8 +49,10 @@ class RunningMethod:
         "is_open",
         "may_have_outside_effect",
         "owner",
+        "planned",
         "result",
         "state",
+        "ticks",
     )
 
     def __init__(self, owner: object, state: Any, held: list[HeldCall], new_nested: Callable[[], NestedCalls]) -> None:
@@ -54,6 +60,8 @@ class RunningMethod:
         self.state: Any = state
         self.held: list[HeldCall] = held
         self.held_for_rollback: list[HeldCall] = []
+        self.ticks: dict[str, Tick | None] = {}
+        self.planned: datetime | None = None
         self._new_nested = new_nested
         self._nested: NestedCalls | None = None
         self.events: list[bytes] = []

@@ -16,7 +16,7 @@ from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.host import sharded_behavior
 from casty_trio.entities.index import EntityIndex
 from casty_trio.entities.json_calls import ArgumentsFromJson, ReplyToJson, encode_arguments, format_reply
-from casty_trio.entities.messages import Call, Raised, ReadEvents, Refused
+from casty_trio.entities.messages import Call, Raised, ReadEvents, Refused, Tick
 from casty_trio.errors import NameInUseError, RequestRefusedError, UsageError
 from casty_trio.model.context import Behavior
 from casty_trio.model.message_types import signature_of
@@ -121,6 +121,8 @@ def _count_by_method(meter: TypeMeter, entity_type: EntityType) -> None:
     methods = {name: meter.method(name) for name in entity_type.methods}
 
     def method_of(message: object) -> MethodMeter:
+        if isinstance(message, Tick):
+            return meter.method("(recurring timer)")
         return (methods.get(message.method) if isinstance(message, Call) else None) or meter.method(OTHER)
 
     meter.method_of = method_of

@@ -179,6 +179,9 @@ class CrashingNode(TestSystem):
         for served in self._cluster.workflows.served.values():
             served.type.run_step = self._run_step
 
+    def _serve_schedule(self, cls: object) -> None:
+        """A check runs only the workflows that its scenario starts."""
+
     async def run(self, on_start: Callable[[], None], on_end: Callable[[], None]) -> None:
         """Run until the crash."""
         reach_memory_store.set(self._reach_store)

@@ -24,6 +24,7 @@ from anyio.lowlevel import checkpoint, current_token
 
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.cell import ActorCell
+from casty_trio.durable.inbox import MAX_MESSAGES, RECURRING
 from casty_trio.durable.service import PersistenceService
 from casty_trio.durable.store_calls import BATCH
 from casty_trio.entities.entity import Entity
@@ -231,6 +232,7 @@ class TestSystem(ClusteredActorSystem):
         """
         self._runtime.check_running()
         await checkpoint()
+        await self._cluster.schedules.wait_declared()
         for _ in range(MAX_ROUNDS):
             await self._wait_for_workflows()
             self._settled_at = self._clock.now()
@@ -290,6 +292,11 @@ class TestSystem(ClusteredActorSystem):
                 if not message.is_held:
                     first.setdefault((message.kind, message.entity_id), message)
         blocked = {(each.kind, each.entity_id) for each in await self.store.messages([*first], 1) if each.is_blocking}
+        for each in await self.store.messages([*blocked], MAX_MESSAGES) if blocked else ():
+            if each.name.endswith(RECURRING) and each.delay <= 0:  # it does not wait
+                key = each.kind, each.entity_id
+                first[key] = DueMessage(*key, 0.0, each.position)
+                blocked.discard(key)
         return [message for key, message in first.items() if message.kind and key not in blocked]
 
     def _has_busy_workflows(self) -> bool:

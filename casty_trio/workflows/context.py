@@ -26,6 +26,7 @@ from casty_trio.errors import ApplicationError, SettingsError, UsageError
 from casty_trio.event_loop.workflow_loop import CancelledError, LoopMistake, running_workflow_loop, wait_for_all
 from casty_trio.model.context import System
 from casty_trio.model.message_types import resolved_annotation, union_members
+from casty_trio.model.recurrence import local_time
 from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
 from casty_trio.serialization.state_codec import encode, stored_name
 from casty_trio.validation import check_awaitable, check_callable, check_text
@@ -140,6 +141,12 @@ class WorkflowContext:
     def id(self) -> str:
         """The id of this workflow."""
         return self._outside.workflow_id
+
+    @property
+    def planned_time(self) -> datetime | None:
+        """The time for which a schedule has started this workflow, in the zone of its `Cron`; otherwise None."""
+        start = self._execution.journal.entries[0]
+        return local_time(start.due, start.name) if start.due else None
 
     @property
     def call_id(self) -> str:

@@ -48,6 +48,7 @@ from casty_trio.workflows.records import (
     Message,
     Operation,
     Phase,
+    ScheduledStart,
     WorkflowState,
     cancelled,
     short_text,
@@ -94,7 +95,17 @@ LAST_TIME: Final = 2.0**36
 BY_FORCE: Final = -1
 """The count in `WorkflowHost.cancel_child` for ``cancel(force=True)``."""
 
-INTERNAL_METHODS: Final = ("watch", "start_child", "cancel_child", "advance", "wake", "on_reply", "on_alarm", "review")
+INTERNAL_METHODS: Final = (
+    "watch",
+    "start_child",
+    "start_scheduled",
+    "cancel_child",
+    "advance",
+    "wake",
+    "on_reply",
+    "on_alarm",
+    "review",
+)
 """No program calls them, so reports leave them out."""
 
 ADVANCE: Final = PipedResult(Call("advance", {}, id="advance"))
@@ -156,6 +167,13 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             self._reply(parent, self._gateway.errors.encode(WorkflowExistsError(text)))
         else:
             self._start(argument, parent)
+
+    async def start_scheduled(self, start: ScheduledStart) -> None:
+        """Start for a schedule, whose node may not have the class."""
+        if self.state.run_id:
+            self._on_unchanged()
+        else:
+            self._start(self._served.type.scheduled_argument(start), None, start)
 
     async def send(self, message: bytes) -> bool:
         """See `WorkflowHandle.send`. Returns False after the end, so that a late tell is only a dead letter."""
@@ -310,7 +328,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             raise unknown_workflow(self._served.type.options.name, self.ctx.id)
         return self.state
 
-    def _start(self, argument: bytes, parent: Caller | None) -> None:
+    def _start(self, argument: bytes, parent: Caller | None, scheduled: ScheduledStart | None = None) -> None:
         self._unload()
         self._attempts.cancel_all()
         self._attempts, tracer, now = self._new_attempts(), self._cell.runtime.tracer, self._env.wall_time()
@@ -319,7 +337,8 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         hold(self._served.meter.count, "started")
         self._run = LoadedRun(Journal(self.state.run_id))
         ledger = self._new_ledger(self._run)
-        entry = ledger.append(JournalEntry("start", now, value=argument))
+        planned, zone = (0.0, "") if scheduled is None else (scheduled.planned, scheduled.zone)
+        entry = ledger.append(JournalEntry("start", now, name=zone, value=argument, due=planned))
         for _ in self._new_execution(self._run).replay(now, is_new=True):
             pass
         ledger.open_wanted(entry)

@@ -17,6 +17,7 @@ from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import AwaitedWorkflowCancelledError
 from casty_trio.model.traced_message import TraceContext
 from casty_trio.model.workflow import WorkflowInfo, WorkflowStatus
+from casty_trio.serialization.secret_values import WithEncodedValues
 from casty_trio.serialization.type_names import message
 
 MAX_BYTES: Final = 2 * 1024 * 1024
@@ -33,7 +34,7 @@ EntryKind: TypeAlias = Literal["start", "ok", "error", "cancelled", "refused", "
 
 | Kind | Meaning |
 | --- | --- |
-| ``start`` | ``value`` is the argument of ``run`` |
+| ``start`` | ``value`` is the argument of ``run``; for a schedule, ``due`` is the planned time, ``name`` its zone |
 | ``ok``, ``error``, ``cancelled`` | the operation ``number`` has ended |
 | ``refused`` | the called entity has not run the method; replays ignore this call, and make a new one |
 | ``timer`` | the timers for the time ``due`` have fired |
@@ -170,6 +171,24 @@ class Caller(msgspec.Struct, frozen=True):
     type_name: str
     workflow_id: str
     call_id: str
+
+
+class ScheduledStart(WithEncodedValues, frozen=True, omit_defaults=True):
+    """The request of a schedule to start a workflow.
+
+    Attributes:
+        schedule: the name of the schedule.
+        planned: the planned time, in seconds since 1970.
+        zone: the name of the time zone in which ``run`` gets that time.
+        argument: the encoded argument; empty for that of `WorkflowType.scheduled_argument`.
+    """
+
+    schedule: str
+    planned: float
+    zone: str
+    argument: bytes = b""
+    key: str | None = None
+    priority: int = 0
 
 
 @message("casty_trio.WorkflowState")

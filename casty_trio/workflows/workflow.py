@@ -16,6 +16,7 @@ from casty_trio.errors import UsageError
 from casty_trio.event_loop.workflow_loop import CancelledError
 from casty_trio.model.address import check_name
 from casty_trio.model.class_options import inherit_options
+from casty_trio.model.recurrence import Cron, Every, check_recurrence
 from casty_trio.validation import (
     MOST_SHARDS,
     check_count,
@@ -43,6 +44,7 @@ class WorkflowOptions(msgspec.Struct, frozen=True):
     retired: tuple[str, ...] = ()
     num_shards: int = 100
     role: str | None = None
+    schedule: Cron | Every | None = None
 
     def check(self) -> None:
         """Raise a `SettingsError` for a value that is not allowed."""
@@ -54,6 +56,8 @@ class WorkflowOptions(msgspec.Struct, frozen=True):
             check_text("each name in retired", name)
         check_count("num_shards", self.num_shards, 1, MOST_SHARDS)
         check_role("role", self.role)
+        if self.schedule is not None:
+            check_recurrence("schedule", self.schedule)
 
 
 class WorkflowKeywords(TypedDict, total=False):
@@ -65,6 +69,7 @@ class WorkflowKeywords(TypedDict, total=False):
     retired: Iterable[str]
     num_shards: int
     role: str | None
+    schedule: Cron | Every | None
 
 
 _options: Final[WeakKeyDictionary[type, WorkflowOptions]] = WeakKeyDictionary()
@@ -79,7 +84,7 @@ class Workflow(ABC, Generic[A, R]):
     where the task groups, cancel scopes, timeouts, locks and queues of anyio and asyncio are durable.
 
     The arguments of ``Workflow[...]`` are the types of the argument and the result of `run`. The options are keywords of
-    the class. A subclass inherits them, except for the name.
+    the class. A subclass inherits them, except for the name and the schedule.
 
     Other Parameters:
         name: the name of the type in the cluster and in the store. By default, the name of the class.
@@ -89,6 +94,8 @@ class Workflow(ABC, Generic[A, R]):
             ``"Stock.reserve"``, a child like ``"Delivery"``, and a receive like ``"receive Approval"``.
         num_shards: the number of groups in which the workflows move between nodes; 100 by default.
         role: only nodes with this role run the workflows.
+        schedule: a `Cron` or an `Every`, at whose times the cluster starts a workflow. ``run`` takes the planned time as a
+            `datetime`, or None. The schedule has the name of the type; see `Schedules`.
 
     Raises:
         SettingsError: an option is unknown, or its value is not allowed.
@@ -106,7 +113,7 @@ class Workflow(ABC, Generic[A, R]):
 
     def __init_subclass__(cls, **keywords: Unpack[WorkflowKeywords]) -> None:
         super().__init_subclass__()
-        given: dict[str, Any] = {**keywords}
+        given: dict[str, Any] = {"schedule": None, **keywords}
         if "retention" in given:
             given["retention"] = as_seconds(given["retention"])
         if "retired" in given:

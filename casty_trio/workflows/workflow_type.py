@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import inspect
+from datetime import datetime
 from typing import Any
 
 from casty_trio.entities.entity_type import Method
 from casty_trio.errors import EncodeError, InvalidCallError, UsageError
+from casty_trio.model.message_types import union_members
+from casty_trio.model.recurrence import local_time
 from casty_trio.serialization.annotation_codec import AnnotationCodec
 from casty_trio.serialization.state_codec import StateCodec
+from casty_trio.serialization.type_inspection import runtime_class
 from casty_trio.workflows.attempts import RunStep
+from casty_trio.workflows.records import ScheduledStart
 from casty_trio.workflows.steps import StepCodecs, check_size, is_async, step_of
 from casty_trio.workflows.workflow import Workflow, WorkflowOptions, options_of
 
@@ -45,6 +50,8 @@ class WorkflowType:
                 raise UsageError(f"{cls.__name__} has two steps with the name {step.name!r}: give one another name=")
             self.steps.method_of(step)
         self.step_names: tuple[str, ...] = tuple(owners)
+        if self.options.schedule is not None:
+            self.check_scheduled_argument("remove schedule=, and pass argument= to system.schedules.set")
 
     def encode_argument(self, argument: object) -> bytes:
         """Encode the argument of a start.
@@ -56,6 +63,22 @@ class WorkflowType:
             return check_size(self.argument.encode(argument, check=True))
         except EncodeError as error:
             raise InvalidCallError(f"{self.run} has got a wrong argument: {error}") from error
+
+    def scheduled_argument(self, start: ScheduledStart) -> bytes:
+        """The encoded argument for a schedule: its own one, the planned time if ``run`` takes a `datetime`, or None."""
+        if start.argument:
+            return start.argument
+        takes_time = datetime in map(runtime_class, union_members(self.argument.annotation))
+        return self.encode_argument(local_time(start.planned, start.zone) if takes_time else None)
+
+    def check_scheduled_argument(self, remedy: str) -> None:
+        """Raise an `InvalidCallError` if a schedule without an argument cannot start the class."""
+        try:
+            self.scheduled_argument(ScheduledStart("", 0.0, "UTC"))
+        except InvalidCallError:
+            raise InvalidCallError(
+                f"a schedule passes the planned time or None to {self.run}: let it take a datetime or None, or {remedy}"
+            ) from None
 
 
 def _run_method(cls: type[Workflow[Any, Any]], codec: StateCodec) -> Method:

@@ -1,0 +1,118 @@
+"""Serves schedules on a node that serves workflows, and reports the ``schedule=`` of each class to its entity."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+import anyio
+
+from casty_trio.actors.service_nursery import ServiceNursery
+from casty_trio.cluster.service import ClusterService
+from casty_trio.durable.store_calls import StoreCalls
+from casty_trio.entities.proxy import new_proxy
+from casty_trio.entities.service import EntityService
+from casty_trio.errors import CastyError
+from casty_trio.model.member import MemberStatus
+from casty_trio.model.recurrence import Recurrence
+from casty_trio.model.ref import ActorRef
+from casty_trio.schedules.records import SCHEDULE_TYPE, ScheduleState
+from casty_trio.schedules.schedule import NodeParts, Schedule
+from casty_trio.workflows.workflow import options_of
+
+CHECK_INTERVAL: Final = 60.0
+"""Seconds between two checks that each schedule has the report of this node. Another release may have created it since."""
+
+FIRST_RETRY: Final = 1.0
+
+
+class ScheduleService:
+    """The schedules of one node.
+
+    Parameters:
+        cluster: has the members.
+        entities: serves the entity type.
+        calls: calls the store; None without one.
+        entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
+
+    Attributes:
+        is_declaring: whether a class was served whose schedule does not have the report of this node yet.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterService,
+        entities: EntityService,
+        calls: StoreCalls | None,
+        entity_ref: Callable[[str, str], ActorRef[Any]],
+    ) -> None:
+        self.is_declaring: bool = False
+        self._cluster = cluster
+        self._runtime = runtime = entities.gateway.runtime
+        self._entities = entities
+        codec = entities.gateway.codec
+        self._node = None if calls is None else NodeParts(runtime, calls, codec, entity_ref, self._is_member)
+        self._nursery = ServiceNursery(runtime.name)
+        self._rules: dict[str, Recurrence | None] = {}
+        self._reported_uid = 0
+        self._wakeup = anyio.Event()
+        self._declared = anyio.Event()
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        async with self._nursery.open():
+            yield
+
+    def serve(self, cls: Any) -> None:
+        """This node has begun to serve a workflow class."""
+        if not self._rules:
+            self._entities.serve(Schedule, (self._node,), {})
+            self._nursery.start_soon(self._report_regularly, "schedules")
+        options = options_of(cls)
+        self._rules[options.name] = options.schedule
+        self.is_declaring = True
+        self._wakeup.set()
+
+    def cluster_changed(self, *_: object) -> None:
+        """A node that has joined again has a new uid, so its reports no longer count."""
+        if self._reported_uid not in (0, self._runtime.uid):
+            self._wakeup.set()
+
+    async def wait_declared(self) -> None:
+        """Wait until the schedules have the reports for all served classes, or an attempt has failed."""
+        while self.is_declaring:
+            await self._declared.wait()
+
+    def _is_member(self, uid: int) -> bool:
+        member = self._cluster.by_uid.get(uid)
+        return member is not None and member.status != MemberStatus.DOWN
+
+    async def _report_regularly(self) -> None:
+        retry = FIRST_RETRY
+        while True:
+            self._wakeup, self._reported_uid = anyio.Event(), self._runtime.uid
+            reported = [await self._report(name, when) for name, when in list(self._rules.items())]
+            if not self._wakeup.is_set():
+                self.is_declaring = False
+                self._declared.set()
+                self._declared = anyio.Event()
+            with anyio.move_on_after(CHECK_INTERVAL if all(reported) else retry):
+                await self._wakeup.wait()
+            retry = FIRST_RETRY if all(reported) else min(2 * retry, CHECK_INTERVAL)
+
+    async def _report(self, name: str, when: Recurrence | None) -> bool:
+        """Report to one schedule if the store lacks the report. Returns False after a failure."""
+        assert self._node is not None  # workflows need a store
+        uid = self._runtime.uid
+        try:
+            state = await self._node.read_state(SCHEDULE_TYPE, name)
+            known = state.declarations if isinstance(state, ScheduleState) else None
+            if when is not None if known is None else all(each.uid != uid for each in known.reports):
+                schedule: Schedule = new_proxy(self._entities.gateway, Schedule, name, None, None)
+                await schedule.declare(uid, when)
+        except CastyError as error:
+            if self._runtime.running and self._runtime.repeat_log.allows("declarations of schedules", once_for=name):
+                self._runtime.log.warning("this node cannot declare the schedule of %s, and tries again: %s", name, error)
+            return False
+        return True
