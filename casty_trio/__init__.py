@@ -62,6 +62,7 @@ from casty_trio.model.lease import Lease
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.projection import PersistedEvent
 from casty_trio.model.pubsub import ClientReceptionist, Delivery, PubSub, Topic
+from casty_trio.model.rate import Rate
 from casty_trio.model.recurrence import Cron, Every
 from casty_trio.model.ref import ActorRef, BroadcastRef, DaemonsRef
 from casty_trio.model.restart_strategies import (
@@ -161,6 +162,7 @@ __all__ = [
     "PersistedEvent",
     "PostgresStore",
     "PubSub",
+    "Rate",
     "RealEnv",
     "ReceptionistMessage",
     "Register",

@@ -54,6 +54,7 @@ __all__ = [
     "ShutdownSettings",
     "SingletonSettings",
     "TraceSettings",
+    "WorkflowSettings",
 ]
 
 Overflow = Literal["drop_new", "drop_oldest", "reject"]
@@ -359,6 +360,21 @@ class EntitySettings(SettingsSection):
 
 
 @dataclass(frozen=True, slots=True)
+class WorkflowSettings(SettingsSection):
+    """Workflows: how many steps a node runs.
+
+    Attributes:
+        max_steps: number of steps that run on one node at the same time. The others wait, the oldest first. A step that
+            awaits the result of a workflow does not count. If no step ends for 30 s, as many start in addition.
+    """
+
+    max_steps: PositiveInt = 500
+
+    def __post_init__(self) -> None:
+        check_fields(self)
+
+
+@dataclass(frozen=True, slots=True)
 class SingletonSettings(SettingsSection):
     """Singletons: how they move between nodes, and how their leases are renewed.
 
@@ -457,6 +473,7 @@ class Settings:
         receptionist: which nodes accept clients.
         sharding: shards: how they move between nodes, and how many messages wait for them.
         entities: entities: how they stop, and how remembered ones start again.
+        workflows: workflows: how many steps a node runs.
         singletons: singletons: how they move between nodes, and their leases.
         client: a client: how it finds nodes, which messages it keeps, and when it gives up.
         traces: traces with OpenTelemetry.
@@ -477,6 +494,7 @@ class Settings:
     cluster: ClusterSettings = field(default_factory=ClusterSettings)
     detector: DetectorSettings = field(default_factory=DetectorSettings)
     entities: EntitySettings = field(default_factory=EntitySettings)
+    workflows: WorkflowSettings = field(default_factory=WorkflowSettings)
     singletons: SingletonSettings = field(default_factory=SingletonSettings)
     sharding: ShardingSettings = field(default_factory=ShardingSettings)
     receptionist: ReceptionistSettings = field(default_factory=ReceptionistSettings)

@@ -189,7 +189,7 @@ class Children(Generic[C]):
         return self.contain(task) if own is None else own.patience > 0
 
     @delay_ctrl_c
-    def start_task(self, run: Callable[[], Awaitable[object]], name: str, patience: float) -> None:
+    def start_task(self, run: Callable[[], Awaitable[object]], name: str, patience: float) -> BackgroundTask:
         """Run a background task of the parent until the children stop. Its failure is handled as a failure of the parent."""
         if self._closing.is_set():
             raise SystemClosedError(f"{self.path} is stopping: nothing can be started in it")
@@ -197,6 +197,7 @@ class Children(Generic[C]):
         assert self._owner is not None  # only actors have background tasks
         self._start(_guarded(self._owner, self._run_task), run, name, task, name=f"{self.path} ({name})")
         self._tasks[task] = None
+        return task
 
     def _start(self, run: Callable[..., Awaitable[object]], *args: object, name: str) -> None:
         """Run a task in the nursery, or queue it until the nursery is open."""

@@ -105,11 +105,20 @@ class MethodMeter:
 
 
 class StepMeter:
-    """The ended attempts of one step: their numbers by outcome, and their durations."""
+    """The attempts of one step.
+
+    Attributes:
+        attempts: the ended ones, by outcome.
+        durations: their durations.
+        waiting: those that wait now, by the limit.
+        waited: the seconds of the waits that have ended, by the limit.
+    """
 
     def __init__(self) -> None:
         self.attempts: Counter[str] = Counter()
         self.durations: Durations = Durations()
+        self.waiting: Counter[str] = Counter()
+        self.waited: defaultdict[str, float] = defaultdict(float)
 
 
 class WorkflowMeter:

@@ -130,6 +130,7 @@ class ClusterRuntime:
             self.sharding.open(),
             self._singletons.open(),
             self.schedules.open(),
+            self.workflows.limits.rates.open(),
             self.life_cycle.open(),
             runtime.run_actors(),
         ):

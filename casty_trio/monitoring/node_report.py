@@ -111,7 +111,11 @@ def _report_type(meter: TypeMeter, now: float, handler_began: float, *, has_call
 def _report_workflows(meter: WorkflowMeter) -> WorkflowReport:
     steps = (
         StepReport(
-            name=name, attempts={end: step.attempts[end] for end in STEP_OUTCOMES}, durations=_histogram(step.durations)
+            name=name,
+            attempts={end: step.attempts[end] for end in STEP_OUTCOMES},
+            durations=_histogram(step.durations),
+            waiting=dict(step.waiting),
+            waited={limit: step.waited[limit] for limit in step.waiting},
         )
         for name, step in sorted(meter.steps.items())
     )

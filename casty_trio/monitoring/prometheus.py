@@ -184,6 +184,11 @@ def _workflow_metrics(types: dict[str, WorkflowReport]) -> Iterator[Metric]:
     yield _metric("step_attempts_total", "Ended attempts of steps.", ("type", "step", "outcome"), attempts)
     durations: dict[Labels, Histogram] = {key: each.durations for key, each in steps.items()}
     yield _histogram("step_attempt_seconds", "Duration of the attempts of steps.", ("type", "step"), durations)
+    labels = "type", "step", "limit"
+    waiting: dict[Labels, float] = {(*key, limit): n for key, each in steps.items() for limit, n in each.waiting.items()}
+    yield _metric("steps_waiting", "Attempts of steps that wait for a limit.", labels, waiting)
+    waited: dict[Labels, float] = {(*key, limit): n for key, each in steps.items() for limit, n in each.waited.items()}
+    yield _metric("step_wait_seconds_total", "Time that attempts of steps have waited for a limit.", labels, waited)
 
 
 def _store_metrics(store: StoreReport) -> Iterator[Metric]:

@@ -82,17 +82,22 @@ class MethodReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StepReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The ended attempts of one step of a workflow class.
+    """The attempts of one step of a workflow class.
 
     Attributes:
         name: name of the step.
-        attempts: their number for each outcome: ``ok``, ``application_error``, ``failed`` or ``cancelled``.
-        durations: their durations.
+        attempts: the ended ones for each outcome: ``ok``, ``application_error``, ``failed`` or ``cancelled``.
+        durations: their durations, without the wait for limits.
+        waiting: those that wait now, for each limit at which one has waited so far: ``limit_per_node``, ``rate``,
+            ``crashes``, ``thread`` or ``max_steps``.
+        waited: the seconds of the waits that have ended, for the same limits.
     """
 
     name: str
     attempts: dict[str, int] = {}
     durations: Histogram = Histogram()
+    waiting: dict[str, int] = {}
+    waited: dict[str, float] = {}
 
 
 class WorkflowReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -203,6 +203,8 @@ def _open_detail(operation: OpenOperation, state: WorkflowState, openings: Openi
     if failure.reason:
         error = shortened(_without(STEP_REMEDY, failure.reason), LONGEST_MESSAGE)
         return replace(detail, status="paused", attempt=failure.attempts, error=error)
+    if operation.limit:  # the summary names it
+        return replace(detail, attempt=failure.attempts + 1)
     status = "paused" if state.phase is Phase.PAUSED else "retrying" if failure.due else "running"
     return replace(detail, status=status, attempt=failure.attempts + 1, until=failure.due if status == "retrying" else None)
 

@@ -168,6 +168,7 @@ class CrashingNode(TestSystem):
         super().__init__(store=store)
         self.runtime: ActorRuntime = self._runtime
         self.gateway: EntityGateway = self._entities
+        self._cluster.workflows.limits.waits_for_rates = False
         store.on_commit = self._on_commit
         self._database.execute("DELETE FROM casty_member")  # otherwise, it would wait for the crashed node
 

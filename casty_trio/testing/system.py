@@ -42,6 +42,7 @@ from casty_trio.testing.failures import LivelockError
 from casty_trio.validation import check_callable, check_instance, check_seconds
 from casty_trio.workflows.handle import ProxyHandle
 from casty_trio.workflows.host import ALARM
+from casty_trio.workflows.rates import RateLine
 from casty_trio.workflows.records import WorkflowState
 from casty_trio.workflows.workflow import Workflow
 
@@ -127,19 +128,22 @@ class TestSystem(ClusteredActorSystem):
         self.store: MemoryStore = MemoryStore() if store is None else store
         self._clock = self.store._clock  # pyright: ignore[reportPrivateUsage] # only tests may move it
         self._database = self.store._database.connection  # pyright: ignore[reportPrivateUsage] # stores have no such query
-        self._settled_at = 0.0
+        self._settled_at = self._skipped = 0.0
         self._native_loop: object = None
+        self._has_threads = False
         self._checks: list[EndCheck] = []
         env = self._new_env()
         super().__init__(
             name, LOOPBACK, PORT, name, messages=messages, converter=converter, settings=settings, env=env, store=self.store
         )
+        self._cluster.workflows.limits.rates.clock = self._rate_time
 
     def _new_env(self) -> Env:
         return OfflineEnv(self._clock)
 
     @asynccontextmanager
     async def _live(self) -> AsyncGenerator[None]:
+        self._has_threads = is_on_real_time()
         self._native_loop = current_token().native_token
         async with super()._live():
             yield
@@ -222,7 +226,7 @@ class TestSystem(ClusteredActorSystem):
         """Wait until entities have handled all stored tells and due timers, and until workflows wait or have ended.
 
         A message whose method has failed is tried again after its back-off, and so is a step. This method does not wait
-        for that; `advance` does.
+        for that, nor for a `Rate` that is used up; `advance` does.
 
         Raises:
             UnknownActorError: a message waits for a type that is not served.
@@ -266,12 +270,24 @@ class TestSystem(ClusteredActorSystem):
     def _next_delay(self) -> float | None:
         """Seconds until the next message that `settle` has not seen is due. Real time may have passed it meanwhile."""
         [(delay,)] = self._database.execute(NEXT_DUE, (self._settled_at,))
-        return None if delay is None else max(0.0, delay)
+        delays = [line.due - self._rate_time() for line in self._rate_lines] + ([] if delay is None else [delay])
+        return max(0.0, min(delays)) if delays else None
+
+    def _rate_time(self) -> float:
+        """The clock of the store does not work in the thread of a step."""
+        return self._runtime.env.now() + self._skipped if self._has_threads else self._clock.now()
+
+    @property
+    def _rate_lines(self) -> list[RateLine]:
+        return list(self._cluster.workflows.limits.rates.lines.values())
 
     async def _skip(self, seconds: float) -> None:
         before = self._clock.now()
         await self._persistence.skip_time(int(before + seconds) - int(before))
         self._clock.skip(seconds)
+        self._skipped += seconds
+        for line in self._rate_lines:
+            line.wake()
         await self.settle()
 
     async def _skip_backoff(self) -> None:
@@ -279,8 +295,11 @@ class TestSystem(ClusteredActorSystem):
             state for (state,) in self._database.execute(ALARMS, (ALARM,)) if stored_name(state) == wire_name(WorkflowState)
         ]
         states: list[WorkflowState] = [self._entities.codec.decode(each) for each in stored]
-        if times := [failure.due for state in states for failure in state.failures.values() if failure.due]:
-            await self.advance(max(0.0, min(times) - self._runtime.env.wall_time()) + 0.001)
+        now = self._runtime.env.wall_time()
+        delays = [failure.due - now for state in states for failure in state.failures.values() if failure.due]
+        delays += [line.due - self._rate_time() for line in self._rate_lines if not line.is_busy]
+        if delays:
+            await self.advance(max(0.0, min(delays)) + 0.001)
 
     async def _due_messages(self) -> list[DueMessage]:
         """The first due message of each entity, unless it waits behind a message that has failed."""
@@ -303,10 +322,11 @@ class TestSystem(ClusteredActorSystem):
         cells = self._workflow_cells()
         if any(cell.mailbox.items or cell.handles_message or cell.extras.is_storing for cell in cells):
             return True
-        return self._count_busy_steps() > 0
+        may_start = self._cluster.workflows.limits.has_suspects or any(line.is_busy for line in self._rate_lines)
+        return may_start or self._count_busy_steps() > 0
 
     def _count_busy_steps(self) -> int:
-        return sum(len(cell.children.open_work(-1.0)) for cell in self._workflow_cells() if cell.children is not None)
+        return sum(len(cell.children.open_work()) for cell in self._workflow_cells() if cell.children is not None)
 
     def _workflow_cells(self) -> list[ActorCell[Any]]:
         served = self._cluster.workflows.served

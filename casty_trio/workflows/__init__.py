@@ -16,6 +16,9 @@ drive. Steps are background tasks of the entity.
 | `calls` | the calls of ``run`` to entities, children and other workflows |
 | `program` | creates executions of a class |
 | `attempts` | runs the attempts of steps on the node |
+| `limits` | the limits for which an attempt waits |
+| `rates` | the steps of a node that wait for a rate |
+| `rate_limiter` | the entity that lends the permits of a rate |
 | `ledger` | one transaction: entries, cancellations, messages and retries |
 | `host` | the entity: its methods, phases and timers |
 | `stuck_calls` | finds the calls of workflows among the messages that are set aside |

@@ -1,5 +1,7 @@
 """The attempts of steps. Each is a background task of the workflow's entity, on the event loop of the node.
 
+An attempt first waits for its limits; see `limits.py`. Meanwhile it is no open work, so its workflow can move or stop.
+
 An attempt changes nothing itself: it leaves its result, and notifies the entity. After its time limit, it has failed, but it
 *lingers* until its clean-up and its threads have ended. The next attempt waits for that, and so does the compensation.
 """
@@ -8,16 +10,18 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import anyio
+from anyio.lowlevel import checkpoint_if_cancelled
 
 from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.children import BackgroundTask
+from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.actors.tracing_switch import leave_trace
 from casty_trio.entities.application_errors import ErrorCodec, application_error_in
 from casty_trio.entities.django_connections import close_broken_async_connections, with_working_connections
@@ -31,14 +35,13 @@ from casty_trio.event_loop import StopScope, allow_clean_up, current_time
 from casty_trio.event_loop.worker_threads import has_worker_thread
 from casty_trio.event_loop.workflow_loop import LoopMistake
 from casty_trio.failure_guards import catch_task_failures
+from casty_trio.held_calls import hold
 from casty_trio.model.failures import leaf_errors
 from casty_trio.model.traced_message import TraceContext
 from casty_trio.serialization.annotation_codec import AnnotationCodec
-from casty_trio.workflows.observation import count_attempt, step_span
+from casty_trio.workflows.limits import GROUP_SIZES, Admission, NodeLimits
+from casty_trio.workflows.observation import count_attempt, step_meter, step_span
 from casty_trio.workflows.steps import StepOptions, encode_error, encode_result
-
-MAX_THREADS: Final = 40
-"""The plain functions that run as steps on one node at the same time."""
 
 THREAD_INTERVAL: Final = 0.1
 """Seconds between two searches for the threads of an attempt that has ended."""
@@ -51,11 +54,8 @@ ROUNDS_PER_STEP: Final = 10_000
 HARMLESS_CRASHES: Final = 2
 """Crashes without progress after which the steps of a workflow start as usual."""
 
-GROUP_SIZES: Final = (64, 16, 4, 1, 1)
-"""After each further crash, the number of such workflows that run together. After the last one, the workflow pauses."""
-
 MAX_TURN: Final = 300.0
-"""Seconds for which one of these workflows makes others wait."""
+"""Seconds for which a workflow with more crashes makes other such *suspects* wait."""
 
 
 class StepWork(NamedTuple):
@@ -98,6 +98,11 @@ class Attempt:
         attempt: 1 plus the failures so far.
         calls: see `StepFailure`.
         is_repetition: whether the step has the call id of an earlier one.
+        since: the time that decides its place in the lines of the limits.
+        started: the time at which its task has started; 0 before.
+        admission: its way through the limits; None before its task runs.
+        is_admitted: whether it has passed the limits.
+        has_turn: whether the store says that it may run, although its workflow is a suspect.
         result: None while it runs, and if it was cancelled.
         is_taken: whether a transaction has seen the result.
     """
@@ -110,8 +115,13 @@ class Attempt:
     calls: bytes
     is_repetition: bool
     trace: TraceContext | None
+    since: float
     scope: StopScope = field(default_factory=StopScope)
     started: float = 0.0
+    task: BackgroundTask | None = None
+    admission: Admission | None = None
+    is_admitted: bool = False
+    has_turn: bool = False
     result: Returned | Raised | Failed | None = None
     is_taken: bool = False
     is_in_thread: bool = False
@@ -120,9 +130,13 @@ class Attempt:
     def title(self) -> str:
         return self.work.title
 
+    @property
+    def waits_for(self) -> str:
+        return "" if self.admission is None else self.admission.waits_for
+
     def cancel(self) -> None:
-        """A thread cannot be cancelled, so its result is awaited."""
-        if not self.is_in_thread:
+        """A thread cannot be cancelled, so its result is awaited. A shielded step may have started during the commit."""
+        if not (self.is_in_thread or (self.work.options.shield and self.is_admitted)):
             self.scope.cancel()
 
 
@@ -132,48 +146,8 @@ RunStep: TypeAlias = Callable[[Attempt, Callable[[], Awaitable[None]]], Awaitabl
 current_step: Final[ContextVar[Attempt | None]] = ContextVar("casty_trio.step", default=None)
 
 
-class NodeLimits:
-    """The limits that all workflows of a node share: its threads, and the turns of workflows that may crash it."""
-
-    _finished_threads = 0
-
-    @cached_property
-    def _threads(self) -> anyio.Semaphore:
-        return anyio.Semaphore(MAX_THREADS)
-
-    @cached_property
-    def _turns(self) -> tuple[anyio.Lock, anyio.Semaphore]:
-        return anyio.Lock(), anyio.Semaphore(GROUP_SIZES[0], fast_acquire=True)
-
-    @asynccontextmanager
-    async def thread(self, timeout: float) -> AsyncGenerator[None]:
-        """Wait for a place in the pool. Raises a `TimeoutError` if no thread at all has ended for so many seconds."""
-        while True:
-            finished = self._finished_threads
-            with anyio.move_on_after(timeout):
-                await self._threads.acquire()
-                break
-            if finished == self._finished_threads:
-                raise TimeoutError(f"all {MAX_THREADS} threads for steps have been busy for {timeout:g} s")
-        try:
-            yield
-        finally:
-            self._finished_threads += 1
-            self._threads.release()
-
-    @asynccontextmanager
-    async def turn(self, crashes: int) -> AsyncGenerator[None]:
-        """Wait until few enough other suspects run. This is group testing: each crash clears those that have not run."""
-        (queue, places), taken = self._turns, 0
-        try:
-            async with queue:
-                while taken < GROUP_SIZES[0] // GROUP_SIZES[crashes - HARMLESS_CRASHES - 1]:
-                    await places.acquire()
-                    taken += 1
-            yield
-        finally:
-            for _ in range(taken):
-                places.release()
+class _PermitExpiredError(Exception):
+    """The function has not started, because its permit had expired. For example, the node was paused."""
 
 
 class StepAttempts:
@@ -188,7 +162,7 @@ class StepAttempts:
         ended: the attempts whose result, or whose end, is not stored yet.
         lingering: the active attempts that have a result.
         freed: the operations whose attempts have stopped lingering since the last transaction.
-        has_turn: whether `wait_for_turn` has ended.
+        unstarted: the open steps with limits of their own whose function has certainly never run. No shield protects them.
     """
 
     def __init__(
@@ -203,16 +177,19 @@ class StepAttempts:
         self.ended: dict[Attempt, None] = {}
         self.lingering: dict[int, Attempt] = {}
         self.freed: list[int] = []
-        self.has_turn: bool = False
+        self.unstarted: set[int] = set()
         self._cell, self._errors, self._limits, self._run_step, self._notify = cell, errors, limits, run_step, notify
+        self._crashes = 0  # as stored
         self._turn: StopScope | None = None
+        self._has_turn = False
+        self._want_turn: dict[Attempt, anyio.Event] = {}
 
     def start(self, attempts: list[Attempt]) -> None:
         """The commit that has opened these steps has ended (F1)."""
         for attempt in attempts:
             if self.active.get(attempt.number) is attempt and not self._cell.stopping:
                 attempt.started = self._cell.runtime.env.wall_time() or math.ulp(0.0)
-                self._cell.ensure_children().start_task(partial(self._run, attempt), attempt.name, math.inf)
+                attempt.task = self._cell.ensure_children().start_task(partial(self._run, attempt), attempt.name, math.inf)
 
     def roll_back(self) -> None:
         """A transaction has failed, and all earlier ones are stored."""
@@ -227,43 +204,110 @@ class StepAttempts:
             attempt.scope.cancel()
             attempt.is_taken = True
 
-    def wait_for_turn(self, crashes: int) -> None:
+    # --- Suspects -----------------------------------------------------------------------------------------------------
+
+    def may_run(self, crashes: int) -> bool:
+        """The value of `WorkflowState.has_attempts` for the current transaction.
+
+        The attempts of a suspect count only once they have their turn, which takes a commit. Otherwise, some deploys would
+        pause a workflow that has only waited for a rate.
+        """
+        is_suspect = crashes > HARMLESS_CRASHES
+        chosen = list(self._want_turn) if self._has_turn or not is_suspect else []
+        if chosen:
+            hold(self._give_turn, chosen)
+        return bool(chosen) or any(each.has_turn or not is_suspect for each in self.active.values())
+
+    def on_stored(self, crashes: int, *, is_working: bool) -> None:
+        self._crashes = crashes
+        if not is_working or crashes <= HARMLESS_CRASHES:
+            if self._turn is not None:
+                self._turn.cancel()
+            self._turn, self._has_turn = None, False
+        elif self._want_turn:
+            self._request_turn()
+
+    def _give_turn(self, attempts: list[Attempt]) -> None:
+        for attempt in attempts:
+            if attempt in self._want_turn:
+                attempt.has_turn = True
+                self._want_turn.pop(attempt).set()
+
+    def _request_turn(self) -> None:
         if self._turn is None and not self._cell.stopping:
             self._turn = StopScope()
-            self._cell.ensure_children().start_task(partial(self._hold_turn, self._turn, crashes), "turn", 0.0)
+            size = GROUP_SIZES[min(self._crashes - HARMLESS_CRASHES, len(GROUP_SIZES)) - 1]
+            self._cell.ensure_children().start_task(partial(self._hold_turn, self._turn, size), "turn", 0.0)
 
-    def end_turn(self) -> None:
-        if self._turn is not None:
-            self._turn.cancel()
-        self._turn, self.has_turn = None, False
-
-    async def _hold_turn(self, scope: StopScope, crashes: int) -> None:
+    async def _hold_turn(self, scope: StopScope, group_size: int) -> None:
         with scope:
-            async with self._limits.turn(crashes):
-                self.has_turn = True
+            async with self._limits.turn(group_size):
+                self._has_turn = True
                 self._notify()
                 await anyio.sleep(MAX_TURN)
+
+    async def _wait_for_turn(self, attempt: Attempt) -> None:
+        has_turn = self._want_turn[attempt] = anyio.Event()
+        self._request_turn()
+        self._notify()
+        try:
+            await has_turn.wait()
+        finally:
+            self._want_turn.pop(attempt, None)
 
     # --- In the task of an attempt ------------------------------------------------------------------------------------
 
     async def _run(self, attempt: Attempt) -> None:
-        cell = self._cell
-        await cell.policy.wait_resumed()  # another node may have the workflow by now (C6)
-        began = cell.runtime.clock()
-        with attempt.scope:
-            await self._run_step(attempt, partial(self._attempt, attempt))
-        count_attempt(cell, attempt.name, _outcome_of(attempt.result), cell.runtime.clock() - began)
-        if not isinstance(attempt.result, Returned) and has_worker_thread(current_step, attempt):
-            self._report(attempt, attempt.result)
-            cell.context.log.warning("the step %s has left a thread running, for which its workflow waits", attempt.title)
-            while has_worker_thread(current_step, attempt):  # noqa: ASYNC110 - nothing reports the end of a thread
-                await anyio.sleep(THREAD_INTERVAL)
+        cell, task = self._cell, attempt.task
+        assert task is not None  # see `start`
+
+        def on_wait() -> None:
+            task.patience = 0.0
+
+        with Admission(self._limits, step_meter(cell, attempt.name), attempt.since, on_wait) as attempt.admission:
+            with attempt.scope:
+                await self._admit(attempt, attempt.admission)
+                if attempt.is_admitted:
+                    self.unstarted.discard(attempt.number)
+                    task.patience, task.began = math.inf, current_time()
+                    await self._run_step(attempt, partial(self._attempt, attempt))
+            if attempt.is_admitted:
+                count_attempt(cell, attempt.name, _outcome_of(attempt.result), current_time() - task.began)
+                await self._linger(attempt)
         del self.active[attempt.number]
         if self.lingering.pop(attempt.number, None) is not None:
             self.freed.append(attempt.number)
         elif not attempt.is_taken:
             self.ended[attempt] = None
         self._notify()
+
+    async def _admit(self, attempt: Attempt, admission: Admission) -> None:
+        """Wait for the limits. If the attempt ends without a result, the entity starts another one when it can."""
+        policy, options = self._cell.policy, attempt.work.options
+        assert isinstance(policy, HostedActor)  # it is an entity
+        try:
+            await admission.pass_own_limits(f"{self._cell.context.entity.shard_type}.{attempt.name}", options)
+            if self._crashes > HARMLESS_CRASHES:
+                await admission.wait("crashes", "its turn after crashes", partial(self._wait_for_turn, attempt))
+            if not attempt.work.is_async:
+                await admission.take_thread(options.timeout)
+            await admission.take_place_on_node()
+        except (UsageError, TimeoutError) as error:
+            attempt.result = Failed(error, isinstance(error, UsageError))
+            count_attempt(self._cell, attempt.name, "failed", 0.0)
+            return
+        await policy.wait_resumed()  # another node may have the workflow by now (C6)
+        if admission.has_waited or options.has_limits:
+            await checkpoint_if_cancelled()
+        attempt.is_admitted = not admission.has_waited or policy.may_start_work
+
+    async def _linger(self, attempt: Attempt) -> None:
+        if not isinstance(attempt.result, Returned) and has_worker_thread(current_step, attempt):
+            self._report(attempt, attempt.result)
+            text = "the step %s has left a thread running, for which its workflow waits"
+            self._cell.context.log.warning(text, attempt.title)
+            while has_worker_thread(current_step, attempt):  # noqa: ASYNC110 - nothing reports the end of a thread
+                await anyio.sleep(THREAD_INTERVAL)
 
     def _report(self, attempt: Attempt, result: Returned | Raised | Failed | None) -> None:
         """Pass the result on before the attempt has ended."""
@@ -296,20 +340,25 @@ class StepAttempts:
         if attempt.number not in self.lingering:
             attempt.result = self._result_of(failures[0], nested) if failures else result
 
-    async def _call(self, attempt: Attempt, nested: NestedCalls) -> Returned | Failed:
-        """Return the result of the function, or the mistake in it. Raises its failure."""
+    async def _call(self, attempt: Attempt, nested: NestedCalls) -> Returned | Failed | None:
+        """Return the result of the function, or the mistake in it; None if it has not started. Raises its failure."""
         work = attempt.work
         try:
             arguments = {} if work.method is None else work.method.decode_arguments(work.arguments, stored=False)
         except UsageError as error:
             return Failed(error, True)
-        function = partial(work.function, **arguments)
+
+        def function() -> Any:
+            if attempt.admission is not None and not attempt.admission.use_permit():
+                raise _PermitExpiredError
+            return work.function(**arguments)
+
         try:
-            if work.is_async:
-                value = await self._within_limit(attempt, nested, function)
-            else:
-                async with self._limits.thread(work.options.timeout):
-                    value = await self._within_limit(attempt, nested, partial(self._in_thread, attempt, function))
+            call = function if work.is_async else partial(self._in_thread, attempt, function)
+            value = await self._within_limit(attempt, nested, call)
+        except _PermitExpiredError:
+            attempt.is_admitted = False
+            return None
         except (LoopMistake, BaseExceptionGroup) as error:
             mistakes = [each for each in leaf_errors(error) if isinstance(each, LoopMistake)]
             if not mistakes:

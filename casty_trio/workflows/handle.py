@@ -19,6 +19,7 @@ from casty_trio.errors import (
 )
 from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo
 from casty_trio.validation import check_flag
+from casty_trio.workflows.attempts import current_step
 from casty_trio.workflows.calls import ChildType
 from casty_trio.workflows.host import WorkflowHost
 from casty_trio.workflows.records import JournalEntry, WorkflowState, decode_error
@@ -94,6 +95,8 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         decode = self._type.run.result.decode
         if (calls := stored_calls.get()) is not None:
             return cast("R", await calls.result(self._target, decode))
+        if (step := current_step.get()) is not None and step.admission is not None:
+            step.admission.leave_place_on_node()
         info, reply = await self._read(waits=True)
         if reply.outcome is None:
             raise WorkflowPausedError(f"the workflow {self._name} is paused, because {info.reason}")

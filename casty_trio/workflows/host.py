@@ -34,11 +34,12 @@ from casty_trio.model.failures import notify_failure_observers
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.workflow import WorkflowInfo
 from casty_trio.serialization.state_codec import encode
-from casty_trio.workflows.attempts import GROUP_SIZES, HARMLESS_CRASHES, Attempt, NodeLimits, StepAttempts
+from casty_trio.workflows.attempts import HARMLESS_CRASHES, Attempt, StepAttempts
 from casty_trio.workflows.calls import CallWork
 from casty_trio.workflows.execution import ENDED, End, Execution, PauseReason, Request
 from casty_trio.workflows.journal import Journal, call_prefix
 from casty_trio.workflows.ledger import Effects, Ledger, LoadedRun
+from casty_trio.workflows.limits import GROUP_SIZES, NodeLimits
 from casty_trio.workflows.observation import trace_of_start
 from casty_trio.workflows.program import Program
 from casty_trio.workflows.records import (
@@ -445,7 +446,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         self._take_results(ledger)
         ledger.respond()
         must_retry = self._enter_next_phase(ledger, end)
-        state.has_attempts = not state.has_ended and bool(self._attempts.active)
+        state.has_attempts = not state.has_ended and self._attempts.may_run(state.crashes)
         ledger.summarize()
         if state.phase in (Phase.PAUSED, Phase.ENDED):
             run.close()
@@ -484,9 +485,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         state, policy, ready = self.state, self._cell.policy, ledger.ready_steps()
         assert isinstance(policy, HostedActor)  # it is an entity
         must_retry = bool(ready) and not policy.may_start_work
-        if ready and not must_retry and state.crashes > HARMLESS_CRASHES and not self._attempts.has_turn:
-            hold(self._attempts.wait_for_turn, state.crashes)
-        elif ready and not must_retry:
+        if ready and not must_retry:
             ledger.start_steps(ready)
         state.enter(Phase.WORKING if ready or self._attempts.active else Phase.WAITING)
         return must_retry
@@ -496,8 +495,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         hold(self._on_stored, self.state.phase, self.state.crashes)
 
     def _on_stored(self, phase: Phase, crashes: int) -> None:
-        if phase is not Phase.WORKING or crashes <= HARMLESS_CRASHES:
-            self._attempts.end_turn()
+        self._attempts.on_stored(crashes, is_working=phase is Phase.WORKING)
         if self._idle_timer is not None:
             self._idle_timer.close()
         if phase is not Phase.WORKING:

@@ -136,6 +136,7 @@ class Ledger:
         self.state.failures.pop(number, None)
         self.run.startable.pop(number, None)
         self.run.receives.pop(number, None)
+        hold(self._attempts.unstarted.discard, number)
         self.record(entry)
 
     def open_wanted(self, entry: JournalEntry) -> None:
@@ -161,7 +162,9 @@ class Ledger:
             if operation.kind in REPLIED:
                 self._effects.send(operation, execution.open[operation.number], self.run.journal.call_id(operation.number))
             elif operation.kind != "patch":
-                self.track(execution.open[operation.number])
+                self.track(request := execution.open[operation.number])
+                if request.kind == "step" and request.work.options.has_limits:
+                    self._attempts.unstarted.add(operation.number)
 
     def track(self, request: Request) -> None:
         """Note an open operation that the entity performs itself."""
@@ -222,7 +225,7 @@ class Ledger:
         number, journal = request.number, self.run.journal
         if request.kind == "child":
             self._effects.cancel_child(journal.operations[number], journal.call_id(number), request.cancels)
-        elif request.kind == "call" or (request.kind == "step" and request.work.options.shield):
+        elif request.kind == "call" or (request.kind == "step" and self._is_shielded(request)):
             return
         elif (attempt := self._attempts.active.get(number)) is not None and attempt.started:
             hold(attempt.cancel)  # its end leads here again
@@ -253,7 +256,8 @@ class Ledger:
             attempt.is_taken, result = True, attempt.result
             if attempt.number not in self.run.journal.open:
                 continue
-            self.state.crashes = 0
+            if attempt.is_admitted:
+                self.state.crashes = 0
             if isinstance(result, Returned | Raised):
                 self.end_operation(attempt.number, result, attempt.attempt)
             elif result is not None and not self._is_cancelled(attempt.number):
@@ -265,7 +269,11 @@ class Ledger:
 
     def _is_cancelled(self, number: int) -> bool:
         request = None if self.running is None else self.running.open.get(number)
-        return request is not None and request.cancels > 0 and not request.work.options.shield
+        return request is not None and request.cancels > 0 and not self._is_shielded(request)
+
+    def _is_shielded(self, request: Request) -> bool:
+        """A shield protects a step that may have had an effect. A step could wait for its rate for a day."""
+        return request.work.options.shield and request.number not in self._attempts.unstarted
 
     def _look_again(self, number: int) -> None:
         if (execution := self.running) is not None and number in execution.open:
@@ -327,7 +335,9 @@ class Ledger:
             assert isinstance(work, StepWork)
             failure, repeats = self.state.failures.get(number, none), bool(journal.operations[number].repeats)
             call_id, count = journal.call_id(number), failure.attempts + 1
-            attempts.append(Attempt(number, request.name, work, call_id, count, failure.calls, repeats, self.state.trace))
+            since = journal.open[number] if failure is none else self.now  # steps that keep failing must not starve others
+            trace = self.state.trace
+            attempts.append(Attempt(number, request.name, work, call_id, count, failure.calls, repeats, trace, since))
             self._attempts.active[number] = attempts[-1]
         self.run.startable.clear()
         self.has_started_steps = True
@@ -338,13 +348,17 @@ class Ledger:
         state, journal = self.state, self.run.journal
         state.entries, state.open_count, state.calls = len(journal.entries), len(journal.open), journal.calls
         oldest = [(journal.operations[number], at) for number, at in islice(journal.open.items(), MAX_SUMMARY)]
-        state.open = [OpenOperation(each.number, each.kind, _name_of(each), at) for each, at in oldest]
+        state.open = [OpenOperation(each.number, each.kind, _name_of(each), at, self._limit_of(each)) for each, at in oldest]
         if self.entries:
             state.changed = self.now
         if (execution := self.running) is not None:
             state.timer = execution.timer if execution.timer < math.inf else 0.0
             for number in [number for number in state.failures if number not in execution.open]:  # a deploy has removed it
                 del state.failures[number]
+
+    def _limit_of(self, operation: Operation) -> str:
+        attempt = self._attempts.active.get(operation.number)
+        return "" if attempt is None else attempt.waits_for
 
 
 def _name_of(operation: Operation) -> str:

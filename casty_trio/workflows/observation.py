@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.meters import StepMeter
 from casty_trio.model.traced_message import TraceContext
 
 
@@ -36,8 +37,13 @@ def step_span(cell: ActorCell[Any], trace: TraceContext | None, step: str, attem
         yield
 
 
-def count_attempt(cell: ActorCell[Any], step: str, outcome: str, seconds: float) -> None:
+def step_meter(cell: ActorCell[Any], step: str) -> StepMeter:
     workflows = cell.meter.type.workflows
     assert workflows is not None  # see `WorkflowService.serve`
-    workflows.steps[step].attempts[outcome] += 1
-    workflows.steps[step].durations.add(seconds)
+    return workflows.steps[step]
+
+
+def count_attempt(cell: ActorCell[Any], step: str, outcome: str, seconds: float) -> None:
+    meter = step_meter(cell, step)
+    meter.attempts[outcome] += 1
+    meter.durations.add(seconds)

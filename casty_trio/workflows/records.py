@@ -146,12 +146,17 @@ class StepFailure(msgspec.Struct, omit_defaults=True):
 
 
 class OpenOperation(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The summary of an open operation, for people who look at the state."""
+    """The summary of an open operation, for people who look at the state.
+
+    Attributes:
+        limit: the limit for which a step has waited at the last commit, such as ``rate geocoder``; usually empty.
+    """
 
     number: int
     kind: OperationKind
     name: str
     started: float
+    limit: str = ""
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True):
@@ -260,6 +265,7 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
     def info(self) -> WorkflowInfo:
         started, changed = datetime.fromtimestamp(self.started, UTC), datetime.fromtimestamp(self.changed, UTC)
         waits_for = [each.name for each in self.open if each.kind != "step"]
+        waits_for += dict.fromkeys(each.limit for each in self.open if each.limit)
         delayed = [(each.name, self.failures[each.number]) for each in self.open if each.number in self.failures]
         waits_for += [f"attempt {failure.attempts + 1} of {name}" for name, failure in delayed if failure.due]
         if self.timer and all(each.kind in ("step", "call", "child") for each in self.open):

@@ -15,10 +15,11 @@ from casty_trio.entities.messages import Refused
 from casty_trio.entities.service import EntityService, constructor_of
 from casty_trio.errors import InvalidCallError, UsageError
 from casty_trio.model.ref import ActorRef
-from casty_trio.workflows.attempts import NodeLimits
 from casty_trio.workflows.handle import ProxyHandle, hosted_type
 from casty_trio.workflows.host import INTERNAL_METHODS, ServedType
+from casty_trio.workflows.limits import NodeLimits
 from casty_trio.workflows.program import Program
+from casty_trio.workflows.rates import NodeRates
 from casty_trio.workflows.results import ReadWorkflow, WorkflowResults
 from casty_trio.workflows.stuck_calls import SetAsideCalls
 from casty_trio.workflows.workflow_type import WorkflowType
@@ -35,6 +36,7 @@ class WorkflowService:
 
     Attributes:
         served: the types that this node serves, by name.
+        limits: the limits of their steps.
     """
 
     def __init__(
@@ -45,7 +47,7 @@ class WorkflowService:
         meters: Meters,
     ) -> None:
         self.served: dict[str, ServedType] = {}
-        self._limits = NodeLimits()
+        self.limits: NodeLimits = NodeLimits(entities.gateway.runtime, NodeRates(entities))
         self._entities = entities
         self._calls = calls
         self._meters = meters
@@ -59,14 +61,15 @@ class WorkflowService:
         name = workflow_type.options.name
         if self._calls is None:
             raise UsageError(f"{cls.__name__} stores its journal: give the system a store, such as store='state.db'")
+        for step, rate in workflow_type.rates.items():
+            self.limits.rates.define(rate, f"{name}.{step}")
+            self.limits.rates.serve()
         self._set_aside = self._set_aside or SetAsideCalls(self._calls)
         results = WorkflowResults(name, self._calls, gateway.codec)
         construct = constructor_of(cls, args, kwargs)
         handle = partial(ProxyHandle[Any, Any], gateway, timeout=None)
         program = Program(workflow_type, construct, gateway, handle)
-        served = ServedType(
-            workflow_type, program, self._entity_ref, results, self._set_aside, self._limits, WorkflowMeter()
-        )
+        served = ServedType(workflow_type, program, self._entity_ref, results, self._set_aside, self.limits, WorkflowMeter())
         self._entities.serve(host, (served,), {}, manages_itself=True)
         self._entities.answer(name, ReadWorkflow, results.answer)
         self._entities.answer(name, ArgumentsFromJson, partial(_encode_json, workflow_type, gateway.type_of(host)))

@@ -18,10 +18,11 @@ from casty_trio.entities.messages import Raised
 from casty_trio.env import default_env
 from casty_trio.errors import ApplicationError, EncodeError, SettingsError
 from casty_trio.model.message_types import signature_of
+from casty_trio.model.rate import Rate
 from casty_trio.model.restart_strategies import Backoff
 from casty_trio.serialization.annotation_codec import AnnotationCodec
 from casty_trio.serialization.state_codec import StateCodec
-from casty_trio.validation import check_callable, check_count, check_flag, check_given, check_seconds, refuse
+from casty_trio.validation import check_callable, check_count, check_flag, check_given, check_instance, check_seconds, refuse
 from casty_trio.workflows.records import MAX_BYTES
 
 P = ParamSpec("P")
@@ -38,6 +39,8 @@ class StepKeywords(TypedDict, total=False):
     backoff: Backoff
     shield: bool
     on_failure: Literal["pause", "raise"]
+    rate: Rate | None
+    limit_per_node: int | None
 
 
 class StepOptions(msgspec.Struct, frozen=True):
@@ -48,6 +51,12 @@ class StepOptions(msgspec.Struct, frozen=True):
     backoff: Backoff = Backoff(1.0, 60.0)
     shield: bool = False
     on_failure: str = "pause"
+    rate: Rate | None = None
+    limit_per_node: int | None = None
+
+    @property
+    def has_limits(self) -> bool:
+        return self.rate is not None or self.limit_per_node is not None
 
     @classmethod
     def of(cls, keywords: Mapping[str, Any]) -> StepOptions:
@@ -62,6 +71,9 @@ class StepOptions(msgspec.Struct, frozen=True):
         check_flag("shield", options.shield)
         if options.on_failure not in ("pause", "raise"):
             refuse("on_failure", options.on_failure, '"pause" or "raise"')
+        check_instance("rate", options.rate, Rate)
+        if options.limit_per_node is not None:
+            check_count("limit_per_node", options.limit_per_node, 1)
         return options
 
 
@@ -129,6 +141,9 @@ def step(
         shield: whether the step finishes although its task is cancelled. The cancellation then comes at the next wait.
         on_failure: after the last attempt, ``"pause"`` (the default) keeps the step open until ``resume()`` or a deploy.
             With ``"raise"``, ``run`` gets a `StepFailedError`.
+        rate: a `Rate` that limits the attempts in the whole cluster.
+        limit_per_node: the number of attempts of this step that run on one node at the same time. A thread counts until it
+            has ended. The wait for either limit is no failure, and can be cancelled even with ``shield``.
 
     Raises:
         SettingsError: a value is not allowed.

@@ -9,6 +9,7 @@ from typing import Any
 from casty_trio.entities.entity_type import Method
 from casty_trio.errors import EncodeError, InvalidCallError, UsageError
 from casty_trio.model.message_types import union_members
+from casty_trio.model.rate import Rate
 from casty_trio.model.recurrence import local_time
 from casty_trio.serialization.annotation_codec import AnnotationCodec
 from casty_trio.serialization.state_codec import StateCodec
@@ -29,6 +30,7 @@ class WorkflowType:
         argument: encodes the argument of ``run``.
         steps: encodes the arguments and the result of each step.
         step_names: the names of the steps that are its methods.
+        rates: the rates of these steps, by their names.
         run_step: performs an attempt of a step. ``check_workflow`` replaces it, to crash before and after the attempt.
 
     Raises:
@@ -42,10 +44,13 @@ class WorkflowType:
         self.argument: AnnotationCodec = next(iter(self.run.parameters.values()))
         self.steps: StepCodecs = StepCodecs(codec)
         self.run_step: RunStep = lambda _, perform: perform()
+        self.rates: dict[str, Rate] = {}
         owners: dict[str, str] = {}
         for attribute, member in (item for base in cls.__mro__ for item in vars(base).items()):
             if (step := step_of(member)) is None:
                 continue
+            if step.name not in owners and step.options.rate is not None:  # otherwise, a subclass has overridden it
+                self.rates[step.name] = step.options.rate
             if owners.setdefault(step.name, attribute) != attribute:
                 raise UsageError(f"{cls.__name__} has two steps with the name {step.name!r}: give one another name=")
             self.steps.method_of(step)

@@ -1,0 +1,259 @@
+"""The limits that an attempt passes before its function starts (J5).
+
+| In this order | It waits for |
+| --- | --- |
+| ``limit_per_node`` | a place among the attempts of its step on this node |
+| ``rate`` | a permit; see `rates.py` |
+| ``crashes`` | the turn of its workflow, if that is suspected of crashing nodes; see `StepAttempts` |
+| ``thread`` | a place among the plain functions |
+| ``max_steps`` | a place among all attempts on this node |
+
+An attempt keeps what it has got while it waits for the rest. The limits that many steps share come last, so the steps that
+wait for one rate take nothing from others. The places for threads are only counted: no thread waits.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from itertools import count
+from typing import Final
+
+import anyio
+
+from casty_trio.actors.base_runtime import BaseRuntime
+from casty_trio.actors.meters import StepMeter
+from casty_trio.model.deadlines import ScheduledCall
+from casty_trio.workflows.rates import NodeRates
+from casty_trio.workflows.steps import StepOptions
+
+MAX_THREADS: Final = 40
+"""The plain functions that run as steps on one node at the same time."""
+
+STALL_TIME: Final = 30.0
+"""Seconds without the end of an attempt after which those that have the places may be waiting for those that want them."""
+
+GROUP_SIZES: Final = (64, 16, 4, 1, 1)
+"""For each crash after the harmless ones, how many suspects run together. After the last one, a workflow pauses."""
+
+
+@dataclass(order=True)
+class _Waiter:
+    since: float
+    number: int
+    has_place: anyio.Event = field(default_factory=anyio.Event, compare=False)
+
+
+class Places:
+    """A semaphore whose oldest waiter goes first. Taking a free place is no checkpoint.
+
+    Parameters:
+        limit: the number of places.
+        runtime: has the timers.
+        on_stall: called each `STALL_TIME` in which attempts wait, and no place is given back.
+
+    Attributes:
+        extra: further places, until nobody waits any more.
+        released: how often a place was given back.
+    """
+
+    def __init__(self, limit: int, runtime: BaseRuntime, on_stall: Callable[[Places], None] = lambda _: None) -> None:
+        self.limit: int = limit
+        self.extra: int = 0
+        self.taken: int = 0
+        self.released: int = 0
+        self.waiting: list[_Waiter] = []
+        self._runtime, self._on_stall, self._numbers = runtime, on_stall, count()
+        self._timer: ScheduledCall | None = None
+
+    def take_if_free(self) -> bool:
+        is_free = self.taken < self.limit and not self.waiting
+        self.taken += is_free
+        return is_free
+
+    async def wait(self, since: float) -> None:
+        """Take a place, after all who have waited since an earlier time."""
+        waiter = _Waiter(since, next(self._numbers))
+        insort(self.waiting, waiter)
+        self._hand_out()
+        try:
+            await waiter.has_place.wait()
+        except BaseException:
+            if waiter.has_place.is_set():
+                self.taken -= 1
+            else:
+                del self.waiting[bisect_left(self.waiting, waiter)]
+            self._hand_out()
+            raise
+
+    def release(self) -> None:
+        self.taken -= 1
+        self.released += 1
+        self._hand_out()
+
+    def _hand_out(self) -> None:
+        while self.waiting and self.taken < self.limit + self.extra:
+            self.taken += 1
+            self.waiting.pop(0).has_place.set()
+        if self.waiting and self._timer is None:
+            self._timer = self._runtime.call_later(STALL_TIME, partial(self._check_progress, self.released))
+        elif not self.waiting and self._timer is not None:
+            self._timer.close()
+            self._timer = None
+        self.extra = self.extra if self.waiting else 0
+
+    def _check_progress(self, released_before: int) -> None:
+        self._timer = None
+        if self.released == released_before:
+            self._on_stall(self)
+        self._hand_out()
+
+
+class NodeLimits:
+    """The limits that all workflows of a node share.
+
+    Attributes:
+        waits_for_rates: False in ``check_workflow``, where a crash must not change the times at which steps run.
+        threads: the places of plain functions.
+        steps: the places of all attempts.
+    """
+
+    def __init__(self, runtime: BaseRuntime, rates: NodeRates) -> None:
+        self.rates: NodeRates = rates
+        self.waits_for_rates: bool = True
+        self.threads: Places = Places(MAX_THREADS, runtime)
+        self.steps: Places = Places(runtime.all_settings.workflows.max_steps, runtime, self._raise_max_steps)
+        self._runtime = runtime
+        self._by_step: dict[str, Places] = {}
+
+    @cached_property
+    def _turns(self) -> tuple[anyio.Lock, anyio.Semaphore]:
+        return anyio.Lock(), anyio.Semaphore(GROUP_SIZES[0], fast_acquire=True)
+
+    @property
+    def has_suspects(self) -> bool:
+        """Whether a workflow has its `turn`, or is about to."""
+        return self._turns[0].locked() or self._turns[1].value < GROUP_SIZES[0]
+
+    @asynccontextmanager
+    async def turn(self, group_size: int) -> AsyncGenerator[None]:
+        """Wait until few enough other suspects run. This is group testing: each crash clears those that have not run."""
+        (queue, places), taken = self._turns, 0
+        try:
+            async with queue:
+                while taken < GROUP_SIZES[0] // group_size:
+                    await places.acquire()
+                    taken += 1
+            yield
+        finally:
+            for _ in range(taken):
+                places.release()
+
+    @contextmanager
+    def places_of(self, step: str, limit: int) -> Generator[Places]:
+        """The places of one step. They are forgotten when nobody uses them, because ``ctx.step`` may compute its names."""
+        if step not in self._by_step:
+            self._by_step[step] = Places(limit, self._runtime, partial(self._report_stall, step))
+        places = self._by_step[step]
+        places.limit = limit
+        try:
+            yield places
+        finally:
+            if not (places.taken or places.waiting) and self._by_step.get(step) is places:
+                del self._by_step[step]
+
+    def _raise_max_steps(self, places: Places) -> None:
+        """Nobody can see whether steps wait for each other. A limit that grows slowly ends such a deadlock."""
+        places.extra += places.limit
+        if self._runtime.repeat_log.allows("max_steps"):
+            self._runtime.log.warning(
+                "none of the %d running steps has ended for %g s, and %d others wait, so up to %d of them start now. If "
+                "steps are slow, or wait for each other, raise WorkflowSettings.max_steps, or let run do the waiting",
+                *(places.taken, STALL_TIME, len(places.waiting), places.limit),
+            )
+
+    def _report_stall(self, step: str, places: Places) -> None:
+        if self._runtime.repeat_log.allows("limit_per_node"):
+            self._runtime.log.warning(
+                "%d attempts of the step %s wait for its limit_per_node=%d, and no running one has ended for %g s. If "
+                "these hang, or wait for the others, give their I/O a timeout, raise the limit, or let run do the waiting",
+                *(len(places.waiting), step, places.limit, STALL_TIME),
+            )
+
+
+class Admission(ExitStack):
+    """The way of one attempt through the limits. Its end gives back the places, and a permit that is unused.
+
+    Parameters:
+        limits: those of the node.
+        meter: counts the waiting attempts of the step.
+        since: the time that decides its place in each line.
+        on_wait: called before each wait.
+
+    Attributes:
+        waits_for: describes the current wait; empty if there is none.
+        has_waited: whether there was any.
+        use_permit: has to be called immediately before the function, also in its thread. False means: wait again.
+    """
+
+    def __init__(self, limits: NodeLimits, meter: StepMeter, since: float, on_wait: Callable[[], None]) -> None:
+        super().__init__()
+        self.waits_for: str = ""
+        self.has_waited: bool = False
+        self.use_permit: Callable[[], bool] = lambda: True
+        self._limits, self._meter, self._since, self._on_wait = limits, meter, since, on_wait
+        self._place_on_node = self.enter_context(ExitStack())
+
+    async def pass_own_limits(self, step: str, options: StepOptions) -> None:
+        """Wait for ``limit_per_node`` and ``rate``. Raises the `UsageError` of `NodeRates.define`."""
+        limits, rate = self._limits, options.rate
+        name = "" if rate is None else limits.rates.define(rate, step)
+        if options.limit_per_node is not None:
+            places = self.enter_context(limits.places_of(step, options.limit_per_node))
+            if not places.take_if_free():
+                await self.wait("limit_per_node", "limit_per_node", partial(places.wait, self._since))
+            self.callback(places.release)
+        if rate is not None and limits.waits_for_rates:
+            line = limits.rates.line_of(name, rate)
+            permit = line.join(self._since)
+            self.callback(line.leave, permit)
+            self.use_permit = partial(line.use, permit)
+            await self.wait("rate", f"rate {name}", permit.granted.wait)
+
+    async def take_thread(self, timeout: float) -> None:
+        """Raises a `TimeoutError` if no thread at all has ended for so many seconds."""
+        threads = self._limits.threads
+        has_place = threads.take_if_free()
+        while not has_place:
+            released = threads.released
+            with anyio.move_on_after(timeout):
+                await self.wait("thread", "a thread", partial(threads.wait, self._since))
+                has_place = True
+            if not has_place and released == threads.released:
+                raise TimeoutError(f"all {MAX_THREADS} threads for steps have been busy for {timeout:g} s")
+        self.callback(threads.release)
+
+    async def take_place_on_node(self) -> None:
+        places = self._limits.steps
+        if not places.take_if_free():
+            await self.wait("max_steps", "max_steps of its node", partial(places.wait, self._since))
+        self._place_on_node.callback(places.release)
+
+    def leave_place_on_node(self) -> None:
+        """The attempt waits for a workflow, whose steps may need the place."""
+        self._place_on_node.close()
+
+    async def wait(self, label: str, description: str, until: Callable[[], Awaitable[object]]) -> None:
+        """Await a function, and show the wait in the metrics and in `waits_for`."""
+        began, self.waits_for, self.has_waited = anyio.current_time(), description, True
+        self._meter.waiting[label] += 1
+        self._on_wait()
+        try:
+            await until()
+        finally:
+            self.waits_for = ""
+            self._meter.waiting[label] -= 1
+            self._meter.waited[label] += anyio.current_time() - began

@@ -1,0 +1,236 @@
+"""The entity that lends the permits of one `Rate` to the nodes (J5). `rates.py` is the side of a node.
+
+A rate has ``count`` permits. Each one is free, *lent* to a node for a short time, or *used*. A used permit becomes free one
+period after its use. Nodes report when they have used their permits, so a slow network costs little of the rate. If a node
+stops reporting, its permits count as used at the end of their loan.
+
+These facts are in memory. The store has a *reservation* instead: the uses so far, and all that the entity may lend in the
+next seconds. Its successor counts the whole reservation as used. So the rate holds even while both of them run.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+
+from casty_trio.actors.base_runtime import BaseRuntime
+from casty_trio.entities.entity import Entity
+from casty_trio.model.rate import Rate
+from casty_trio.serialization.type_names import message
+
+RATE_TYPE: Final = "casty_trio.Rate"
+
+MARGIN: Final = 0.02
+MAX_MARGIN: Final = 1.0
+"""A period is longer than ``per`` by this fraction, or by so many seconds. Requests differ in their time to the service."""
+
+BURST: Final = 0.2
+"""The fraction of the permits that one node may have, and that a short period hands out together."""
+
+MAX_SPREAD_PERIOD: Final = 10.0
+"""From this period on, the margin is large enough for all attempts to start together."""
+
+RESERVED_TIME: Final = 3.0
+"""Seconds for which one commit reserves permits. More would save commits, but lengthen the gap after a move."""
+
+CLOCK_SKEW: Final = 1.0
+"""Seconds by which the clock of the next owner may be ahead."""
+
+MAX_DELAY: Final = 60.0
+"""Seconds between two reports of a node whose steps wait. They keep the entity in memory."""
+
+MAX_LATENESS: Final = 1.0
+"""Seconds after which the steps of a node lose their turn if its report is late."""
+
+GROUPS_PER_PERIOD: Final = 500
+"""Uses within this part of a period are kept as one entry, so a large rate needs no more memory than a small one."""
+
+
+class Report(msgspec.Struct, frozen=True):
+    """All that a node has and wants. It replaces the previous report, so a lost report or reply does no harm.
+
+    Attributes:
+        node: the uid of the node.
+        number: grows with each report of the node.
+        count: as in its `Rate`.
+        per: as in its `Rate`.
+        used: for each permit that it has used since its last reply, the seconds since then.
+        held: the number of its unused permits.
+        waiting: the times since which its first steps wait. Those with a permit come first.
+        loan: seconds for which it wants the permits. The node counts them from the moment at which it sends the report.
+    """
+
+    node: int
+    number: int
+    count: int
+    per: float
+    used: list[float]
+    held: int
+    waiting: list[float]
+    loan: float
+
+
+class Grant(msgspec.Struct, frozen=True):
+    """The reply to a `Report`.
+
+    Attributes:
+        permits: the permits that the node may use, including those that it has reported as held.
+        delay: seconds until it should report again, if steps still wait.
+    """
+
+    permits: int
+    delay: float
+
+
+@message("casty_trio.RateState")
+class Reservation(msgspec.Struct, frozen=True):
+    """The stored state of a rate: pairs of a time and a number of permits that may have been used until then."""
+
+    uses: tuple[tuple[float, int], ...] = ()
+
+    def shifted(self, seconds: float) -> Reservation:
+        return Reservation(tuple((time + seconds, count) for time, count in self.uses))
+
+
+@dataclass
+class _Borrower:
+    """The facts about one node. ``expires`` is the end of its loan, and ``due`` the time of its next report."""
+
+    rate: Rate
+    number: int = 0
+    held: int = 0
+    expires: float = 0.0
+    due: float = 0.0
+    waiting: list[float] = field(default_factory=list[float])
+
+
+class PermitPool:
+    """The permits of one rate. It does no I/O.
+
+    Attributes:
+        reservation: has to be stored before a `Grant` is sent.
+        rates: the definitions of the nodes that wait. They differ during a deploy, and then the lowest one applies.
+    """
+
+    def __init__(self, reservation: Reservation) -> None:
+        self.reservation: Reservation = reservation
+        self.rates: set[Rate] = set()
+        self._uses = sorted(reservation.uses)
+        self._used = sum(count for _, count in self._uses)
+        self._nodes: dict[int, _Borrower] = {}
+        self._reserved, self._reserved_until = 0, -math.inf
+        self._spread_until = -math.inf  # when the permits so far would have been lent at even intervals
+
+    def lend(self, report: Report, now: float) -> Grant:
+        """Take the report of a node, and give it the free permits for which its steps are first in line."""
+        own_rate = Rate(report.count, per=report.per)
+        node = self._nodes.setdefault(report.node, _Borrower(own_rate))
+        if report.number <= node.number:  # repeated or overtaken
+            return Grant(node.held, 0.0)
+        node.held = min(report.held, node.held) if now < node.expires else 0
+        node.rate, node.number, node.due, node.waiting = own_rate, report.number, now, report.waiting[node.held :]
+        present = {uid: each for uid, each in self._nodes.items() if now <= each.due + MAX_LATENESS}
+        self.rates = {each.rate for each in present.values()}
+        rate = min(self.rates, key=lambda each: (each.count / each.per, each.count))
+        self._add_uses((now - age for age in report.used), rate)
+        self._forget(now - _period(rate), node)
+        line = sorted((since, uid) for uid, each in present.items() for since in each.waiting)
+        ranks = [rank for rank, (_, uid) in enumerate(line) if uid == report.node]
+        new = min(bisect_left(ranks, self._available(rate, now)), max(0, _burst(rate) - node.held))
+        node.held, node.waiting = node.held + new, node.waiting[new:]
+        self._spread_until = max(self._spread_until, now) + new * rate.per / rate.count
+        if node.held:
+            node.expires = max(node.expires, now + report.loan)
+            self._reserve(new, node.expires, rate, now)
+        delay = self._delay(ranks[new] - new + 1, rate, now) if node.waiting else 0.0
+        node.due = now + delay
+        return Grant(node.held, delay)
+
+    def _add_uses(self, times: Iterable[float], rate: Rate) -> None:
+        uses, width = self._uses, rate.per / GROUPS_PER_PERIOD
+        for time in times:
+            place = bisect_left(uses, (time - time % width, 0))
+            if place < len(uses) and uses[place][0] < time - time % width + width:
+                uses[place] = max(time, uses[place][0]), uses[place][1] + 1
+            else:
+                uses.insert(place, (time, 1))
+            self._used += 1
+
+    def _forget(self, before: float, caller: _Borrower) -> None:
+        """Free the permits that were used a period ago. The loan of a silent node stays as long, so it can still report."""
+        while self._uses and self._uses[0][0] <= before:
+            self._used -= self._uses.pop(0)[1]
+        for uid, each in list(self._nodes.items()):
+            if each is not caller and max(each.expires, each.due + MAX_LATENESS) <= before:
+                del self._nodes[uid]
+            elif each.expires <= before:
+                each.held = 0
+
+    def _free(self, rate: Rate) -> int:
+        return rate.count - self._used - sum(each.held for each in self._nodes.values())
+
+    def _available(self, rate: Rate, now: float) -> int:
+        if rate.per >= MAX_SPREAD_PERIOD:
+            return self._free(rate)
+        ahead = max(0.0, self._spread_until - now) * rate.count / rate.per
+        return min(self._free(rate), math.floor(_burst(rate) - ahead + 0.01))  # times are not exact
+
+    def _delay(self, needed: int, rate: Rate, now: float) -> float:
+        """The earliest moment at which so many permits may be available."""
+        missing, time = needed - self._free(rate), now
+        for used_at, count in self._uses:
+            if missing <= 0:
+                break
+            missing, time = missing - count, used_at + _period(rate)
+        if missing > 0:  # they are lent, and may come back unused
+            time = max(time, now + rate.per / 4)
+        if rate.per < MAX_SPREAD_PERIOD:
+            time = max(time, self._spread_until + (needed - _burst(rate)) * rate.per / rate.count)
+        return min(time - now, _period(rate), MAX_DELAY)
+
+    def _reserve(self, new: int, expires: float, rate: Rate, now: float) -> None:
+        if new <= self._reserved and expires <= self._reserved_until:
+            self._reserved -= new
+            return
+        self._reserved = math.floor(RESERVED_TIME * rate.count / rate.per)
+        self._reserved_until = until = max(self._reserved_until, expires + RESERVED_TIME)
+        loans = [(until if now < each.expires else each.expires, each.held) for each in self._nodes.values()]
+        lent = [(time + CLOCK_SKEW, count) for time, count in [*loans, (until, self._reserved)] if count]
+        self.reservation = Reservation((*self._uses, *lent))
+
+
+def _period(rate: Rate) -> float:
+    return rate.per + min(rate.per * MARGIN, MAX_MARGIN)
+
+
+def _burst(rate: Rate) -> int:
+    return math.ceil(rate.count * BURST)
+
+
+class RateLimiter(Entity[Reservation], name=RATE_TYPE, num_shards=16):
+    """Lends the permits of the rate whose name is its id. Only the stored times depend on the wall clock, which may jump."""
+
+    def __init__(self, runtime: BaseRuntime, clock: Callable[[], float]) -> None:
+        self._runtime, self._clock = runtime, clock
+        self._pool: PermitPool | None = None
+
+    async def lend(self, report: Report) -> Grant:
+        """See `PermitPool.lend`. It commits only if the reservation is used up."""
+        now = self._clock()
+        offset = self._runtime.env.wall_time() - now
+        pool = self._pool = self._pool or PermitPool(self.state.shifted(-offset))
+        before, grant = pool.reservation, pool.lend(report, now)
+        if pool.reservation is not before:
+            self.state = pool.reservation.shifted(offset)
+        if len(pool.rates) > 1 and self._runtime.repeat_log.allows("definitions of a rate"):
+            self.ctx.log.warning(
+                "nodes define the rate %r as %s, so the lowest applies: unless a deploy runs, give it one definition",
+                self.ctx.id,
+                " and as ".join(sorted(map(str, pool.rates))),
+            )
+        return grant

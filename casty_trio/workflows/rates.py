@@ -1,0 +1,231 @@
+"""The steps of one node that wait for a `Rate`. `rate_limiter.py` describes the permits.
+
+One task for each rate reports to its entity, while steps wait or have permits. So a thousand waiting steps cause no more
+messages than ten. A permit is valid only during its loan, and the step checks that immediately before its function starts.
+"""
+
+from __future__ import annotations
+
+import math
+import threading  # noqa: TID251 - only a lock
+from bisect import bisect_left, insort
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import asynccontextmanager
+from contextvars import Context, copy_context
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from typing import Final
+
+import anyio
+
+from casty_trio.actors.service_nursery import ServiceNursery
+from casty_trio.entities.gateway import EntityGateway
+from casty_trio.entities.proxy import new_proxy
+from casty_trio.entities.service import EntityService
+from casty_trio.errors import CastyError, UsageError
+from casty_trio.model.failures import describe_error
+from casty_trio.model.rate import Rate
+from casty_trio.model.restart_strategies import Backoff
+from casty_trio.workflows.rate_limiter import RATE_TYPE, Grant, RateLimiter, Report
+
+MIN_INTERVAL: Final = 0.01
+"""Seconds between two reports for one rate."""
+
+MIN_LOAN: Final = 1.0
+"""Seconds for which a node asks for permits, or four times as long as its last report has taken."""
+
+REPORT_TIMEOUT: Final = 5.0
+
+RETRY: Final = Backoff(0.05, 1.0, jitter=0.5)
+
+QUIET_FAILURES: Final = 5
+"""Failed reports in a row that are not logged. A move or a crash causes some."""
+
+MAX_REPORTED: Final = 250
+"""The waiting steps that one report names."""
+
+MAX_DEFINITIONS: Final = 10_000
+"""The names whose definitions a node compares. ``ctx.step`` may compute names without end."""
+
+
+@dataclass(order=True)
+class Permit:
+    """The claim of one attempt to a permit. ``granted`` is set when it has got one."""
+
+    since: float
+    number: int
+    granted: anyio.Event = field(default_factory=anyio.Event, compare=False)
+
+
+class RateLine:
+    """The steps of this node that wait for one rate, or have a permit.
+
+    Attributes:
+        due: the time of the next report, unless something changes before.
+    """
+
+    def __init__(
+        self, name: str, rate: Rate, gateway: EntityGateway, numbers: Iterator[int], clock: Callable[[], float]
+    ) -> None:
+        self.due: float = math.inf
+        self._name, self._rate, self._gateway, self._numbers = name, rate, gateway, numbers
+        self._runtime, self._now = gateway.runtime, clock
+        self._limiter: RateLimiter = new_proxy(gateway, RateLimiter, name, REPORT_TIMEOUT, None)
+        self._waiting: list[Permit] = []
+        self._lock = threading.Lock()  # threads use permits, so it protects the next three attributes
+        self._held: list[Permit] = []
+        self._used: list[float] = []
+        self._valid_until = -math.inf
+        self._loan = MIN_LOAN
+        self._changed = anyio.Event()
+
+    def join(self, since: float) -> Permit:
+        """Enter the line. The caller has to `leave` it."""
+        permit = Permit(since, next(self._numbers))
+        insort(self._waiting, permit)
+        if bisect_left(self._waiting, permit) < min(self._rate.count, MAX_REPORTED):
+            self.wake()
+        return permit
+
+    def use(self, permit: Permit) -> bool:
+        """Use a granted permit now. Returns False if it has expired. Any thread may call this."""
+        with self._lock:
+            now = self._now()
+            if now >= self._valid_until or permit not in self._held:
+                return False
+            self._held.remove(permit)
+            self._used.append(now)
+        self._runtime.loop.call_from_thread(self.wake)
+        return True
+
+    def leave(self, permit: Permit) -> None:
+        """Leave the line, or give the permit back if it is unused."""
+        place = bisect_left(self._waiting, permit)
+        with self._lock:
+            if permit in self._held:
+                self._held.remove(permit)
+            elif self._waiting[place : place + 1] == [permit]:
+                del self._waiting[place]
+            else:
+                return
+        self.wake()
+
+    def wake(self) -> None:
+        self._changed.set()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether steps may start although no time passes."""
+        return self.due == math.inf or self._changed.is_set() or bool(self._held or self._used)
+
+    async def run(self, serve: Callable[[], None]) -> None:
+        """Report until no step waits, and the entity has all facts. ``serve`` lets this node host such entities."""
+        failures = 0
+        while True:
+            self._changed, self.due = anyio.Event(), math.inf
+            try:
+                serve()
+                delay = await self._report()
+            except CastyError as error:
+                failures += 1
+                if failures > QUIET_FAILURES:
+                    text = "steps wait, because the permits of the rate %r cannot be reached: %s"
+                    self._gateway.log.warning("rate", text, self._name, describe_error(error))
+                await anyio.sleep(RETRY.delay(failures, self._runtime.env.rng))
+                continue
+            if delay is None:
+                return
+            failures, self.due = 0, self._now() + max(delay, MIN_INTERVAL)
+            await anyio.sleep(MIN_INTERVAL)
+            with anyio.move_on_after(self.due - self._now()):
+                await self._changed.wait()
+
+    async def _report(self) -> float | None:
+        """Returns the seconds until the next report; None if there is nothing more to report."""
+        with self._lock:
+            sent, held, used = self._now(), list(self._held), list(self._used)
+        # If the last permits are still unused, their steps wait for a place. Further ones are of more use on other nodes.
+        first = held or self._waiting[: min(self._rate.count, MAX_REPORTED)]
+        ages, waiting = [max(0.0, sent - time) for time in used], [each.since for each in first]
+        rate, number = self._rate, next(self._numbers)
+        grant = await self._limiter.lend(
+            Report(self._runtime.uid, number, rate.count, rate.per, ages, len(held), waiting, self._loan)
+        )
+        with self._lock:
+            del self._used[: len(used)]
+            delay = self._accept(grant, sent, may_take=not held)
+            return delay if first or self._waiting or self._held or self._used else None
+
+    def _accept(self, grant: Grant, sent: float, *, may_take: bool) -> float:
+        loan, took = self._loan, self._now() - sent
+        self._valid_until, self._loan = sent + loan, max(MIN_LOAN, 4 * min(took, REPORT_TIMEOUT))
+        permits = max(0, grant.permits - len(self._used))  # steps have used them while the report was under way
+        del self._held[permits:]  # the entity has moved, or the loan had expired
+        if took < loan / 2:
+            new = self._waiting[: permits - len(self._held)]
+            del self._waiting[: len(new)]
+            self._held += new
+            for permit in new:
+                permit.granted.set()
+        if self._held:
+            return 0.0 if permits > len(self._held) else loan / 2 - took
+        return grant.delay if may_take and not permits else 0.0
+
+
+class NodeRates:
+    """The rates of one node. It serves `RateLimiter` as soon as it has a step with a rate.
+
+    Attributes:
+        clock: the monotonic clock. A `TestSystem` replaces it with the one that ``advance`` moves.
+        lines: the rates that are in use, by name.
+    """
+
+    def __init__(self, entities: EntityService) -> None:
+        self.clock: Callable[[], float] = entities.gateway.runtime.env.now
+        self.lines: dict[str, RateLine] = {}
+        self._entities = entities
+        self._nursery = ServiceNursery(entities.gateway.runtime.name)
+        self._context = Context()
+        self._definitions: dict[str, tuple[Rate, str]] = {}
+        self._numbers = count(1)
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        self._context = copy_context()  # the reports belong to no workflow
+        async with self._nursery.open():
+            yield
+
+    def serve(self) -> None:
+        if RATE_TYPE not in self._entities.served:
+            self._entities.serve(RateLimiter, (self._entities.gateway.runtime, self.clock), {})
+
+    def define(self, rate: Rate, step: str) -> str:
+        """Return the name of the rate of a step, such as ``Document.enrich``.
+
+        Raises:
+            UsageError: the name has another definition, or cannot be stored.
+        """
+        name = rate.name or step
+        if name not in self._definitions:
+            new_proxy(self._entities.gateway, RateLimiter, name, None, None)  # checks the name
+            if len(self._definitions) >= MAX_DEFINITIONS:
+                del self._definitions[next(iter(self._definitions))]
+        known, owner = self._definitions.setdefault(name, (rate, step))
+        if (known.count, known.per) != (rate.count, rate.per):
+            raise UsageError(
+                f"the rate {name!r} is {known} for the step {owner}, but {rate} for the step {step}: "
+                "let both use one Rate object, or give them different names"
+            )
+        return name
+
+    def line_of(self, name: str, rate: Rate) -> RateLine:
+        """The line of a defined rate. Join it before the next await."""
+        if name not in self.lines:
+            self.lines[name] = RateLine(name, rate, self._entities.gateway, self._numbers, self.clock)
+            self._context.run(self._nursery.start_soon, partial(self._run, name), "rate")
+        return self.lines[name]
+
+    async def _run(self, name: str) -> None:
+        await self.lines[name].run(self.serve)
+        del self.lines[name]
