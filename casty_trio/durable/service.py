@@ -7,7 +7,8 @@ keeps refusing the data of one actor, this actor stops; see `durable.store_calls
 Messages from durable actors to entities, and those of fired timers, wait in the store. After the commit, the sender's node
 sends the request `MessagesWaiting` to the recipient. The recipient reads its stored messages before it handles later ones.
 The request is lost if a node crashes. So each node also searches the store regularly for due messages of its entities, and
-starts these entities if necessary. If an entity is not durable, its messages are deleted before it handles them.
+starts these entities if necessary. Before each search, it turns the rows of the outbox into such messages.
+If an entity is not durable, its messages are deleted before it handles them.
 """
 
 from __future__ import annotations
@@ -519,6 +520,7 @@ class PersistenceService:
         one again: once a minute, or earlier if this node has got another shard.
         """
         last, restart_at, woken = None, current_time() + FULL_SEARCH_INTERVAL, 0
+        has_backlog = await self._move_outbox()
         while True:
             found = await self.calls.retry(partial(checked_list, self._store.waiting, last, BATCH, of=DueMessage))
             for message in found:
@@ -537,7 +539,20 @@ class PersistenceService:
                 self._newer.clear()  # a database may use positions again after it has lost some messages
             if len(found) < BATCH or woken >= BATCH:
                 woken = 0
-                await anyio.sleep(SEARCH_INTERVAL)
+                if not has_backlog:  # otherwise, moving takes the place of the pause
+                    await anyio.sleep(SEARCH_INTERVAL)
+                has_backlog = await self._move_outbox()
+
+    async def _move_outbox(self) -> bool:
+        """Turn the rows of the outbox into stored messages, until the next search is due. Returns whether more rows wait."""
+        if not self._runtime.clustered:  # the rows are for entities, and a system that only reads events may not write
+            return False
+        end = current_time() + SEARCH_INTERVAL
+        with suppress(StoreUnavailableError):  # the search must continue if only this call fails
+            while await self.calls.attempt("move_outbox", partial(self._store.move_outbox, BATCH)):
+                if current_time() >= end:
+                    return True
+        return False
 
     async def _count_failed(self) -> None:
         """Only the store has these numbers: other nodes set messages aside, too, and operators resolve them."""

@@ -440,7 +440,10 @@ class StoreCalls:
         if self._problem and (self._failures or self._works_since > now):
             return f"{self.store!r} has failed for {now - self._failed_at:.1f} s: {self._problem}"
         waiting = now - min(self._calls.values(), default=now)
-        return f"{self.store!r} has not answered for {waiting:.1f} s" if waiting >= HANG else ""
+        return f"{self.store!r} has not answered for {waiting:.1f} s{self._cause_of_delay()}" if waiting >= HANG else ""
+
+    def _cause_of_delay(self) -> str:
+        return f": {cause}" if (cause := self.store.explain_delay()) else ""
 
     def log_hang(self) -> None:
         """Log that a call has had no answer for long, and later its end. Call this regularly after `wait_in_use`."""
@@ -452,7 +455,8 @@ class StoreCalls:
             self._hangs_since = oldest
             self._is_hang_logged = self._runtime.repeat_log.allows("delays of the store")
             if self._is_hang_logged:
-                self._runtime.log.warning("%r has not answered for %.0f s, so durable actors wait", self.store, now - oldest)
+                text = "%r has not answered for %.0f s, so durable actors wait%s"
+                self._runtime.log.warning(text, self.store, now - oldest, self._cause_of_delay())
         elif self._hangs_since is not None and now - oldest < LOGGED_HANG:
             if self._is_hang_logged:
                 self._runtime.log.info("%r answers again after %.1f s", self.store, now - self._hangs_since)

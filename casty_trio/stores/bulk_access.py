@@ -194,6 +194,7 @@ class PostgresAccess(BulkAccess):
     def set_last_position(self, position: int) -> None:
         self.execute(f"SELECT setval('casty_event_position', {position:d}), setval('casty_private_position', {position:d})")
         self.execute("SELECT setval('casty_message_position_seq', max(position)) FROM casty_message")
+        self.execute("SELECT setval('casty_outbox_position_seq', max(position)) FROM casty_outbox")
 
     def _qualify(self, statement: str) -> bytes:
         from casty_trio.stores.postgres_connection import qualify

@@ -33,8 +33,8 @@ CLAIM_COLUMNS: Final = frozenset({"cluster", "term", "number", "claim", "interru
 HAS_COMMIT: Final = "(revision, last_commit) <> (origin, 0) OR state IS NOT NULL"
 """Other rows of ``casty_entity`` contain only a claim."""
 
-ACTIVITY: Final = frozenset({"casty_message", "casty_running"})
-"""The tables that make nodes act by themselves: messages, timers and remembered entities."""
+ACTIVITY: Final = frozenset({"casty_message", "casty_outbox", "casty_running"})
+"""The tables that make nodes act by themselves: messages, timers, the outbox and remembered entities."""
 
 COUNTERS: Final = frozenset({"casty_age", "casty_removed"})
 """The tables that may have rows in an empty store."""

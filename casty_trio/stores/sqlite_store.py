@@ -38,7 +38,9 @@ from casty_trio.stores.state_store import (
     LAST_POSITION,
     MOST_ERASED,
     MOST_FORGOTTEN,
+    NEXT_IN_OUTBOX,
     OLD_ANSWERS,
+    POSTED_COLUMNS,
     REMOVE_DELETIONS,
     REMOVED_REVISION,
     UNCHANGED,
@@ -55,6 +57,7 @@ from casty_trio.stores.state_store import (
     cluster_values,
     is_held,
     member_values,
+    posted_row,
 )
 from casty_trio.validation import refuse
 
@@ -94,6 +97,16 @@ STORE_TABLE: Final = (
         one INTEGER PRIMARY KEY CHECK (one = 1), id TEXT NOT NULL, layout INTEGER NOT NULL
     )""",
     "INSERT OR IGNORE INTO casty_store (one, id, layout) VALUES (1, lower(hex(randomblob(16))), 0)",
+)
+
+OUTBOX_TABLE: Final = """CREATE TABLE IF NOT EXISTS casty_outbox (
+    position INTEGER PRIMARY KEY, kind TEXT NOT NULL, id TEXT NOT NULL, message BLOB NOT NULL, channel INTEGER NOT NULL
+)"""
+"""`Outbox` also runs this statement, if no node has opened the file yet."""
+
+OTHER_WRITER: Final = (
+    "another connection has an open write transaction, and SQLite allows only one. Commit the transactions of your program "
+    "soon, and do not wait for an entity or a workflow inside them"
 )
 
 TABLES: Final = (
@@ -139,6 +152,8 @@ TABLES: Final = (
     f"CREATE INDEX IF NOT EXISTS casty_message_set_aside ON casty_message (position) WHERE {IS_SET_ASIDE}",
     f"CREATE INDEX IF NOT EXISTS casty_message_retrying ON casty_message (position) WHERE {IS_RETRYING}",
     f"CREATE INDEX IF NOT EXISTS casty_message_channel ON casty_message (channel) WHERE {IS_RETRYING}",
+    OUTBOX_TABLE,
+    "CREATE INDEX IF NOT EXISTS casty_outbox_recipient ON casty_outbox (kind, id)",
     """CREATE TABLE IF NOT EXISTS casty_answer (
         ask TEXT PRIMARY KEY, reply BLOB NOT NULL, at INTEGER NOT NULL, message INTEGER NOT NULL DEFAULT 0
     ) WITHOUT ROWID""",
@@ -266,6 +281,13 @@ class SqliteTables(SqlStore):
 
         return in_order(await self._read(select), limit)
 
+    async def post(self, messages: Sequence[StoredMessage]) -> None:
+        insert = f"INSERT INTO casty_message ({POSTED_COLUMNS}, name, due) VALUES (?, ?, ?, ?, '', now())"
+        await self._transaction(lambda database: database.executemany(insert, map(posted_row, messages)).close())
+
+    async def _move(self, limit: int) -> bool:
+        return await self._transaction(lambda database: _move_outbox(database, limit))
+
     async def answers(self, ask_ids: Sequence[str]) -> list[bytes | None]:
         query = f"SELECT ask, reply FROM casty_answer WHERE ask IN ({', '.join('?' * len(ask_ids))})"
         found = dict(await self._read(lambda database: database.connection.execute(query, ask_ids).fetchall()))
@@ -380,6 +402,10 @@ class SqliteStore(SqliteTables):
     def duplicate(self) -> SqliteStore:
         return SqliteStore(self._path)
 
+    def explain_delay(self) -> str:
+        database = self._connection.current
+        return OTHER_WRITER if database is not None and database.waits_for_writer else ""
+
     async def _run(self, work: Callable[[Database], T]) -> T:
         return await self._connection.run(work)
 
@@ -467,10 +493,14 @@ class Database:
         path: path of the file, or `MEMORY`.
         now: returns the time in seconds. Statements can call it, too.
         read_only: whether to refuse all changes, and to create no file.
+
+    Attributes:
+        waits_for_writer: whether `transact` waits for the transaction of another connection. Other threads read it.
     """
 
     def __init__(self, path: str, now: Callable[[], float], read_only: bool = False) -> None:
         self.now: Callable[[], float] = now
+        self.waits_for_writer: bool = False
         self._lock_file: IO[bytes] | None = None
         self._guard: FileGuard | None = None
         if read_only:
@@ -561,9 +591,10 @@ class Database:
 
     def transact(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run a function in one transaction. Only one runs at a time, so positions follow the order of the commits."""
+        self.waits_for_writer = True
         with self._turn(), self._watch():
             try:
-                self.connection.execute("BEGIN IMMEDIATE")
+                self._begin()
                 result = work(self.connection)
                 self.connection.execute("COMMIT")
             except BaseException:
@@ -571,6 +602,16 @@ class Database:
                     self.connection.execute("ROLLBACK")
                 raise
         return result
+
+    def _begin(self) -> None:
+        try:
+            self.connection.execute("BEGIN IMMEDIATE")
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode & 0xFF == sqlite3.SQLITE_BUSY:
+                error.args = (f"{error}: {OTHER_WRITER}",)
+            raise
+        finally:
+            self.waits_for_writer = False
 
     def _watch(self) -> AbstractContextManager[None]:
         return nullcontext() if self._guard is None else self._guard.watch()
@@ -759,6 +800,15 @@ def _commit_messages(database: sqlite3.Connection, commit: StateCommit) -> None:
             (m.kind, m.entity_id, m.message, m.name, m.due, m.delay, channel_of(commit.claim, m)) for m in commit.messages
         ]
         database.executemany(insert, sent)
+
+
+def _move_outbox(database: sqlite3.Connection, limit: int) -> bool:
+    found = database.execute(NEXT_IN_OUTBOX, (limit,)).fetchall()
+    last = max((position for position, fits in found if fits), default=0)
+    rows = f"SELECT {POSTED_COLUMNS}, '', now() FROM casty_outbox WHERE position <= ? ORDER BY position"
+    database.execute(f"INSERT INTO casty_message ({POSTED_COLUMNS}, name, due) {rows}", (last,))
+    database.execute("DELETE FROM casty_outbox WHERE position <= ?", (last,))
+    return len(found) == limit or not all(fits for _, fits in found)
 
 
 def _erase(database: sqlite3.Connection, key: tuple[str, str], until: int) -> bool:

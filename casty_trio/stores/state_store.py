@@ -465,6 +465,10 @@ class StateStore(MemberStore):
         """
         return False
 
+    def explain_delay(self) -> str:
+        """Return the reason why the current call takes long, for the log; by default empty, which means unknown."""
+        return ""
+
     @abstractmethod
     async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         """Write the claims, at most one for each actor, and return the rows of the actors in the same order.
@@ -552,6 +556,31 @@ class StateStore(MemberStore):
         After more than two failures, a message is *postponed* until it is due again. It is left out, and so are the later
         messages of its sender. A postponed timer counts as one that has not fired yet.
         """
+
+    @abstractmethod
+    async def post(self, messages: Sequence[StoredMessage]) -> None:
+        """Add messages from outside any actor, in one transaction and in this order. None of them is a timer.
+
+        All such messages count as those of one sender. A node finds them within about a second. After a failure they may
+        have been stored, so a second call may double them.
+        """
+
+    async def move_outbox(self, limit: int) -> bool:
+        """Turn the first committed rows of the outbox into messages as `post` does, and delete them in the same transaction.
+
+        Only `SqliteStore` and `PostgresStore` have an outbox; see `casty_trio.sql.Outbox`. All nodes call this method each
+        second. The messages keep the order of the rows, also if two nodes call it concurrently.
+
+        Returns:
+            Whether the call has ended at ``limit`` rows or at a limit of their size, so that more rows may wait.
+        """
+        await checkpoint()
+        return False
+
+    async def is_in_outbox(self, kind: str, entity_id: str) -> bool:
+        """Whether the outbox has a committed row for an actor."""
+        await checkpoint()
+        return False
 
     @abstractmethod
     async def current_time(self) -> float:
@@ -754,6 +783,27 @@ def channel_of(sender: StateClaim, message: StoredMessage) -> int | None:
         return None
     names = f"{sender.kind}\0{sender.entity_id}\0{message.kind}\0{message.entity_id}".encode(errors="replace")
     return int.from_bytes(blake2b(names, digest_size=8).digest(), signed=True)
+
+
+OUTSIDE: Final = StateClaim("", "", 0)
+"""The sender of the messages of `StateStore.post` and of the outbox. No actor has an empty id."""
+
+POSTED_COLUMNS: Final = "kind, id, message, channel"
+"""The columns that ``casty_outbox`` and ``casty_message`` have in common."""
+
+MAX_MOVED_BYTES: Final = 16 * 1024 * 1024
+"""The size of the rows at which `StateStore.move_outbox` ends. A thousand large ones would exceed its time limit."""
+
+NEXT_IN_OUTBOX: Final = literal(f"""
+SELECT position, sum(size) OVER (ORDER BY position) - size < {MAX_MOVED_BYTES} AS fits
+FROM (SELECT position, length(message) AS size FROM casty_outbox ORDER BY position LIMIT ?) AS sizes
+""")
+"""Always starts at the first row. A cursor would miss the rows of a transaction that commits after later ones."""
+
+
+def posted_row(message: StoredMessage) -> tuple[str, str, bytes, int | None]:
+    """The values of `POSTED_COLUMNS`."""
+    return message.kind, message.entity_id, message.message, channel_of(OUTSIDE, message)
 
 
 def is_held(delay: LiteralString) -> LiteralString:
@@ -1012,6 +1062,17 @@ class SqlStore(StateStore):
             set_aside = (1, error) if count > MOST_ATTEMPTS else (None, None)
             await self._execute(RECORD_MESSAGE, count, *set_aside, message, *key, *owner)
 
+    async def move_outbox(self, limit: int) -> bool:
+        # The outbox is usually empty, and a query takes no lock.
+        return bool(await self._execute("SELECT 1 FROM casty_outbox ORDER BY position LIMIT 1")) and await self._move(limit)
+
+    @abstractmethod
+    async def _move(self, limit: int) -> bool:
+        """`move_outbox`, when the outbox has rows."""
+
+    async def is_in_outbox(self, kind: str, entity_id: str) -> bool:
+        return bool(await self._execute("SELECT 1 FROM casty_outbox WHERE kind = ? AND id = ? LIMIT 1", kind, entity_id))
+
     async def current_time(self) -> float:
         [(now,)] = await self._execute(f"SELECT {self._NOW}")
         return float(now)
@@ -1173,6 +1234,11 @@ class DatabaseConnection(Generic[C]):
         self._connection: C | None = None
         self._may_write = False
         self._problem = "is not open"  # the reason why there is no connection
+
+    @property
+    def current(self) -> C | None:
+        """The open connection, which another thread may be using."""
+        return self._connection
 
     async def open(self, prepare: Callable[[C], T], *, read_only: bool = False) -> T:
         """Connect again, and call a function with the new connection. If it fails, the connection is closed."""

@@ -231,6 +231,24 @@ async def _check_message_lists(one: StateStore, other: StateStore) -> None:
     _expect(later, [b"2", b"aside"], "list_messages() continues after a position")
 
 
+async def _check_posts(one: StateStore, other: StateStore) -> None:
+    claim = _claim("posted", 1)
+    key, texts = (claim.kind, claim.entity_id), [b"%d" % number for number in range(20, 0, -1)]
+    await one.post([])
+    await one.post([StoredMessage(*key, text) for text in texts[:-1]])
+    await other.post([StoredMessage(*key, texts[-1])])
+    found = await other.messages([key], 100)
+    _expect([(each.message, each.delay) for each in found], [(text, 0) for text in texts], "post() keeps the order")
+    _require(found[0].position in [each.position for each in await other.waiting(None, 1_000)], "posted messages are due")
+    await one.claim([claim])
+    for number in range(MAX_BLOCKING_FAILURES + 1):
+        await _commit(one, StateCommit(claim, 0, number + 1, failed=(FailedMessage(found[0].position, 100.0),)))
+    _expect(await other.messages([key], 100), [], "posted messages wait for a postponed one, as those of one sender do")
+    await _commit(one, StateCommit(claim, 0, 9, handled=tuple(each.position for each in found)))
+    _require(not await one.move_outbox(10), "move_outbox() returns False if the outbox is empty")
+    _require(not await one.is_in_outbox(*key), "is_in_outbox() returns False if the outbox is empty")
+
+
 async def _check_erasure(one: StateStore, other: StateStore) -> None:
     timers, some, whole = (_claim(f"erased-{number}", 1) for number in range(3))
     _, (first, _), _ = [await _store_past(one, claim) for claim in (timers, some, whole)]
@@ -999,6 +1017,7 @@ CHECKS: Final = (
     _check_concurrent_claims,
     _check_concurrent_events,
     _check_message_lists,
+    _check_posts,
     _check_erasure,
     _check_history,
     _check_long_histories,

@@ -107,7 +107,11 @@ class WorkflowResults:
         return state if isinstance(state, WorkflowState) and state.run_id else None
 
     async def _has_messages(self, workflow_id: str) -> bool:
-        return bool(await self._calls.retry(partial(self._calls.store.messages, [(self._type_name, workflow_id)], 1)))
+        """Looks into the outbox first: its rows become messages, so in this order a move in between hides none."""
+        store, key = self._calls.store, (self._type_name, workflow_id)
+        if await self._calls.retry(partial(store.is_in_outbox, *key)):
+            return True
+        return bool(await self._calls.retry(partial(store.messages, [key], 1)))
 
 
 def unknown_workflow(type_name: str, workflow_id: str) -> UnknownWorkflowError:

@@ -35,7 +35,7 @@ from casty_trio.stores import (
 from casty_trio.stores.bulk_access import open_bulk_access
 from casty_trio.stores.copying import CLAIM_COLUMNS, NOT_COPIED, Progress, copied_tables, copy_store
 from casty_trio.stores.locations import parse_store
-from casty_trio.stores.state_store import MOST_ATTEMPTS, MOST_ERASED
+from casty_trio.stores.state_store import MOST_ATTEMPTS, MOST_ERASED, SqlStore
 from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.anyio
@@ -128,6 +128,8 @@ async def fill(store: StateStore) -> None:
     shard = StateClaim("cart/running", "0/1", 7)
     await store.claim([shard])
     assert await store.commit([StateCommit(shard, 0, 1, started=("ann",))]) == [True]
+    assert isinstance(store, SqlStore)
+    await store._execute("INSERT INTO casty_outbox (kind, id, message, channel) VALUES ('cart', 'bob', ?, 1)", b"add")
     member = MemberRow(9, "127.0.0.1", 25520, "n1")
     assert await store.change_members("shop", MemberChange(0, 3, ("secret",), row=member))
 
@@ -185,7 +187,9 @@ def test_each_table_and_column_is_copied_or_left_out_on_purpose(tmp_path: Path) 
     assert columns == {(table.name, column) for table in copied_tables() for column in table.columns}
     copied_sequences = {name for name in sequences if not name.startswith(tuple(NOT_COPIED))}
     # See `BulkAccess.set_last_position`.
-    assert copied_sequences == {"casty_event_position", "casty_private_position", "casty_message_position_seq"}
+    assert copied_sequences == {"casty_event_position", "casty_private_position"} | {
+        f"casty_{table}_position_seq" for table in ("message", "outbox")
+    }
     used = {(table, column) for table, rows in content(path).items() for row in rows for column in row if row[column]}
     assert columns - used == {("casty_entity", column) for column in CLAIM_COLUMNS}
 
