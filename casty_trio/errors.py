@@ -67,6 +67,7 @@ __all__ = [
     "StoreUnavailableError",
     "SystemClosedError",
     "UnknownActorError",
+    "UnknownQueueError",
     "UnknownScheduleError",
     "UnknownTypeNameError",
     "UnknownWorkflowError",
@@ -154,6 +155,10 @@ class WorkflowExistsError(ApplicationError):
 
 class WorkflowPausedError(CastyError):
     """The workflow has no result, because it is paused. The text has the reason. Ask again after a correction."""
+
+
+class UnknownQueueError(ApplicationError):
+    """No workflow class has a queue with this name."""
 
 
 class UnknownWorkflowError(ApplicationError):

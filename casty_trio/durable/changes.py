@@ -22,18 +22,20 @@ def combine(changes: list[Outcome]) -> Outcome:
     total = Outcome(changes[-1].revision, erases_until=changes[0].erases_until)
     events: list[bytes] = []
     tags: list[tuple[str, ...]] = []
+    items: dict[bytes, bytes | None] = {}
     for change in changes:
         if change.state_revision != UNCHANGED:
             total.state, total.state_revision, total.index = change.state, change.state_revision, change.index
         events += change.events
         tags += change.tags
+        items.update(change.items)
         total.has_private_events |= change.has_private_events
         total.messages += change.messages
         total.timers |= change.timers
         total.handled += change.handled
         total.failed += change.failed
         total.answers += change.answers
-    total.events, total.tags = tuple(events), tuple(tags)
+    total.events, total.tags, total.items = tuple(events), tuple(tags), tuple(items.items())
     return total
 
 
@@ -116,6 +118,7 @@ class ChangeQueue(list[Outcome]):
             erases_until=change.erases_until,
             index=change.index,
             has_private_events=change.has_private_events,
+            items=change.items,
         )
 
     def accepted(self) -> list[Outcome]:

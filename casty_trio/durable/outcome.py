@@ -30,6 +30,7 @@ class Outcome(msgspec.Struct, eq=False):
         tags: the tags of each event.
         has_private_events: see `StateCommit`. It is the same for all events of an actor.
         index: the indexed fields of ``state``; see `StateCommit`.
+        items: see `StateCommit`. They change only together with the state.
         has_snapshot: whether ``state`` is a snapshot, which may be left out.
         erases_until: see `StateCommit`.
         messages: new messages for other actors.
@@ -61,6 +62,7 @@ class Outcome(msgspec.Struct, eq=False):
     tags: tuple[tuple[str, ...], ...] = ()
     has_private_events: bool = False
     index: IndexValues = ()
+    items: tuple[tuple[bytes, bytes | None], ...] = ()
     has_snapshot: bool = False
     erases_until: int = 0
     messages: list[StoredMessage] = []

@@ -272,6 +272,7 @@ class EntityHost(Runner):
         if has_changed or (state.generated and run.has_used_state):
             self._store_state(transaction, new_state, run.events)
             outcome.erases_until = NO_MESSAGES if run.erases_events else 0
+            outcome.items = run.items
         else:
             transaction.continue_with(new_state)
         return has_changed

@@ -24,6 +24,7 @@ class RunningMethod:
         ticks: the recurring timers that it has set, or has cancelled (None), by name.
         planned: see `Call`.
         events: the emitted events, encoded.
+        items: see `StateCommit`. The method has to change its state, too.
         has_used_state: whether the method has read or assigned ``self.state``.
         has_assigned_state: whether it has assigned ``self.state``.
         deletes: whether it has called ``ctx.delete()``.
@@ -47,6 +48,7 @@ class RunningMethod:
         "held",
         "held_for_rollback",
         "is_open",
+        "items",
         "may_have_outside_effect",
         "owner",
         "planned",
@@ -65,6 +67,7 @@ class RunningMethod:
         self._new_nested = new_nested
         self._nested: NestedCalls | None = None
         self.events: list[bytes] = []
+        self.items: tuple[tuple[bytes, bytes | None], ...] = ()
         self.has_used_state: bool = False
         self.has_assigned_state: bool = False
         self.deletes: bool = False

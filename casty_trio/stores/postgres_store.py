@@ -77,6 +77,7 @@ CREATE INDEX IF NOT EXISTS casty_entity_empty ON casty_entity (empty_since) WHER
 CREATE INDEX IF NOT EXISTS casty_entity_fields ON casty_entity (kind, index_fields, id) WHERE index_fields IS NOT NULL;
 CREATE TABLE IF NOT EXISTS casty_index (kind text, id text, field text, entry bytea NOT NULL, PRIMARY KEY (kind, id, field));
 CREATE INDEX IF NOT EXISTS casty_index_entry ON casty_index (entry);
+CREATE TABLE IF NOT EXISTS casty_item (kind text, id text, key bytea, value bytea NOT NULL, PRIMARY KEY (kind, id, key));
 CREATE TABLE IF NOT EXISTS casty_removed (id integer PRIMARY KEY, revision bigint NOT NULL);
 CREATE TABLE IF NOT EXISTS casty_deletion (
     position bigserial PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL, at bigint NOT NULL
@@ -430,6 +431,20 @@ CHANGE_RUNNING: Final = """
 )
 """
 
+CHANGE_ITEMS: Final = """
+, set_items AS (
+    INSERT INTO casty_item (kind, id, key, value)
+    SELECT kind, id, key, value FROM unnest(?::int[], ?::bytea[], ?::bytea[]) AS w(n, key, value) JOIN accepted USING (n)
+    ON CONFLICT (kind, id, key) DO UPDATE SET value = excluded.value
+), removed_items AS (
+    DELETE FROM casty_item WHERE ctid = ANY(ARRAY(
+        SELECT (SELECT ctid FROM casty_item i WHERE (i.kind, i.id, i.key) = (a.kind, a.id, w.key))
+        FROM unnest(?::int[], ?::bytea[]) AS w(n, key) JOIN accepted a USING (n)
+    ))
+)
+"""
+"""It has no join with ``casty_item``, for the same reason as `CHANGE_MESSAGES`."""
+
 LIST_DELETED: Final = """
 , deleted AS MATERIALIZED (
     SELECT kind, id, until FROM unnest(?::int[], ?::bigint[]) AS w(n, until) JOIN accepted USING (n)
@@ -474,6 +489,8 @@ WITH deleted AS (SELECT %(kind)s::text AS kind, %(id)s::text AS id, {LAST_POSITI
     DELETE FROM casty_running WHERE (kind, id) = (%(kind)s || '/running', %(id)s) RETURNING 1
 ), unindexed AS (
     DELETE FROM casty_index WHERE (kind, id) = (%(kind)s, %(id)s)
+), removed_items AS (
+    DELETE FROM casty_item WHERE (kind, id) = (%(kind)s, %(id)s)
 ), former AS (
     SELECT claim, revision, empty_since FROM casty_entity WHERE (kind, id) = (%(kind)s, %(id)s)
 ), found AS (
@@ -763,6 +780,10 @@ class PostgresStore(SqlStore):
             statement += CHANGE_RUNNING
             arguments += _columns(3, [(n, each, hash_of(each)) for n, c in enumerate(commits) for each in c.started])
             arguments += _columns(2, [(n, each) for n, c in enumerate(commits) for each in c.stopped])
+        if items := [(n, key, value) for n, c in enumerate(commits) for key, value in c.items]:
+            statement += CHANGE_ITEMS
+            arguments += _columns(3, [each for each in items if each[2] is not None])
+            arguments += _columns(2, [each for each in items if each[2] is None])
         if deleted := [(n, c.erases_until) for n, c in enumerate(commits) if c.erases_until or c.cancels_timers]:
             statement += LIST_DELETED + literal(ERASE)
             arguments += _columns(2, deleted)

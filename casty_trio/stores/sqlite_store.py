@@ -123,6 +123,9 @@ TABLES: Final = (
         kind TEXT, id TEXT, field TEXT, entry BLOB NOT NULL, PRIMARY KEY (kind, id, field)
     ) WITHOUT ROWID""",
     "CREATE INDEX IF NOT EXISTS casty_index_entry ON casty_index (entry)",
+    """CREATE TABLE IF NOT EXISTS casty_item (
+        kind TEXT, id TEXT, key BLOB, value BLOB NOT NULL, PRIMARY KEY (kind, id, key)
+    ) WITHOUT ROWID""",
     "CREATE TABLE IF NOT EXISTS casty_removed (id INTEGER PRIMARY KEY, revision INTEGER NOT NULL)",
     """CREATE TABLE IF NOT EXISTS casty_deletion (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL,
@@ -762,7 +765,16 @@ def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
             database.executemany("INSERT OR IGNORE INTO casty_tag VALUES (?, ?)", [(tag, position) for tag in tags])
     _commit_messages(database, commit)
     _commit_running(database, commit)
+    if commit.items:
+        _commit_items(database, key, commit.items)
     return True
+
+
+def _commit_items(database: sqlite3.Connection, actor: tuple[str, str], items: Sequence[tuple[bytes, bytes | None]]) -> None:
+    changed = [(*actor, key, value) for key, value in items if value is not None]
+    database.executemany("REPLACE INTO casty_item VALUES (?, ?, ?, ?)", changed)
+    removed = [(*actor, key) for key, value in items if value is None]
+    database.executemany("DELETE FROM casty_item WHERE kind = ? AND id = ? AND key = ?", removed)
 
 
 def _commit_running(database: sqlite3.Connection, commit: StateCommit) -> None:
@@ -837,6 +849,7 @@ def _delete(database: sqlite3.Connection, kind: str, entity_id: str) -> bool:
         key,
     )
     database.execute("DELETE FROM casty_index WHERE kind = ? AND id = ?", key)
+    database.execute("DELETE FROM casty_item WHERE kind = ? AND id = ?", key)
     if claim or was_remembered:
         insert = f"INSERT INTO casty_deletion (kind, id, revision, at) VALUES (?, ?, ?, {AGE_COUNTER})"
         database.execute(insert, (*key, revision))

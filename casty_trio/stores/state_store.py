@@ -5,6 +5,7 @@
 - one row for each actor,
 - one row for each event of an event-sourced actor,
 - one row for each indexed field of a state,
+- one row for each *item* of an actor: a key with a value, for data that is too large for its state, such as a queue,
 - one row for each message that waits for an actor: from another durable actor, or from its own timer.
 
 A *claim* keeps out former owners, such as a node that was paused. Each load of an actor writes a new random number into its
@@ -302,6 +303,7 @@ class StateCommit(msgspec.Struct, frozen=True):
         has_private_events: whether ``events`` are *private*, as the journal of a workflow is. Private events have no tags
             and no place in the order of all events, so their commit need not wait for the commits of other actors.
             `StateStore.events` and `StateStore.last_position` ignore them. All other methods treat them like any event.
+        items: the keys of items, each at most once, with their new values; None deletes an item. See `StateStore.items`.
     """
 
     claim: StateClaim
@@ -324,6 +326,7 @@ class StateCommit(msgspec.Struct, frozen=True):
     erases_until: int = 0
     index: IndexValues = ()
     has_private_events: bool = False
+    items: tuple[tuple[bytes, bytes | None], ...] = ()
 
     @property
     def index_fields(self) -> str | None:
@@ -703,6 +706,14 @@ class StateStore(MemberStore):
     @abstractmethod
     async def read(self, kind: str, entity_id: str) -> StoredState | None:
         """Return the row of an actor without claiming it; None if there is none."""
+
+    @abstractmethod
+    async def items(self, kind: str, entity_id: str, start: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+        """Return the keys and values of an actor's items from the key ``start`` on, in the order of the keys' bytes.
+
+        An actor may have millions, so the call must not read more than ``limit``. Only `StateCommit.items` and `delete`
+        remove items. A key has at most 1 100 bytes.
+        """
 
     @abstractmethod
     async def find(self, query: StateQuery) -> StatePage | None:
@@ -1161,6 +1172,10 @@ class SqlStore(StateStore):
         )
         rows = await self._execute(query, kind, entity_id)
         return StoredState(*rows[0]) if rows else None
+
+    async def items(self, kind: str, entity_id: str, start: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+        query = "SELECT key, value FROM casty_item WHERE kind = ? AND id = ? AND key >= ? ORDER BY key LIMIT ?"
+        return [(key, value) for key, value in await self._execute(query, kind, entity_id, start, limit)]
 
     async def find(self, query: StateQuery) -> StatePage | None:
         return await find_states(self._execute, query)

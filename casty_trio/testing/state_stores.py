@@ -516,6 +516,27 @@ async def _check_old_events(one: StateStore, other: StateStore) -> None:
     _require(await other.last_position() > a3.position, "the position of a deleted event is not used again")
 
 
+async def _check_items(one: StateStore, other: StateStore) -> None:
+    ann, bob = _claim("ann", 1, kind="items"), _claim("bob", 1, kind="items")
+    await one.claim([ann, bob])
+
+    def change(claim: StateClaim, revision: int, *items: tuple[bytes, bytes | None]) -> StateCommit:
+        return replace(_state(claim, revision, b"s"), items=items)
+
+    first = [(b"a", b"1"), (b"a\0", b"2"), (b"b", b"3"), (b"\xf0" * 1_100, b"4")]
+    await _commit(one, change(ann, 1, *first[::-1]), change(bob, 1, (b"a", b"other")))
+    _expect(await other.items("items", "ann", b"", 9), first, "items() sorts by the bytes of the keys")
+    _expect(await other.items("items", "ann", b"a\0", 2), first[1:3], "items() starts at its key, and has a limit")
+    refused = change(replace(ann, number=2), 2, (b"a", None), (b"c", b"5"))
+    _require(await one.commit([refused]) == [False], "a commit needs its claim")
+    _expect(await other.items("items", "ann", b"", 9), first, "a refused commit changes no items")
+    await _commit(one, change(ann, 2, (b"a", None), (b"a\0", b"new"), (b"missing", None)))
+    _expect(await other.items("items", "ann", b"", 9), [(b"a\0", b"new"), *first[2:]], "a commit sets and deletes items")
+    await one.delete("items", "ann")
+    _expect(await other.items("items", "ann", b"", 9), [], "delete() deletes the items")
+    _expect(await other.items("items", "bob", b"", 9), [(b"a", b"other")], "each actor has its own items")
+
+
 async def _check_private_events(one: StateStore, other: StateStore) -> None:
     ann, bob, eve = (_claim(name, 1, kind="private") for name in ("ann", "bob", "eve"))
     await one.claim([ann, bob, eve])
@@ -994,6 +1015,7 @@ CHECKS: Final = (
     _check_events,
     _check_old_events,
     _check_private_events,
+    _check_items,
     _check_lists,
     _check_answers,
     _check_kept_answers,

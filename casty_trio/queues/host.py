@@ -1,0 +1,200 @@
+"""The entity of a queue. It alone hands out places, so no limit can be exceeded (J1).
+
+Each method changes the `Line`, and ends with `_commit`, which admits the next workflows. The cache of the items is ahead of
+the store. After a method that has failed, it no longer matches `QueueState.turn`, and is replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, NamedTuple, cast
+
+from casty_trio.actors.actor_task import running_task
+from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.tracing_switch import untraced
+from casty_trio.durable.durable_actor import DurableActor
+from casty_trio.durable.store_calls import StoreCalls
+from casty_trio.entities.entity import Entity
+from casty_trio.entities.running_method import running_method
+from casty_trio.errors import UnknownQueueError
+from casty_trio.held_calls import hold
+from casty_trio.model.ref import ActorRef
+from casty_trio.queues.items import Items
+from casty_trio.queues.line import Line, Standing
+from casty_trio.queues.queue import QueueInfo
+from casty_trio.queues.records import QUEUE_TYPE, Limits, QueueState, Ticket, ticket_message
+
+BATCH: Final = 100
+"""The tickets that one method admits or examines. A timer continues with the others."""
+
+FIRST_REVIEW: Final = 10.0
+"""Seconds between two reviews of a queue that moves. A review also skips the tickets that are younger."""
+
+MAX_REVIEW_DELAY: Final = 600.0
+"""Seconds between two reviews of a queue that stands still."""
+
+REVIEW_PAUSE: Final = 1.0
+"""Seconds between two batches of one review."""
+
+
+class QueueSurroundings(NamedTuple):
+    """The parts of a node that its queues use.
+
+    Attributes:
+        declared: the queues of the classes that this node serves, by name.
+        entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
+        knows_ticket: whether the workflow of a ticket uses it, or has messages that it has not handled yet.
+    """
+
+    declared: dict[str, Limits]
+    calls: StoreCalls
+    entity_ref: Callable[[str, str], ActorRef[Any]]
+    knows_ticket: Callable[[Ticket], Awaitable[bool]]
+
+
+class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
+    """Keeps the tickets of one queue. `casty_trio.queues.records` describes the messages of its workflows."""
+
+    def __init__(self, outside: QueueSurroundings) -> None:
+        task = running_task()
+        assert task is not None  # the actor calls the constructor
+        self._outside = outside
+        self._cell = cast("ActorCell[Any]", task.cell)
+        self._items = Items(self._read_items)
+        self._turn = -1  # the `QueueState.turn` that the cache matches
+
+    # --- For workflows ------------------------------------------------------------------------------------------------
+
+    async def enqueue(self, ticket: Ticket, declared: Limits | None = None) -> None:
+        line = await self._begin(declared)
+        await line.enqueue(ticket)
+        await self._commit(line)
+
+    async def give_way(self, ticket: Ticket, declared: Limits | None = None) -> None:
+        line, had_too_many = await self._begin(declared), self.state.has_too_many_paused
+        await line.give_way(ticket)
+        if self.state.has_too_many_paused and not had_too_many:
+            text = "the queue admits no new workflows, because %d are paused: correct the cause, and resume or cancel them"
+            hold(self.ctx.log.warning, text, self.state.paused)
+        await self._commit(line)
+
+    async def come_back(self, ticket: Ticket, declared: Limits | None = None) -> None:
+        line = await self._begin(declared)
+        await line.come_back(ticket)
+        await self._commit(line)
+
+    async def leave(self, ticket: Ticket, declared: Limits | None = None) -> None:
+        line = await self._begin(declared)
+        await line.leave(ticket.id)
+        await self._commit(line)
+
+    # --- For `Queues`. ``default`` has the limits of the caller's class, for a queue that was never used ---------------
+
+    async def info(self, default: Limits | None) -> QueueInfo:
+        if (declared := self._known_limits(default)) != self.state.declared:
+            await self._commit(await self._begin(declared))
+        return self.state.info(self.ctx.id)
+
+    async def set_paused(self, is_paused: bool, default: Limits | None) -> None:
+        line = await self._begin(self._known_limits(default))
+        self.state.is_paused = is_paused
+        await self._commit(line)
+
+    async def override(self, limits: dict[str, int | None] | None, default: Limits | None) -> None:
+        """Set some limits. None returns to the declared ones."""
+        line, before = await self._begin(self._known_limits(default)), self.state.limits
+        self.state.overrides = {} if limits is None else self.state.overrides | limits
+        self._on_new_limits(before)
+        await self._commit(line)
+
+    # --- Timers -------------------------------------------------------------------------------------------------------
+
+    async def admit_more(self) -> None:
+        await self._commit(await self._begin(None))
+
+    async def refresh_lanes(self, after: str) -> None:
+        """The limit for each key was raised. Only lanes with a holder can have been blocked by it."""
+        line = await self._begin(None)
+        holders = await line.holders(after, BATCH)
+        for entry in holders:
+            await line.refresh_lane(entry.ticket)
+        if len(holders) == BATCH:
+            self.ctx.schedule("refresh", 0, self.refresh_lanes, holders[-1].ticket.id)
+        await self._commit(line)
+
+    async def review(self, after: str) -> None:
+        """Find the places of workflows that were deleted behind the queue's back (J3). It runs only while somebody waits.
+
+        The store may be behind, so the workflow decides: it gets its ``admit`` again, and leaves if the ticket is not its own.
+        """
+        state, now = self.state, self._now()
+        line = await self._begin(self._outside.declared.get(self.ctx.id))
+        holders = await line.holders(after, BATCH) if state.queued else []
+        for entry in holders:
+            is_settled = entry.standing is not Standing.RETURNING and abs(now - entry.since) >= FIRST_REVIEW
+            if is_settled and not await self._outside.knows_ticket(entry.ticket):
+                self._admit(entry.ticket)
+        state.has_review = len(holders) == BATCH
+        if state.has_review:
+            self.ctx.schedule("review", REVIEW_PAUSE, self.review, holders[-1].ticket.id)
+        await self._commit(line)
+
+    # --- Transactions -------------------------------------------------------------------------------------------------
+
+    async def _begin(self, declared: Limits | None) -> Line:
+        state, durable = self.state, self._cell.extras.durable
+        assert isinstance(durable, DurableActor)  # it is an entity
+        if self._turn != state.turn or self._items.is_full:
+            await durable.wait_stored()
+            self._items = Items(self._read_items)
+        self._turn = -1
+        if declared is not None and declared != state.declared:
+            self._declare(declared)
+        return Line(state, self._items, self._now())
+
+    async def _commit(self, line: Line) -> None:
+        state = self.state
+        admitted, has_more = await line.admit(BATCH)
+        state.oldest = await line.oldest()
+        for ticket in admitted:
+            self._admit(ticket)
+        with untraced():
+            if has_more:
+                self.ctx.schedule("admit", 0, self.admit_more)
+            if state.queued and not state.has_review:
+                idle = self._now() - max(state.last_admitted or 0.0, state.oldest or 0.0)
+                self.ctx.schedule("review", min(max(FIRST_REVIEW, idle), MAX_REVIEW_DELAY), self.review, "")
+                state.has_review = True
+        running_method(self.ctx, type(self), "items").items = self._items.take_changes()
+        self._turn = state.turn = state.turn + 1
+
+    def _admit(self, ticket: Ticket) -> None:
+        with untraced():  # the cause is another workflow
+            self._outside.entity_ref(ticket.type_name, ticket.workflow_id).tell(ticket_message("admit", ticket))
+
+    def _known_limits(self, default: Limits | None) -> Limits:
+        if (declared := self._outside.declared.get(self.ctx.id) or self.state.declared or default) is None:
+            known = ", ".join(sorted(self._outside.declared)) or "none"
+            raise UnknownQueueError(f"there is no queue {self.ctx.id!r}: pass its name or its class (known here: {known})")
+        return declared
+
+    def _declare(self, declared: Limits) -> None:
+        state, before = self.state, self.state.limits
+        if declared == state.previous and self._cell.runtime.repeat_log.allows(f"limits of the queue {self.ctx.id}"):
+            text = "nodes declare this queue with both (%s) and (%s): unless a deploy is under way, use one definition"
+            hold(self.ctx.log.warning, text, state.declared, declared)
+        state.previous, state.declared = state.declared, declared
+        self._on_new_limits(before)
+
+    def _on_new_limits(self, before: Limits) -> None:
+        old, new = before.limit_per_key, self.state.limits.limit_per_key
+        if self.state.queued and old is not None and (new is None or new > old):
+            self.ctx.schedule("refresh", 0, self.refresh_lanes, "")
+
+    def _now(self) -> float:
+        return self._cell.runtime.env.wall_time()
+
+    async def _read_items(self, start: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+        calls = self._outside.calls
+        return await calls.retry(partial(calls.store.items, QUEUE_TYPE, self.ctx.id, start, limit))

@@ -1,0 +1,259 @@
+"""The rules of a queue: which ticket gets the next place. Each operation touches a few items, however long the queue is.
+
+The tickets of one key form a *lane*, in the order of their arrival. Tickets without a key have a lane for each priority. A
+lane has a *turn* while its first ticket could start. After an admission, it gets a new turn behind all others of its priority:
+this is round robin.
+
+| Key of an item | Value |
+| --- | --- |
+| `WAITING` + id of a ticket | the `Entry` of a ticket that has never had a place |
+| `HOLDING` + id of a ticket | the `Entry` of any other ticket |
+| `LANES` + lane | its `_Lane` |
+| `LANES` + lane + sequence number | the `_InLane` of a waiting ticket |
+| `TURNS` + priority + sequence number | the key of a `_Lane` |
+| `RETURNS` + sequence number | the id of a ticket that has come back after a pause |
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec.msgpack import decode, encode
+
+from casty_trio.errors import CastyError
+from casty_trio.queues.items import Items
+from casty_trio.queues.records import MAX_PRIORITY, QueueState, Ticket
+
+T = TypeVar("T")
+
+WAITING: Final = b"w"
+HOLDING: Final = b"h"
+LANES: Final = b"l"
+TURNS: Final = b"t"
+RETURNS: Final = b"r"
+
+
+class Standing(Enum):
+    """The states of a ticket; `casty_trio.queues.records` has the transitions."""
+
+    WAITING = 0
+    RUNNING = 1
+    PAUSED = 2
+    RETURNING = 3
+
+
+class Entry(msgspec.Struct, array_like=True):
+    """A ticket in its queue.
+
+    Attributes:
+        since: the time at which it has got its standing.
+        sequence: its number in its lane while it is waiting, and among the `RETURNS` while it is returning.
+    """
+
+    ticket: Ticket
+    standing: Standing
+    since: float
+    sequence: int
+
+
+class _Lane(msgspec.Struct, array_like=True):
+    """The number of a lane's tickets that are waiting, and of the others. ``turn`` is the key of its turn, or empty."""
+
+    has_key: bool
+    waiting: int = 0
+    holding: int = 0
+    turn: bytes = b""
+
+
+class _InLane(msgspec.Struct, array_like=True):
+    ticket_id: str
+    priority: int
+
+
+class Line:
+    """One transaction of a queue. It changes the state and the items. ``now`` is in seconds since 1970."""
+
+    def __init__(self, state: QueueState, items: Items, now: float) -> None:
+        self._state = state
+        self._items = items
+        self._now = now
+
+    async def enqueue(self, ticket: Ticket) -> None:
+        """Add a ticket at the end of its lane, unless the queue has it."""
+        if await self._find(ticket.id) is not None:
+            return
+        entry, name = Entry(ticket, Standing.WAITING, self._now, self._next_number()), _lane_key(ticket)
+        lane = await self._get(name, _Lane) or _Lane(bool(ticket.key))
+        self._items.put(name + _sortable(entry.sequence), encode(_InLane(ticket.id, ticket.priority)))
+        self._add(entry, lane)
+        await self._store_lane(name, lane)
+
+    async def leave(self, ticket_id: str) -> None:
+        """Remove a ticket with any standing."""
+        if (entry := await self._find(ticket_id)) is not None:
+            name = _lane_key(entry.ticket)
+            lane = await self._require(name, _Lane)
+            self._remove(entry, lane)
+            await self._store_lane(name, lane)
+
+    async def give_way(self, ticket: Ticket) -> None:
+        """The workflow is paused. It keeps only the place of its key."""
+        if (entry := await self._find(ticket.id)) is not None and entry.standing is Standing.RUNNING:
+            await self._change(entry, Standing.PAUSED, ticket)
+
+    async def come_back(self, ticket: Ticket) -> None:
+        """The paused workflow needs a place again."""
+        if (entry := await self._find(ticket.id)) is None:  # an operator has deleted the queue
+            await self.enqueue(ticket)
+        elif entry.standing is not Standing.WAITING:
+            await self._change(entry, Standing.RETURNING, ticket)
+
+    async def admit(self, most: int) -> tuple[list[Ticket], bool]:
+        """Give the free places to the next tickets. Returns them, and whether it has stopped after ``most`` turns."""
+        state, limit, admitted = self._state, self._state.limits.limit, list[Ticket]()
+        for _ in range(most):
+            if state.is_paused or state.declared is None or not state.queued or (limit and state.running >= limit):
+                return admitted, False
+            if (returning := await self._items.first(RETURNS)) is not None:
+                entry = await self._require(HOLDING + returning[1], Entry)
+            elif state.has_too_many_paused or (turn := await self._items.first(TURNS)) is None:
+                return admitted, False
+            elif (first := await self._take_turn(turn[1])) is not None:
+                entry = first
+            else:
+                continue
+            await self._change(entry, Standing.RUNNING, entry.ticket)
+            state.admitted, state.last_admitted = state.admitted + 1, self._now
+            admitted.append(entry.ticket)
+        return admitted, True
+
+    async def holders(self, after: str, most: int) -> list[Entry]:
+        """Return the next tickets after an id that hold the place of their key."""
+        found, key = list[Entry](), HOLDING + after.encode()
+        while len(found) < most and (item := await self._items.first(HOLDING, key)) is not None:
+            key = item[0]
+            found.append(decode(item[1], type=Entry))
+        return found
+
+    async def refresh_lane(self, ticket: Ticket) -> None:
+        """Give the lane of a ticket a turn, if a higher limit allows that."""
+        name = _lane_key(ticket)
+        if (lane := await self._require(name, _Lane)).waiting and not lane.turn:
+            await self._store_lane(name, lane)
+
+    async def oldest(self) -> float | None:
+        """The time since which the oldest ticket waits."""
+        if not self._state.queued:
+            return None
+        times: list[float] = []
+        if (waiting := await self._items.first(WAITING)) is not None:
+            times.append(decode(waiting[1], type=Entry).since)
+        if (returning := await self._items.first(RETURNS)) is not None:
+            times.append((await self._require(HOLDING + returning[1], Entry)).since)
+        return min(times, default=None)
+
+    # --- Lanes --------------------------------------------------------------------------------------------------------
+
+    async def _take_turn(self, name: bytes) -> Entry | None:
+        """End the turn of a lane, and return its first ticket. None if the limit was lowered since it got the turn."""
+        lane = await self._require(name, _Lane)
+        self._items.delete(lane.turn)
+        lane.turn = b""
+        self._items.put(name, encode(lane))
+        first = await self._next_of(name, lane)
+        return None if first is None else await self._require(WAITING + first.ticket_id.encode(), Entry)
+
+    async def _next_of(self, name: bytes, lane: _Lane) -> _InLane | None:
+        """The first waiting ticket of a lane, if its key has a free place."""
+        limit = self._state.limits.limit_per_key
+        if not lane.waiting or (lane.has_key and limit is not None and lane.holding >= limit):
+            return None
+        item = await self._items.first(name, after=name)
+        if item is None:
+            raise _changed_elsewhere()
+        return decode(item[1], type=_InLane)
+
+    async def _store_lane(self, name: bytes, lane: _Lane) -> None:
+        """Store a lane with the turn that it deserves. It keeps its turn unless its first ticket has another priority."""
+        first = await self._next_of(name, lane)
+        rank = None if first is None else TURNS + _sortable(MAX_PRIORITY - first.priority)
+        if lane.turn and (rank is None or not lane.turn.startswith(rank)):
+            self._items.delete(lane.turn)
+            lane.turn = b""
+        if rank is not None and not lane.turn:
+            lane.turn = rank + _sortable(self._next_number())
+            self._items.put(lane.turn, name)
+        if lane.waiting or lane.holding:
+            self._items.put(name, encode(lane))
+        else:
+            self._items.delete(name)
+
+    # --- Entries ------------------------------------------------------------------------------------------------------
+
+    async def _change(self, entry: Entry, standing: Standing, ticket: Ticket) -> None:
+        name = _lane_key(entry.ticket)
+        lane = await self._require(name, _Lane)
+        self._remove(entry, lane)
+        self._add(Entry(ticket, standing, self._now, self._next_number()), lane)
+        await self._store_lane(name, lane)
+
+    def _add(self, entry: Entry, lane: _Lane) -> None:
+        self._count(entry.standing, lane, 1)
+        self._items.put(_entry_key(entry), encode(entry))
+        if entry.standing is Standing.RETURNING:
+            self._items.put(RETURNS + _sortable(entry.sequence), entry.ticket.id.encode())
+
+    def _remove(self, entry: Entry, lane: _Lane) -> None:
+        self._count(entry.standing, lane, -1)
+        self._items.delete(_entry_key(entry))
+        if entry.standing is Standing.RETURNING:
+            self._items.delete(RETURNS + _sortable(entry.sequence))
+        elif entry.standing is Standing.WAITING:
+            self._items.delete(_lane_key(entry.ticket) + _sortable(entry.sequence))
+
+    def _count(self, standing: Standing, lane: _Lane, change: int) -> None:
+        if standing is Standing.WAITING:
+            lane.waiting += change
+        else:
+            lane.holding += change
+        if standing is Standing.RUNNING:
+            self._state.running += change
+        elif standing is Standing.PAUSED:
+            self._state.paused += change
+        else:
+            self._state.queued += change
+
+    def _next_number(self) -> int:
+        self._state.sequence += 1
+        return self._state.sequence
+
+    async def _find(self, ticket_id: str) -> Entry | None:
+        return await self._get(HOLDING + ticket_id.encode(), Entry) or await self._get(WAITING + ticket_id.encode(), Entry)
+
+    async def _get(self, key: bytes, cls: type[T]) -> T | None:
+        value = await self._items.get(key)
+        return None if value is None else decode(value, type=cls)
+
+    async def _require(self, key: bytes, cls: type[T]) -> T:
+        if (value := await self._get(key, cls)) is None:
+            raise _changed_elsewhere()
+        return value
+
+
+def _entry_key(entry: Entry) -> bytes:
+    return (WAITING if entry.standing is Standing.WAITING else HOLDING) + entry.ticket.id.encode()
+
+
+def _lane_key(ticket: Ticket) -> bytes:
+    """It ends with NUL, which no key contains. So it is no prefix of another lane."""
+    return LANES + (f"k{ticket.key}\0" if ticket.key else f"p{ticket.priority}\0").encode()
+
+
+def _sortable(number: int) -> bytes:
+    return number.to_bytes(8, "big")
+
+
+def _changed_elsewhere() -> CastyError:
+    return CastyError("a row of the queue is missing: another node has taken the queue over")

@@ -1,0 +1,131 @@
+"""The stored data of a queue, and the messages between it and its workflows. All of them are stored messages.
+
+```text
+  workflow                   queue
+     | --- enqueue --------->  |   WAITING
+     | <-- admit ------------  |   RUNNING
+     | --- give_way -------->  |   PAUSED      (keeps the place of its key)
+     | --- come_back ------->  |   RETURNING   (goes first)
+     | <-- admit ------------  |   RUNNING
+     | --- leave ----------->  |
+```
+
+A workflow replies with ``leave`` to the ``admit`` of a ticket that is not its own. So no ticket outlives its workflow.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Final
+
+import msgspec
+
+from casty_trio.entities.messages import Call
+from casty_trio.env import Env
+from casty_trio.queues.queue import Queue, QueueInfo
+from casty_trio.serialization.state_codec import encode
+from casty_trio.serialization.type_names import message
+
+QUEUE_TYPE: Final = "casty_trio.Queue"
+"""The entity type of all queues. The id of an entity is the name of its queue."""
+
+MAX_PRIORITY: Final = 2**31 - 1
+
+
+class Ticket(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The claim of one workflow to a place.
+
+    Attributes:
+        queue: the name of the queue.
+        id: see `new_ticket_id`.
+        key: empty for none.
+        round: how often the workflow has come back after a pause. It ignores an ``admit`` of an earlier round.
+    """
+
+    queue: str
+    id: str
+    type_name: str
+    workflow_id: str
+    key: str = ""
+    priority: int = 0
+    round: int = 0
+
+
+def new_ticket_id(env: Env) -> str:
+    """A unique id that starts with the time. So the oldest ticket is the first row, and new rows are near each other."""
+    return f"{max(0, int(env.wall_time() * 1000)):012x}{env.token(8).hex()}"
+
+
+class Limits(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The limits of a `Queue`."""
+
+    limit: int | None = None
+    limit_per_key: int | None = None
+
+    @classmethod
+    def of(cls, queue: Queue) -> Limits:
+        return cls(queue.limit, queue.limit_per_key)
+
+    def __str__(self) -> str:
+        return f"limit={self.limit}, limit_per_key={self.limit_per_key}"
+
+
+@message("casty_trio.QueueState")
+class QueueState(msgspec.Struct, omit_defaults=True):
+    """The state of a queue's entity. Its size is constant: the tickets are items. `QueueInfo` describes most fields.
+
+    Attributes:
+        declared: the limits in the class; None until a node has sent them. Until then, nobody is admitted.
+        previous: the value of ``declared`` before its last change.
+        overrides: the fields of `Limits` that an operator has set.
+        sequence: numbers the tickets and the turns.
+        turn: counts the transactions. The cache of the items has to match it.
+        has_review: whether the timer ``review`` is set.
+    """
+
+    declared: Limits | None = None
+    previous: Limits | None = None
+    overrides: dict[str, int | None] = {}
+    is_paused: bool = False
+    queued: int = 0
+    running: int = 0
+    paused: int = 0
+    oldest: float | None = None
+    last_admitted: float | None = None
+    admitted: int = 0
+    sequence: int = 0
+    turn: int = 0
+    has_review: bool = False
+
+    @property
+    def limits(self) -> Limits:
+        """The limits that apply."""
+        declared = self.declared or Limits()
+        return msgspec.structs.replace(declared, **self.overrides) if self.overrides else declared
+
+    @property
+    def has_too_many_paused(self) -> bool:
+        """Whether it admits only resumed workflows, so that an outage does not use up the backlog."""
+        limit = self.limits.limit
+        return limit is not None and self.paused >= limit
+
+    def info(self, name: str) -> QueueInfo:
+        limits, counts = self.limits, (self.queued, self.running, self.paused)
+        times = [None if each is None else datetime.fromtimestamp(each, UTC) for each in (self.oldest, self.last_admitted)]
+        flags = bool(self.overrides), self.is_paused
+        return QueueInfo(name, limits.limit, limits.limit_per_key, *flags, *counts, times[0], times[1], self.admitted)
+
+
+def ticket_message(method: str, ticket: Ticket, declared: Limits | None = None) -> Call:
+    """A message between a workflow and its queue; see the module.
+
+    Parameters:
+        declared: the limits in the class of the workflow. The queue takes them over, so a deploy needs no further message.
+    """
+    arguments = {"ticket": encode(ticket)} | ({} if declared is None else {"declared": encode(declared)})
+    return Call(method, arguments, id=ticket.id)
+
+
+def leave_message(ticket: Ticket) -> Call:
+    """The message that gives the place of a deleted workflow back. It goes to `QUEUE_TYPE` with the id ``ticket.queue``."""
+    return ticket_message("leave", ticket)
