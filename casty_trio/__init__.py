@@ -88,6 +88,7 @@ from casty_trio.model.services import (
 )
 from casty_trio.model.shared_data import SharedCounter, SharedData, SharedFlag, SharedMap, SharedRegister, SharedSet
 from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo
+from casty_trio.queues.queue import Queue, QueueInfo
 from casty_trio.receive_channel import MailboxReceiveChannel
 from casty_trio.schedules.access import Schedules
 from casty_trio.serialization.codec import Serializer, as_converter
@@ -162,6 +163,8 @@ __all__ = [
     "PersistedEvent",
     "PostgresStore",
     "PubSub",
+    "Queue",
+    "QueueInfo",
     "Rate",
     "RealEnv",
     "ReceptionistMessage",

@@ -190,15 +190,15 @@ class EntityContext:
         self, member: str, calls: list[HeldCall], method: object, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
         if inspect.ismethod(method) and isinstance(method.__self__, ProxyWrapper):
-            wrapped, values = method.__self__.as_tell(method.__name__, args, kwargs)
-            remote = self._remote_method(member, wrapped)
-            call = self._new_call(remote, (), values)
+            told = method.__self__.as_tell(method.__name__, args, kwargs)
+            remote_calls = [(each, self._new_call(self._remote_method(member, each), (), values)) for each, values in told]
         else:
             remote = self._remote_method(member, method)
-            call = self._new_call(remote, args, kwargs)
-        ref = remote.target.ref()
+            remote_calls = [(remote, self._new_call(remote, args, kwargs))]
+        sends = [(each.target.ref(), call) for each, call in remote_calls]
         with _holding(calls):
-            ref.tell(call)
+            for ref, call in sends:
+                ref.tell(call)
 
     def schedule(
         self,

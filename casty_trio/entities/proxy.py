@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, Protocol, TypeAlias, cast
 
 import msgspec
 
@@ -154,14 +154,18 @@ class StoredCalls(Protocol):
 stored_calls: Final[ContextVar[StoredCalls | None]] = ContextVar("casty_trio.stored_calls", default=None)
 
 
+ToldCall: TypeAlias = tuple[RemoteMethod, dict[str, Any]]
+"""A method of a proxy, and its arguments by name."""
+
+
 class ProxyWrapper(ABC):
     """An object whose methods call an entity, and can be passed to ``ctx.tell``: the handle of a workflow."""
 
     __slots__ = ()
 
     @abstractmethod
-    def as_tell(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[RemoteMethod, dict[str, Any]]:
-        """Translate the call of a method into a method of the proxy, and its arguments by name."""
+    def as_tell(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[ToldCall]:
+        """Translate the call of a method into calls of entities. The caller stores them in one commit, in this order."""
 
 
 def user_key(method: str, key: str, arguments_fingerprint: bytes, position: int = 0) -> AskKey:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from datetime import datetime
-from typing import Any, Generic, Literal, Protocol, TypeAlias, TypeVar, overload
+from datetime import datetime, timedelta
+from typing import Any, Final, Generic, Literal, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, overload
 
 A = TypeVar("A")
 R = TypeVar("R")
 A_contra = TypeVar("A_contra", contravariant=True)
 R_co = TypeVar("R_co", covariant=True)
 
-WorkflowStatus: TypeAlias = Literal["running", "paused", "completed", "failed", "cancelled"]
+WorkflowStatus: TypeAlias = Literal["queued", "running", "paused", "completed", "failed", "cancelled"]
+
+UNDER_WAY: Final = ("queued", "running")
+"""The statuses from which a workflow continues by itself, so that ``result`` waits."""
 
 
 class WorkflowShape(Protocol[A_contra, R_co]):
@@ -28,9 +31,9 @@ class WorkflowInfo:
     """The stored status of one workflow.
 
     Attributes:
-        status: ``"running"``, ``"paused"``, ``"completed"``, ``"failed"`` or ``"cancelled"``.
+        status: ``"queued"``, ``"running"``, ``"paused"``, ``"completed"``, ``"failed"`` or ``"cancelled"``.
         started: the time of its start.
-        ended: the time of its end; None while it is running or paused.
+        ended: the time of its end; None until then.
         reason: why it is paused or has failed; otherwise empty.
         waits_for: its oldest open receives, calls, children and delays, such as ``"receive Approval"`` or ``"sleep"``.
         parent: the type and the id of the workflow whose child it is, such as ``"Order/17"``; otherwise None.
@@ -42,6 +45,15 @@ class WorkflowInfo:
     reason: str = ""
     waits_for: tuple[str, ...] = ()
     parent: str | None = None
+
+
+class StartKeywords(TypedDict, total=False):
+    """The keywords of `WorkflowHandle.start`, for type checkers."""
+
+    key: str | None
+    priority: int
+    delay: float | timedelta | datetime | None
+    reuse_id: bool
 
 
 class WorkflowHandle(ABC, Generic[A, R]):
@@ -60,22 +72,30 @@ class WorkflowHandle(ABC, Generic[A, R]):
         """The id of the workflow."""
 
     @overload
-    async def start(self: WorkflowHandle[None, Any], /, *, reuse_id: bool = False) -> bool: ...
+    async def start(self: WorkflowHandle[None, Any], /, **options: Unpack[StartKeywords]) -> bool: ...
     @overload
-    async def start(self, argument: A, /, *, reuse_id: bool = False) -> bool: ...
+    async def start(self, argument: A, /, **options: Unpack[StartKeywords]) -> bool: ...
     @abstractmethod
-    async def start(self, argument: Any = None, /, *, reuse_id: bool = False) -> bool:
+    async def start(self, argument: Any = None, /, **options: Unpack[StartKeywords]) -> bool:
         """Store the argument for ``run``. From then on, the workflow continues until it ends.
 
         Parameters:
             argument: the argument of ``run``.
+
+        Other Parameters:
+            key: the group of the workflow in its `Queue`, such as a tenant. Keys take turns, and the workflows of one key
+                run in the order of their starts. It is required if the queue has ``limit_per_key``.
+            priority: a higher one goes first, but overtakes no workflow of the same key; 0 by default.
+            delay: seconds, a `timedelta`, or a point in time with a time zone. Until then, the status is ``"queued"``.
+                Then it runs, or enters its queue.
             reuse_id: start a new run if the workflow with this id has ended. Its journal and its result are deleted.
 
         Returns:
             False if a workflow with this id exists. Then nothing changes.
 
         Raises:
-            InvalidCallError: the argument does not fit the annotation of ``run``.
+            InvalidCallError: the argument does not fit the annotation of ``run``, or a keyword does not fit the queue.
+            SettingsError: the value of a keyword is not allowed.
 
         Examples:
             >>> await system.workflow(Checkout, "order-17").start(order)
@@ -111,7 +131,7 @@ class WorkflowHandle(ABC, Generic[A, R]):
         """Read the status and its details from the store."""
 
     async def status(self) -> WorkflowStatus:
-        """Return ``"running"``, ``"paused"``, ``"completed"``, ``"failed"`` or ``"cancelled"``."""
+        """Return ``"queued"``, ``"running"``, ``"paused"``, ``"completed"``, ``"failed"`` or ``"cancelled"``."""
         return (await self.info()).status
 
     @abstractmethod
@@ -119,7 +139,7 @@ class WorkflowHandle(ABC, Generic[A, R]):
         """Let ``run`` and its tasks get `WorkflowCancelled` where they wait. This returns when the request is stored.
 
         A clean-up is not cancelled, unless this is called a second time. It also resumes a paused workflow, and does
-        nothing after the end.
+        nothing after the end. A workflow that has not left its queue yet ends immediately.
 
         Parameters:
             force: end the workflow and its children immediately instead, without any further step.

@@ -126,7 +126,7 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
     async def review(self, after: str) -> None:
         """Find the places of workflows that were deleted behind the queue's back (J3). It runs only while somebody waits.
 
-        The store may be behind, so the workflow decides: it gets its ``admit`` again, and leaves if the ticket is not its own.
+        The store may be behind, so the workflow decides. It gets its ``admit`` again, and leaves unless it has the ticket.
         """
         state, now = self.state, self._now()
         line = await self._begin(self._outside.declared.get(self.ctx.id))

@@ -1,8 +1,8 @@
 """The rules of a queue: which ticket gets the next place. Each operation touches a few items, however long the queue is.
 
 The tickets of one key form a *lane*, in the order of their arrival. Tickets without a key have a lane for each priority. A
-lane has a *turn* while its first ticket could start. After an admission, it gets a new turn behind all others of its priority:
-this is round robin.
+lane has a *turn* while its first ticket could start. After an admission, it gets a new turn behind all others of its
+priority: this is round robin.
 
 | Key of an item | Value |
 | --- | --- |

@@ -26,6 +26,7 @@ from casty_trio.entities.running_method import current_method
 from casty_trio.env import Env
 from casty_trio.errors import CastyError
 from casty_trio.event_loop.worker_threads import has_worker_thread
+from casty_trio.model.workflow import UNDER_WAY
 from casty_trio.stores.sqlite_store import MemoryClock, MemoryStore, reach_memory_store
 from casty_trio.stores.state_store import StateCommit
 from casty_trio.testing.event_loops import wait_all_tasks_blocked
@@ -350,7 +351,7 @@ def _failed_steps(state: WorkflowState) -> list[int]:
 
 def _describe(state: WorkflowState, entries: Sequence[JournalEntry]) -> str:
     parts = [entry.name or entry.kind for entry in entries]
-    parts += [f"waits for {wait}" for wait in state.info().waits_for] if state.status == "running" else [state.status]
+    parts += [f"waits for {wait}" for wait in state.info().waits_for] if state.status in UNDER_WAY else [state.status]
     return f" ({', '.join(parts)})" if parts else ""
 
 

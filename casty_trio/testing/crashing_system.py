@@ -18,7 +18,7 @@ from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.options import EntityBase, options_of as entity_options_of
 from casty_trio.errors import SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.workflow import WorkflowInfo
+from casty_trio.model.workflow import UNDER_WAY, WorkflowInfo
 from casty_trio.testing.crashing_node import Course, CrashingNode, CrashingStore
 from casty_trio.testing.system import EndCheck, TestSystem
 from casty_trio.transport.messages import ShardQuery
@@ -202,7 +202,7 @@ class Process:
         """Fire timers until a workflow has ended or is paused."""
         await self.settle()
         timers = 0
-        while (info := await self._info(type_name, workflow_id)) is not None and info.status == "running":
+        while (info := await self._info(type_name, workflow_id)) is not None and info.status in UNDER_WAY:
             timers += 1
             if self.node.next_timer() == math.inf or timers > MAX_TIMERS:
                 waits = ", ".join(info.waits_for) or "a step"

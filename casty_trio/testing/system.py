@@ -30,7 +30,7 @@ from casty_trio.durable.store_calls import BATCH
 from casty_trio.entities.entity import Entity
 from casty_trio.env import LOOPBACK, Env, RealEnv
 from casty_trio.errors import UnknownActorError, WaitTimeoutError
-from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
+from casty_trio.model.workflow import UNDER_WAY, WorkflowHandle, WorkflowShape
 from casty_trio.serialization.state_codec import stored_name
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.settings import Settings, SettingsSection
@@ -367,7 +367,7 @@ class _TestHandle(ProxyHandle[A, R]):
     async def result(self) -> R:
         if running_task() is None and is_on_real_time():  # in a step, `advance` would wait for its own caller
             seen, since = None, anyio.current_time()
-            while (info := await self.info()).status == "running":
+            while (info := await self.info()).status in UNDER_WAY:
                 if info != seen or self.is_busy():
                     seen, since = info, anyio.current_time()
                 elif anyio.current_time() - since > RESULT_PATIENCE:

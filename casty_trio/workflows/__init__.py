@@ -5,7 +5,8 @@ drive. Steps are background tasks of the entity.
 
 | Module | Job |
 | --- | --- |
-| `workflow` | the base class `Workflow`, and its options |
+| `workflow` | the base class `Workflow` |
+| `workflow_options` | the keywords of a class |
 | `steps` | `step`, its options, and the encoding of results |
 | `workflow_type` | reads ``run`` and the steps of a class |
 | `records` | the stored state, and the entries of the journal |
@@ -21,6 +22,7 @@ drive. Steps are background tasks of the entity.
 | `rate_limiter` | the entity that lends the permits of a rate |
 | `ledger` | one transaction: entries, cancellations, messages and retries |
 | `host` | the entity: its methods, phases and timers |
+| `queue_place` | the messages of a workflow to its queue |
 | `stuck_calls` | finds the calls of workflows among the messages that are set aside |
 | `results` | answers ``result`` and ``info`` without starting the entity |
 | `check` | replays a journal with new code, without effects |

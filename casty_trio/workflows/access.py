@@ -10,9 +10,10 @@ from casty_trio.entities.entity import Entity
 from casty_trio.entities.find import FoundEntities
 from casty_trio.errors import UsageError
 from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo, WorkflowShape
+from casty_trio.queues.access import Queues
 from casty_trio.workflows.handle import ProxyHandle, hosted_type
 from casty_trio.workflows.records import WorkflowState
-from casty_trio.workflows.workflow import Workflow, is_workflow
+from casty_trio.workflows.workflow import Workflow, is_workflow, options_of
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -42,6 +43,11 @@ class WorkflowAccess(EntityAccess):
             >>> await checkout.result()
         """
         return ProxyHandle[A, R](self._entities, cls, id, timeout)
+
+    @property
+    def queues(self) -> Queues:
+        """Shows, pauses and changes the queues of the cluster."""
+        return Queues(self._entities, lambda cls: options_of(cls).queue)
 
     @overload
     def find(

@@ -12,24 +12,35 @@ from casty_trio.entities.entity_type import Method
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.proxy import EntityTarget, RemoteMethod
 from casty_trio.errors import UsageError
+from casty_trio.queues.queue import Queue
 from casty_trio.serialization.state_codec import encode
 from casty_trio.workflows.execution import Execution, Request
 from casty_trio.workflows.matching import Arguments
+from casty_trio.workflows.queue_place import start_options
+from casty_trio.workflows.records import PLAIN_START, StartOptions
+from casty_trio.workflows.workflow_options import WorkflowOptions
 
 
 class CallWork(NamedTuple):
-    """The message of a call, a child or a ``result``. The id of a child is in its `Operation`."""
+    """The message of a call, a child or a ``result``. The id of a child is in its `Operation`.
+
+    Attributes:
+        queue: the queue of a child.
+        start: the keywords of a child.
+    """
 
     type_name: str
     entity_id: str
     method: str
     arguments: dict[str, bytes]
+    queue: Queue | None = None
+    start: StartOptions = PLAIN_START
 
 
 class ChildType(NamedTuple):
-    """The name of a workflow class, and the encoding of its argument and its result."""
+    """The keywords of a workflow class, and the encoding of its argument and its result."""
 
-    name: str
+    options: WorkflowOptions
     run: Method
     encode_argument: Callable[[object], bytes]
 
@@ -74,15 +85,16 @@ class WorkflowCalls:
         request = Request("result", f"{name}/{target.id}.result", work=CallWork(name, target.id, "watch", {}))
         return self.perform(name, request, decode)
 
-    def child(self, child: ChildType, argument: object, child_id: str) -> Coroutine[Any, Any, Any]:
-        """See `WorkflowContext.child`."""
-        encoded = child.encode_argument(argument)
+    def child(
+        self, child: ChildType, argument: object, child_id: str, key: str | None, priority: int
+    ) -> Coroutine[Any, Any, Any]:
+        """See `WorkflowContext.child`. A replay finds the child also if a deploy has changed its key or its priority."""
+        name, encoded = child.options.name, child.encode_argument(argument)
         arguments = Arguments.of(dict.fromkeys(child.run.parameters, encoded), child.run)
-        work = CallWork(child.name, child_id, "start_child", {"argument": encode(encoded)})
-        request = Request(
-            "child", f"{child.name}/{child_id}" if child_id else child.name, arguments, work, (child.name, child_id)
-        )
-        return self.perform(child.name, request, child.run.result.decode)
+        start = start_options(child.options, key, priority, None)
+        work = CallWork(name, child_id, "start_child", {"argument": encode(encoded)}, child.options.queue, start)
+        request = Request("child", f"{name}/{child_id}" if child_id else name, arguments, work, (name, child_id))
+        return self.perform(name, request, child.run.result.decode)
 
     def perform(self, title: str, request: Request, decode: Callable[[bytes], Any]) -> Coroutine[Any, Any, Any]:
         return self.expect_await(title, partial(self._execution.perform, request, f"the result of {title}", decode))

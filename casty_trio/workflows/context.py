@@ -229,18 +229,38 @@ class WorkflowContext:
         return self._outside.handle(cls, id)
 
     @overload
-    def child(self, cls: type[WorkflowShape[None, R]], /, *, id: str | None = None) -> Coroutine[None, None, R]: ...
+    def child(
+        self, cls: type[WorkflowShape[None, R]], /, *, id: str | None = None, key: str | None = None, priority: int = 0
+    ) -> Coroutine[None, None, R]: ...
     @overload
     def child(
-        self, cls: type[WorkflowShape[A, R]], argument: A, /, *, id: str | None = None
+        self,
+        cls: type[WorkflowShape[A, R]],
+        argument: A,
+        /,
+        *,
+        id: str | None = None,
+        key: str | None = None,
+        priority: int = 0,
     ) -> Coroutine[None, None, R]: ...
-    def child(self, cls: Any, argument: Any = None, /, *, id: str | None = None) -> Coroutine[Any, Any, Any]:  # noqa: A002 - the usual name
+    def child(
+        self,
+        cls: Any,
+        argument: Any = None,
+        /,
+        *,
+        id: str | None = None,  # noqa: A002 - the usual name
+        key: str | None = None,
+        priority: int = 0,
+    ) -> Coroutine[Any, Any, Any]:
         """Run another workflow, and return its result. If the caller is cancelled, it cancels the child and waits for it.
 
         Parameters:
             cls: the class of the child.
             argument: the argument of its ``run``.
             id: its id. By default, it is derived from this workflow's run.
+            key: see `WorkflowHandle.start`. The child needs another queue than this workflow and its parents, or none.
+            priority: its priority in its queue.
 
         Raises:
             ApplicationError: the error of the child.
@@ -252,7 +272,7 @@ class WorkflowContext:
         """
         with self._in_run("self.ctx.child"):
             handle: Any = self._outside.handle(cls, "child" if id is None else id)
-            return self._calls.child(handle.as_child(), argument, id or "")
+            return self._calls.child(handle.as_child(), argument, id or "", key, priority)
 
     @overload
     def step(

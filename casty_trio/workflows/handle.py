@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from types import new_class
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, Unpack, cast
+
+from msgspec.structs import replace
 
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Raised
-from casty_trio.entities.proxy import ProxyWrapper, RemoteMethod, new_proxy, stored_calls, target_of
+from casty_trio.entities.proxy import ProxyWrapper, RemoteMethod, ToldCall, new_proxy, stored_calls, target_of
 from casty_trio.errors import (
     DecodeError,
     InvalidCallError,
@@ -17,12 +19,14 @@ from casty_trio.errors import (
     WorkflowEndedError,
     WorkflowPausedError,
 )
-from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo
+from casty_trio.model.workflow import StartKeywords, WorkflowHandle, WorkflowInfo
+from casty_trio.queues.host import QueueHost
 from casty_trio.validation import check_flag
 from casty_trio.workflows.attempts import current_step
 from casty_trio.workflows.calls import ChildType
 from casty_trio.workflows.host import WorkflowHost
-from casty_trio.workflows.records import JournalEntry, WorkflowState, decode_error
+from casty_trio.workflows.queue_place import new_ticket, start_options
+from casty_trio.workflows.records import PLAIN_START, JournalEntry, WorkflowState, decode_error
 from casty_trio.workflows.results import ReadWorkflow, WorkflowReply, unknown_workflow
 from casty_trio.workflows.steps import check_size
 from casty_trio.workflows.workflow import options_of
@@ -71,9 +75,8 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
     def id(self) -> str:
         return self._target.id
 
-    async def start(self, argument: Any = None, /, *, reuse_id: bool = False) -> bool:
-        remote, values = self._start(argument, reuse_id=reuse_id)
-        return bool(await remote.call((), values, identity=[argument]))
+    async def start(self, argument: Any = None, /, **options: Unpack[StartKeywords]) -> bool:
+        return bool(await self._proxy.start.call((), self._start_arguments(argument, options), identity=[argument]))
 
     async def send(self, message: object, /) -> None:
         remote, values = self._send(message)
@@ -107,34 +110,48 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         except DecodeError as error:
             raise ReplyDecodeError(f"the workflow {self._name} has ended, but its result cannot be read: {error}") from error
 
-    def as_tell(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[RemoteMethod, dict[str, Any]]:
+    def as_tell(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[ToldCall]:
         """See `ProxyWrapper`."""
         if name in ("cancel", "resume"):
             remote: RemoteMethod = getattr(self._proxy, name)
-            return remote, remote.method.bind(args, kwargs)
-        if name == "start" and len(args) <= 1 and kwargs.keys() <= {"reuse_id"}:
-            return self._start(*args, **kwargs)
+            return [(remote, remote.method.bind(args, kwargs))]
+        if name == "start" and len(args) <= 1:
+            return self._stored_start(self._start_arguments(args[0] if args else None, kwargs))
         if name == "send" and len(args) == 1 and not kwargs:
-            return self._send(*args)
+            return [self._send(*args)]
         raise InvalidCallError(
             f"self.ctx.tell takes start, send, cancel or resume of a workflow with their arguments: {name}"
         )
 
     def as_child(self) -> ChildType:
         """The parts of the class that ``ctx.child`` needs."""
-        return ChildType(self._target.type.name, self._type.run, self._type.encode_argument)
+        return ChildType(self._type.options, self._type.run, self._type.encode_argument)
 
     @property
     def _name(self) -> str:
         return f"{self._target.type.name}/{self._target.id}"
 
-    def _start(self, argument: object = None, *, reuse_id: bool = False) -> tuple[RemoteMethod, dict[str, Any]]:
-        check_flag("reuse_id", reuse_id)
-        return self._proxy.start, {"argument": self._type.encode_argument(argument)} | (
-            {"reuse_id": True} if reuse_id else {}
-        )
+    def _start_arguments(self, argument: object, keywords: Mapping[str, Any]) -> dict[str, Any]:
+        """The arguments of `WorkflowHost.start`, without those that have their defaults."""
+        for name in keywords.keys() - StartKeywords.__annotations__:
+            raise InvalidCallError(f"start has no option {name}=: it has {', '.join(StartKeywords.__annotations__)}")
+        check_flag("reuse_id", keywords.get("reuse_id", False))
+        options = start_options(self._type.options, keywords.get("key"), keywords.get("priority", 0), keywords.get("delay"))
+        values: dict[str, Any] = {"argument": self._type.encode_argument(argument)}
+        if keywords.get("reuse_id"):
+            values["reuse_id"] = True
+        return values if options == PLAIN_START else values | {"options": options}
 
-    def _send(self, message: object) -> tuple[RemoteMethod, dict[str, Any]]:
+    def _stored_start(self, values: dict[str, Any]) -> list[ToldCall]:
+        """The start, and the ticket that keeps its order; see `StartOptions.ticket`."""
+        queue, target, options = self._type.options.queue, self._target, values.get("options", PLAIN_START)
+        if queue is None or options.delay or options.not_before:
+            return [(self._proxy.start, values)]
+        ticket = new_ticket(target.gateway.runtime.env, queue, target.type.name, target.id, options)
+        enqueue = new_proxy(target.gateway, QueueHost, ticket.queue, None, None).enqueue
+        return [(self._proxy.start, values | {"options": replace(options, ticket=ticket)}), (enqueue, {"ticket": ticket})]
+
+    def _send(self, message: object) -> ToldCall:
         codec = self._target.gateway.codec
         codec.declare(type(message))  # only `receive` decodes it, and that names the classes
         return self._proxy.send, {"message": check_size(codec.encode_message(message))}

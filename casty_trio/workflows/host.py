@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, cast
 
 from anyio.lowlevel import checkpoint
+from msgspec.structs import replace
 
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.cell import ActorCell
@@ -25,14 +26,15 @@ from casty_trio.actors.timers import DelayUntil
 from casty_trio.actors.tracing_switch import untraced
 from casty_trio.durable.durable_actor import DurableActor
 from casty_trio.entities.entity import Entity
-from casty_trio.entities.messages import Call, Raised, Refused, Returned, stored_reply
+from casty_trio.entities.messages import Call, Raised, Refused, Reply, Returned, stored_reply
 from casty_trio.entities.running_method import running_method
 from casty_trio.errors import CastyError, WorkflowExistsError, WorkflowInboxFullError, WorkflowPausedError
 from casty_trio.held_calls import hold
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.failures import notify_failure_observers
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.workflow import WorkflowInfo
+from casty_trio.model.workflow import UNDER_WAY, WorkflowInfo
+from casty_trio.queues.records import Ticket
 from casty_trio.serialization.state_codec import encode
 from casty_trio.workflows.attempts import HARMLESS_CRASHES, Attempt, StepAttempts
 from casty_trio.workflows.calls import CallWork
@@ -42,14 +44,20 @@ from casty_trio.workflows.ledger import Effects, Ledger, LoadedRun
 from casty_trio.workflows.limits import GROUP_SIZES, NodeLimits
 from casty_trio.workflows.observation import trace_of_start
 from casty_trio.workflows.program import Program
+from casty_trio.workflows.queue_place import QueuePlaces, new_ticket
 from casty_trio.workflows.records import (
     MAX_BYTES,
+    PLAIN_START,
     Caller,
     JournalEntry,
     Message,
     Operation,
+    PendingStart,
     Phase,
+    Place,
+    PlaceStatus,
     ScheduledStart,
+    StartOptions,
     WorkflowState,
     cancelled,
     short_text,
@@ -98,6 +106,7 @@ BY_FORCE: Final = -1
 
 INTERNAL_METHODS: Final = (
     "watch",
+    "admit",
     "start_child",
     "start_scheduled",
     "cancel_child",
@@ -127,6 +136,7 @@ class ServedType(NamedTuple):
     set_aside: SetAsideCalls
     limits: NodeLimits
     meter: WorkflowMeter
+    places: QueuePlaces
 
 
 class WorkflowHost(Entity[WorkflowState], index=["status"]):
@@ -150,31 +160,53 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
 
     # --- For handles and other workflows ------------------------------------------------------------------------------
 
-    async def start(self, argument: bytes, reuse_id: bool = False) -> bool:
+    async def start(self, argument: bytes, reuse_id: bool = False, options: StartOptions = PLAIN_START) -> bool:
         """See `WorkflowHandle.start`."""
         if self.state.run_id and not (reuse_id and self.state.has_ended):
+            self._served.places.drop_ticket(options)
             return False
         running_method(self.ctx, type(self), "start").erases_events = self.state.has_ended
-        self._start(argument, None)
+        self._start(PendingStart(argument, options), None)
         return True
 
-    async def start_child(self, argument: bytes, type_name: str, workflow_id: str, call_id: str) -> None:
+    async def start_child(self, argument: bytes, parent: Caller, options: StartOptions = PLAIN_START) -> None:
         """Start for a parent, which gets the outcome as the reply to its call."""
-        parent = Caller(type_name, workflow_id, call_id)
         if self.state.run_id:
             text = (
                 f"the workflow {self._served.type.options.name}/{self.ctx.id} exists: leave id= out, or choose another one"
             )
             self._reply(parent, self._gateway.errors.encode(WorkflowExistsError(text)))
+        elif refusal := self._served.places.refusal(parent.queues):
+            self._reply(parent, Refused(refusal))
         else:
-            self._start(argument, parent)
+            self._start(PendingStart(argument, options), parent)
+            return
+        self._served.places.drop_ticket(options)
+
+    async def admit(self, ticket: Ticket) -> None:
+        """The queue has a place for a ticket."""
+        state, place = self.state, self.state.place
+        if place is None or place.ticket.id != ticket.id:
+            self._served.places.send("leave", ticket)
+        elif place.status is PlaceStatus.REQUESTED and place.ticket.round == ticket.round:
+            state.place = Place(ticket, PlaceStatus.HELD)
+            if state.pending is not None:
+                self._launch(state.pending)
+            else:
+                state.status = "paused" if state.reason else "running"
+                self._commit(await self._begin(resumes=place.resumes, force=place.force))
+            return
+        self._on_unchanged()
 
     async def start_scheduled(self, start: ScheduledStart) -> None:
         """Start for a schedule, whose node may not have the class."""
         if self.state.run_id:
             self._on_unchanged()
         else:
-            self._start(self._served.type.scheduled_argument(start), None, start)
+            queue = self._served.type.options.queue
+            key = start.key or (start.schedule if queue is not None and queue.limit_per_key is not None else "")
+            argument = self._served.type.scheduled_argument(start)
+            self._start(PendingStart(argument, StartOptions(key, start.priority), start.planned, start.zone), None)
 
     async def send(self, message: bytes) -> bool:
         """See `WorkflowHandle.send`. Returns False after the end, so that a late tell is only a dead letter."""
@@ -200,6 +232,13 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         state = self._started_state()
         if state.has_ended:
             self._on_unchanged()
+        elif state.pending is not None:
+            ledger = self._new_ledger(LoadedRun(Journal(state.run_id)))
+            ledger.append(state.pending.entry(ledger.now))  # for people who look at it
+            state.cancels, state.pending = 1, None
+            self._commit(
+                ledger, End("cancelled", cancelled(f"{self._served.type.cls.__name__} was cancelled before it ran"))
+            )
         elif force:
             ledger = await self._begin(replays=False)
             ledger.run.close()
@@ -210,7 +249,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         else:
             is_waiting = state.phase is Phase.PAUSED and state.cancels > 0  # a second one would interrupt the clean-up
             state.cancels += not is_waiting
-            ledger = await self._begin(resumes=state.status == "paused")
+            ledger = await self._begin(resumes=bool(state.reason))
             self._take_results(ledger)
             if not is_waiting:
                 ledger.record(JournalEntry("cancel", ledger.now))
@@ -233,23 +272,25 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
 
     async def resume(self, force: bool = False) -> None:
         """See `WorkflowHandle.resume`."""
-        if self._started_state().has_ended:
-            self._on_unchanged()
-        else:
+        if self._started_state().has_run:
             self._commit(await self._begin(resumes=True, force=force))
+        else:
+            self._on_unchanged()
 
     async def info(self) -> WorkflowInfo:
         """See `WorkflowHandle.info`."""
         self._on_unchanged()
         return self._started_state().info()
 
-    async def watch(self, type_name: str, workflow_id: str, call_id: str) -> None:
+    async def watch(self, watcher: Caller) -> None:
         """Reply to another workflow with the outcome, now or at the end."""
-        state, watcher, errors = self.state, Caller(type_name, workflow_id, call_id), self._gateway.errors
+        state, errors = self.state, self._gateway.errors
         if not state.run_id:
             self._reply(watcher, errors.encode(unknown_workflow(self._served.type.options.name, self.ctx.id)))
         elif state.outcome is not None:
             self._reply(watcher, state.outcome)
+        elif state.phase is Phase.QUEUED and (refusal := self._served.places.refusal(watcher.queues)):
+            self._reply(watcher, Refused(refusal))
         elif len(state.watchers) >= MAX_WATCHERS:
             text = f"{MAX_WATCHERS} workflows wait for the result of {self.ctx.id!r} already: let an entity pass it on"
             self._reply(watcher, errors.encode(WorkflowInboxFullError(text)))
@@ -262,7 +303,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
     async def advance(self) -> None:
         """An attempt has ended. This method does not await, so it needs no task of its own."""
         self._is_notified, state = False, self.state
-        if not state.run_id or state.has_ended:  # an operator may have deleted it
+        if not state.has_run:
             self._on_unchanged()
         elif self._run is not None and self._turn == state.turn:
             self._commit(self._new_ledger(self._run))
@@ -271,12 +312,12 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
 
     async def wake(self) -> None:
         """As `advance`, after a method that has failed."""
-        if self.state.run_id and not self.state.has_ended:
+        if self.state.has_run:
             self._commit(await self._begin())
 
     async def on_reply(self, call_id: str, reply: bytes) -> None:
         """An entity or another workflow has replied."""
-        if not self.state.run_id or self.state.has_ended:
+        if not self.state.has_run:
             self._on_unchanged()
             return
         ledger = await self._begin()
@@ -292,9 +333,13 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         self._commit(ledger)
 
     async def on_alarm(self) -> None:
-        """A timer of ``run``, or the next attempt of a step, is due."""
+        """A timer of ``run``, the next attempt of a step, or the end of the delay is due."""
         state = self.state
-        if not state.run_id or state.has_ended:
+        if state.pending is not None and state.timer:
+            state.timer = state.alarm = 0.0
+            self._enter_queue(state.pending)
+            return
+        if not state.has_run:
             return
         due, state.alarm = state.alarm, 0.0
         ledger = await self._begin()
@@ -329,17 +374,41 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             raise unknown_workflow(self._served.type.options.name, self.ctx.id)
         return self.state
 
-    def _start(self, argument: bytes, parent: Caller | None, scheduled: ScheduledStart | None = None) -> None:
+    def _start(self, start: PendingStart, parent: Caller | None) -> None:
         self._unload()
         self._attempts.cancel_all()
         self._attempts, tracer, now = self._new_attempts(), self._cell.runtime.tracer, self._env.wall_time()
         trace = None if tracer is None else tracer.current()
-        self.state = WorkflowState(self._env.token(16).hex(), started=now, parent=parent, trace=trace)
+        state = self.state = WorkflowState(self._env.token(16).hex(), started=now, changed=now, parent=parent, trace=trace)
         hold(self._served.meter.count, "started")
-        self._run = LoadedRun(Journal(self.state.run_id))
+        if (due := max(now + start.options.delay, start.options.not_before)) > now:
+            state.timer = due
+            self._wait_in_queue(start)
+        else:
+            self._enter_queue(start)
+
+    def _enter_queue(self, start: PendingStart) -> None:
+        """The delay is over. Without a queue, the workflow runs immediately."""
+        self.state.place = self._served.places.enqueue(self._env, self.ctx.id, start.options)
+        if self.state.place is None:
+            self._launch(start)
+        else:
+            self._wait_in_queue(replace(start, options=PLAIN_START))
+
+    def _wait_in_queue(self, start: PendingStart) -> None:
+        state = self.state
+        state.enter(Phase.QUEUED)
+        state.status, state.pending = "queued", start
+        self._set_alarm()
+        self._on_unchanged()
+
+    def _launch(self, start: PendingStart) -> None:
+        """Start ``run``. Its clock starts now, so no time limit includes the wait in the queue."""
+        self._unload()
+        self.state.pending, self._run = None, LoadedRun(Journal(self.state.run_id))
         ledger = self._new_ledger(self._run)
-        planned, zone = (0.0, "") if scheduled is None else (scheduled.planned, scheduled.zone)
-        entry = ledger.append(JournalEntry("start", now, name=zone, value=argument, due=planned))
+        now = ledger.now
+        entry = ledger.append(start.entry(now))
         for _ in self._new_execution(self._run).replay(now, is_new=True):
             pass
         ledger.open_wanted(entry)
@@ -380,6 +449,8 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
                 await self._served.set_aside.retry(call_prefix(state.run_id))
             state.set_aside = False
         resumes = resumes or self._is_other_process()
+        if resumes and state.place is not None and state.lacks_place:
+            state.place.resumes, state.place.force, resumes = True, force or state.place.force, False
         ledger = self._new_ledger(self._run)
         if state.crashes > HARMLESS_CRASHES + len(GROUP_SIZES):
             ledger.run.pause = None if state.phase is Phase.PAUSED else _CRASHED
@@ -463,7 +534,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         )
         self._turn = state.turn
         hold(self._on_stored, state.phase, state.crashes)
-        if state.status != "running":
+        if state.status not in UNDER_WAY:
             hold(self._served.results.publish, self.ctx.id, state)
 
     def _enter_next_phase(self, ledger: Ledger, end: End | None) -> bool:
@@ -484,6 +555,9 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         """Start the steps that are ready, and enter the phase. Returns whether they have to wait for a possible move."""
         state, policy, ready = self.state, self._cell.policy, ledger.ready_steps()
         assert isinstance(policy, HostedActor)  # it is an entity
+        if ready and state.place is not None and state.lacks_place:  # one step is paused, and another one is due
+            self._served.places.come_back(state.place)
+            ready = []
         must_retry = bool(ready) and not policy.may_start_work
         if ready and not must_retry:
             ledger.start_steps(ready)
@@ -518,7 +592,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
     def _set_alarm(self) -> None:
         state = self.state
         times = [state.timer, *(each.due for each in state.failures.values())]
-        alarm = min(filter(None, times), default=0.0) if state.phase in (Phase.WORKING, Phase.WAITING) else 0.0
+        alarm = min(filter(None, times), default=0.0) if state.phase not in (Phase.PAUSED, Phase.ENDED) else 0.0
         if alarm and alarm != state.alarm:
             with untraced():
                 self.ctx.schedule(ALARM, DelayUntil(min(alarm, LAST_TIME), self._env.wall_time()), self.on_alarm)
@@ -548,15 +622,15 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
     # --- Pauses and the end -------------------------------------------------------------------------------------------
 
     def _set_status(self) -> None:
-        """Show the pause of a single step or call as the status of the workflow."""
+        """Show the pause of a single step or call as the status of the workflow, and inform the queue."""
         state = self.state
-        if state.phase not in (Phase.WORKING, Phase.WAITING):
-            return
-        reason = next((each.reason for each in state.failures.values() if each.reason), "")
-        state.paused_on = self._cell.runtime.uid if reason or state.set_aside else 0
-        state.reason = reason or (self._set_aside_reason() if state.set_aside else "")
-        state.status = "paused" if state.reason else "running"
-        state.last_failure = state.last_failure if state.failures else ""
+        if state.phase in (Phase.WORKING, Phase.WAITING):
+            reason = next((each.reason for each in state.failures.values() if each.reason), "")
+            state.paused_on = self._cell.runtime.uid if reason or state.set_aside else 0
+            state.reason = reason or (self._set_aside_reason() if state.set_aside else "")
+            state.status = "paused" if state.reason else "running"
+            state.last_failure = state.last_failure if state.failures else ""
+        self._served.places.update(state, is_idle=state.phase is not Phase.WORKING and not self._attempts.active)
 
     def _pause(self, pause: PauseReason) -> None:
         state = self.state
@@ -613,13 +687,20 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
 
     def _send(self, operation: Operation, request: Request, call_id: str) -> None:
         work: CallWork = request.work
+        ticket: Ticket | None = None
         if operation.kind == "call":
             message = Call(work.method, work.arguments, self._cell.context.self, call_id)
         else:
-            caller = {"type_name": self._served.type.options.name, "workflow_id": self.ctx.id, "call_id": call_id}
-            message = Call(work.method, work.arguments | {name: encode(each) for name, each in caller.items()}, id=call_id)
+            caller = Caller(self._served.type.options.name, self.ctx.id, call_id, self.state.held_queues)
+            if operation.target is not None and work.queue is not None:
+                ticket = new_ticket(self._env, work.queue, *operation.target, work.start)
+            child = {"parent": caller, "options": replace(work.start, ticket=ticket)}
+            values = child if operation.kind == "child" else {"watcher": caller}
+            message = Call(work.method, work.arguments | {name: encode(each) for name, each in values.items()}, id=call_id)
         with untraced() if operation.kind == "result" else trace_of_start(self._cell, self.state.trace):
             self._served.entity_ref(*operation.target or (work.type_name, work.entity_id)).tell(message)
+        if ticket is not None:
+            self._served.places.send("enqueue", ticket)
 
     def _cancel_children(self, journal: Journal, count: int) -> None:
         for call_id, number in journal.open_calls.items():
@@ -631,7 +712,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             with untraced():
                 self._served.entity_ref(*operation.target).tell(message)
 
-    def _reply(self, caller: Caller, outcome: Returned | Raised) -> None:
+    def _reply(self, caller: Caller, outcome: Reply) -> None:
         message = stored_reply(caller.call_id, self._gateway.codec.encode(outcome, check=False))
         with untraced():
             self._served.entity_ref(caller.type_name, caller.workflow_id).tell(message)

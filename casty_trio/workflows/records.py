@@ -17,6 +17,7 @@ from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import AwaitedWorkflowCancelledError
 from casty_trio.model.traced_message import TraceContext
 from casty_trio.model.workflow import WorkflowInfo, WorkflowStatus
+from casty_trio.queues.records import Ticket
 from casty_trio.serialization.secret_values import WithEncodedValues
 from casty_trio.serialization.type_names import message
 
@@ -106,6 +107,7 @@ class Phase(Enum):
     | Phase | Meaning | The timer ``review`` |
     | --- | --- | --- |
     | `NEW` | not started | none |
+    | `QUEUED` | waits for the end of its delay, or for its first place; has no journal yet | none |
     | `WORKING` | steps run, or have to start | starts them again after a crash or a move |
     | `WAITING` | only stored messages and timers can wake ``run`` | looks at open calls and paused steps, if there are any |
     | `PAUSED` | ``run`` cannot continue | tries again if another process has the workflow by then |
@@ -113,6 +115,7 @@ class Phase(Enum):
     """
 
     NEW = "new"
+    QUEUED = "queued"
     WORKING = "working"
     WAITING = "waiting"
     PAUSED = "paused"
@@ -121,7 +124,8 @@ class Phase(Enum):
 
 _STARTED: Final = frozenset({Phase.WORKING, Phase.WAITING, Phase.PAUSED, Phase.ENDED})
 NEXT_PHASES: Final = {
-    Phase.NEW: _STARTED,
+    Phase.NEW: _STARTED | {Phase.QUEUED},
+    Phase.QUEUED: _STARTED | {Phase.QUEUED},
     Phase.WORKING: _STARTED,
     Phase.WAITING: _STARTED,
     Phase.PAUSED: _STARTED,
@@ -170,12 +174,67 @@ class Message(msgspec.Struct, frozen=True, array_like=True):
     after: float = 0.0
 
 
-class Caller(msgspec.Struct, frozen=True):
-    """Another workflow that waits for the outcome, and the id of its call."""
+class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The keywords of a start; `WorkflowHandle.start` describes them.
+
+    Attributes:
+        delay: seconds.
+        not_before: the end of the delay, if it was given as a point in time.
+        ticket: the ticket that the sender has enqueued, in the commit that has stored the start. Stored starts reach their
+            workflows in any order, so only the sender can keep their order in the queue (J2).
+    """
+
+    key: str = ""
+    priority: int = 0
+    delay: float = 0.0
+    not_before: float = 0.0
+    ticket: Ticket | None = None
+
+
+PLAIN_START: Final = StartOptions()
+
+
+class PendingStart(WithEncodedValues, frozen=True, omit_defaults=True):
+    """A start whose ``run`` has not been called yet. `ScheduledStart` describes ``planned`` and ``zone``."""
+
+    argument: bytes
+    options: StartOptions
+    planned: float = 0.0
+    zone: str = ""
+
+    def entry(self, now: float) -> JournalEntry:
+        return JournalEntry("start", now, name=self.zone, value=self.argument, due=self.planned)
+
+
+class PlaceStatus(Enum):
+    """The transitions are `REQUESTED` -> `HELD` -> `GIVEN_UP` -> `REQUESTED`. Steps start only while it is `HELD`."""
+
+    REQUESTED = "requested"
+    HELD = "held"
+    GIVEN_UP = "given up"
+
+
+class Place(msgspec.Struct, omit_defaults=True):
+    """The place of a workflow in its queue.
+
+    Attributes:
+        resumes: whether it was resumed while it had no place. That takes effect with the admission.
+        force: the ``force=`` of this resume.
+    """
+
+    ticket: Ticket
+    status: PlaceStatus = PlaceStatus.REQUESTED
+    resumes: bool = False
+    force: bool = False
+
+
+class Caller(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Another workflow that waits for the outcome, the id of its call, and its `WorkflowState.held_queues`."""
 
     type_name: str
     workflow_id: str
     call_id: str
+    queues: tuple[str, ...] = ()
 
 
 class ScheduledStart(WithEncodedValues, frozen=True, omit_defaults=True):
@@ -225,6 +284,8 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
         paused_on: the uid of the node that has paused it, or one of its steps. Another node tries again, unless it is 0.
         outcome: the result or the error, after the end.
         trace: the span of the start; None outside a trace.
+        pending: its start, in `Phase.QUEUED`. Then ``timer`` is the end of its delay.
+        place: None without a queue, during a delay, and after the end.
     """
 
     run_id: str = ""
@@ -253,6 +314,8 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
     paused_on: int = 0
     outcome: Returned | Raised | None = None
     trace: TraceContext | None = None
+    pending: PendingStart | None = None
+    place: Place | None = None
 
     def enter(self, phase: Phase) -> None:
         assert phase in NEXT_PHASES[self.phase], (self.phase, phase)
@@ -262,6 +325,20 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
     def has_ended(self) -> bool:
         return self.phase is Phase.ENDED
 
+    @property
+    def has_run(self) -> bool:
+        """Whether ``run`` has started, and has not ended. An operator may have deleted the workflow."""
+        return self.phase in (Phase.WORKING, Phase.WAITING, Phase.PAUSED)
+
+    @property
+    def lacks_place(self) -> bool:
+        return self.place is not None and self.place.status is not PlaceStatus.HELD
+
+    @property
+    def held_queues(self) -> tuple[str, ...]:
+        """The queues in which it or one of its ancestors has a place."""
+        return (*(self.parent.queues if self.parent else ()), *((self.place.ticket.queue,) if self.place else ()))
+
     def info(self) -> WorkflowInfo:
         started, changed = datetime.fromtimestamp(self.started, UTC), datetime.fromtimestamp(self.changed, UTC)
         waits_for = [each.name for each in self.open if each.kind != "step"]
@@ -270,9 +347,13 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
         waits_for += [f"attempt {failure.attempts + 1} of {name}" for name, failure in delayed if failure.due]
         if self.timer and all(each.kind in ("step", "call", "child") for each in self.open):
             waits_for.append("sleep" if not self.open else "timer")
+        if self.status == "queued":
+            waits_for = ["the end of its delay" if self.place is None else f"a place in the queue {self.place.ticket.queue}"]
         parent = None if self.parent is None else f"{self.parent.type_name}/{self.parent.workflow_id}"
         ended = changed if self.has_ended else None
-        return WorkflowInfo(self.status, started, ended, self.reason, tuple(waits_for), parent)
+        return WorkflowInfo(
+            self.status, started, ended, "" if self.status == "queued" else self.reason, tuple(waits_for), parent
+        )
 
 
 CANCELLED: Final = ("casty_trio.WorkflowCancelled",)

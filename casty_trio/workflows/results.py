@@ -15,7 +15,7 @@ import msgspec
 from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import RequestRefusedError, UnknownWorkflowError
-from casty_trio.model.workflow import WorkflowInfo
+from casty_trio.model.workflow import UNDER_WAY, WorkflowInfo
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_names import message
 from casty_trio.stores.state_store import is_storable
@@ -94,7 +94,7 @@ class WorkflowResults:
                 state = await self._read(workflow_id)  # the commit of the start deletes its message
                 if state is None:
                     return None
-            if state is not None and not (until_end and state.status == "running"):
+            if state is not None and not (until_end and state.status in UNDER_WAY):
                 return state
             delay = min(2 * delay if state is None else max(2 * delay, SHORTEST_WAIT), LONGEST_WAIT)
             with anyio.move_on_after(delay):

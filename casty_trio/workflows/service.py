@@ -13,12 +13,15 @@ from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.json_calls import ArgumentsFromJson, EncodedArguments, encode_arguments
 from casty_trio.entities.messages import Refused
 from casty_trio.entities.service import EntityService, constructor_of
-from casty_trio.errors import InvalidCallError, UsageError
+from casty_trio.errors import InvalidCallError, SettingsError, UsageError
 from casty_trio.model.ref import ActorRef
+from casty_trio.queues.host import QueueHost, QueueSurroundings
+from casty_trio.queues.records import QUEUE_TYPE, Limits
 from casty_trio.workflows.handle import ProxyHandle, hosted_type
 from casty_trio.workflows.host import INTERNAL_METHODS, ServedType
 from casty_trio.workflows.limits import NodeLimits
 from casty_trio.workflows.program import Program
+from casty_trio.workflows.queue_place import QueuePlaces, knows_ticket
 from casty_trio.workflows.rates import NodeRates
 from casty_trio.workflows.results import ReadWorkflow, WorkflowResults
 from casty_trio.workflows.stuck_calls import SetAsideCalls
@@ -53,6 +56,7 @@ class WorkflowService:
         self._meters = meters
         self._entity_ref = entity_ref
         self._set_aside: SetAsideCalls | None = None
+        self._queues: dict[str, Limits] = {}
 
     def serve(self, cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """See `ClusteredActorSystem.serve`."""
@@ -69,7 +73,11 @@ class WorkflowService:
         construct = constructor_of(cls, args, kwargs)
         handle = partial(ProxyHandle[Any, Any], gateway, timeout=None)
         program = Program(workflow_type, construct, gateway, handle)
-        served = ServedType(workflow_type, program, self._entity_ref, results, self._set_aside, self.limits, WorkflowMeter())
+        places = QueuePlaces(workflow_type.options, self._entity_ref)
+        served = ServedType(
+            workflow_type, program, self._entity_ref, results, self._set_aside, self.limits, WorkflowMeter(), places
+        )
+        self._serve_queues(workflow_type, self._calls)
         self._entities.serve(host, (served,), {}, manages_itself=True)
         self._entities.answer(name, ReadWorkflow, results.answer)
         self._entities.answer(name, ArgumentsFromJson, partial(_encode_json, workflow_type, gateway.type_of(host)))
@@ -79,6 +87,20 @@ class WorkflowService:
         served.meter.steps.update({step: StepMeter() for step in workflow_type.step_names})
         for method in INTERNAL_METHODS:
             meter.methods.pop(method, None)
+
+    def _serve_queues(self, workflow_type: WorkflowType, calls: StoreCalls) -> None:
+        """Serve queues also if no class has one: a deploy may have removed it, and its workflows still wait there."""
+        if (queue := workflow_type.options.queue) is not None:
+            name, limits = queue.name or workflow_type.options.name, Limits.of(queue)
+            if (other := self._queues.setdefault(name, limits)) != limits:
+                raise SettingsError(
+                    f"{workflow_type.cls.__name__} declares the queue {name!r} with {limits}, and another class with "
+                    f"{other}: give both classes the same Queue object, or use two names"
+                )
+        if QUEUE_TYPE not in self._entities.served:
+            knows = partial(knows_ticket, calls, self._entities.gateway.codec)
+            surroundings = QueueSurroundings(self._queues, calls, self._entity_ref, knows)
+            self._entities.serve(QueueHost, (surroundings,), {}, manages_itself=True)
 
 
 async def _encode_json(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from datetime import timedelta
@@ -9,55 +10,25 @@ from functools import cached_property
 from typing import Any, Final, Generic, TypeAlias, TypedDict, TypeVar, Unpack, cast
 from weakref import WeakKeyDictionary
 
-import msgspec
 from msgspec.structs import replace
 
 from casty_trio.errors import UsageError
 from casty_trio.event_loop.workflow_loop import CancelledError
-from casty_trio.model.address import check_name
 from casty_trio.model.class_options import inherit_options
-from casty_trio.model.recurrence import Cron, Every, check_recurrence
+from casty_trio.model.recurrence import Cron, Every
+from casty_trio.queues.queue import Queue
 from casty_trio.validation import (
-    MOST_SHARDS,
-    check_count,
-    check_role,
-    check_seconds,
-    check_text,
     refuse,
 )
 from casty_trio.workflows.context import WorkflowContext
 from casty_trio.workflows.steps import as_seconds
+from casty_trio.workflows.workflow_options import WorkflowOptions
 
 A = TypeVar("A")
 R = TypeVar("R")
 
 WorkflowCancelled: TypeAlias = CancelledError
 """Raised in ``run`` and its tasks by ``cancel()`` or a cancel scope. It is ``asyncio.CancelledError`` on every node."""
-
-
-class WorkflowOptions(msgspec.Struct, frozen=True):
-    """The keywords of a workflow class; `Workflow` describes them."""
-
-    name: str = ""
-    retention: float = 7 * 24 * 60 * 60
-    journal_limit: int = 50_000
-    retired: tuple[str, ...] = ()
-    num_shards: int = 100
-    role: str | None = None
-    schedule: Cron | Every | None = None
-
-    def check(self) -> None:
-        """Raise a `SettingsError` for a value that is not allowed."""
-        if self.name:
-            check_name(self.name, "workflow type")
-        check_seconds("retention", self.retention, positive=True)
-        check_count("journal_limit", self.journal_limit, 1)
-        for name in self.retired:
-            check_text("each name in retired", name)
-        check_count("num_shards", self.num_shards, 1, MOST_SHARDS)
-        check_role("role", self.role)
-        if self.schedule is not None:
-            check_recurrence("schedule", self.schedule)
 
 
 class WorkflowKeywords(TypedDict, total=False):
@@ -67,6 +38,7 @@ class WorkflowKeywords(TypedDict, total=False):
     retention: float | timedelta
     journal_limit: int
     retired: Iterable[str]
+    queue: Queue | None
     num_shards: int
     role: str | None
     schedule: Cron | Every | None
@@ -92,6 +64,7 @@ class Workflow(ABC, Generic[A, R]):
         journal_limit: the number of entries at which a workflow pauses; 50 000 by default.
         retired: the names of steps that a deploy has removed. Replays ignore their entries. A call is named like
             ``"Stock.reserve"``, a child like ``"Delivery"``, and a receive like ``"receive Approval"``.
+        queue: a `Queue`, which limits the number of workflows that run at the same time.
         num_shards: the number of groups in which the workflows move between nodes; 100 by default.
         role: only nodes with this role run the workflows.
         schedule: a `Cron` or an `Every`, at whose times the cluster starts a workflow. ``run`` takes the planned time as a
@@ -148,11 +121,14 @@ def is_workflow(cls: object) -> bool:
 
 
 def options_of(cls: Any) -> WorkflowOptions:
-    """The options of a workflow class.
+    """The options of a workflow class. Its queue has a name.
 
     Raises:
         SettingsError: it is no subclass of `Workflow`.
     """
     if not is_workflow(cls):
         refuse("the type of a workflow", cls, "a subclass of Workflow")
-    return _options[cls]
+    options = _options[cls]
+    if options.queue is None or options.queue.name is not None:
+        return options
+    return replace(options, queue=dataclasses.replace(options.queue, name=options.name))  # subclasses do not inherit it

@@ -17,7 +17,8 @@ from casty_trio.serialization.type_inspection import runtime_class
 from casty_trio.workflows.attempts import RunStep
 from casty_trio.workflows.records import ScheduledStart
 from casty_trio.workflows.steps import StepCodecs, check_size, is_async, step_of
-from casty_trio.workflows.workflow import Workflow, WorkflowOptions, options_of
+from casty_trio.workflows.workflow import Workflow, options_of
+from casty_trio.workflows.workflow_options import WorkflowOptions
 
 
 class WorkflowType:
