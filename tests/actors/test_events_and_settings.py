@@ -371,6 +371,7 @@ def test_every_public_setting_has_a_test() -> None:
         "ShardingSettings",
         "SingletonSettings",
         "TraceSettings",
+        "WorkflowSettings",
     }
     assert settings == cluster_settings | feature_settings | {"ActorSettings", "Settings", "ShutdownSettings"}
 

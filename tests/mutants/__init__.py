@@ -342,6 +342,24 @@ MUTANTS = [
         ("WorkflowHost._load", "state.crashes + 1", "0"),
     ),
     _mutant(
+        "J5",
+        "the next limiter of a rate starts from zero",
+        "workflows/test_rates_in_clusters.py::test_next_limiter_knows_the_uses_of_a_long_period",
+        ("PermitPool.__init__", "sorted(reservation.uses)", "[]"),
+    ),
+    _mutant(
+        "J5-late",
+        "a step uses its permit after the end of the loan",
+        "workflows/test_rates_in_clusters.py::test_step_does_not_use_a_permit_from_before_a_pause",
+        ("RateLine.use", "now >= self._valid_until", "False"),
+    ),
+    _mutant(
+        "J5-thread",
+        "a thread that outlives its timeout does not count against limit_per_node",
+        "workflows/test_step_limits.py::test_thread_keeps_its_place_after_its_timeout",
+        ("StepAttempts._report", "self._notify()", "attempt.admission.close()"),
+    ),
+    _mutant(
         "D8-clock",
         "messages wait after the clock of the store has jumped back",
         "stores/test_message_order.py::test_jump_of_the_clock_neither_reorders_nor_delays_messages",

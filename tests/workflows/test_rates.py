@@ -10,6 +10,7 @@ from typing import Any
 
 import anyio
 import pytest
+from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
 from casty_trio import Backoff, ClusteredActorSystem, MemoryStore, Rate, Workflow, step
@@ -73,8 +74,8 @@ async def test_repeated_attempts_count(entity_system: TestSystem, service: Servi
 
 
 async def test_permits_cost_one_commit_in_some_seconds(entity_system: TestSystem, service: Service) -> None:
-    service.options = {"rate": Rate(100, per=1)}
-    await finish(entity_system, await start_all(entity_system, 1, 300))
+    service.options = {"rate": Rate(20, per=1)}
+    await finish(entity_system, await start_all(entity_system, 1, 60))
     [limiter] = [each for each in entity_system.report().types if each.name == "casty_trio.Rate"]
     assert 1 <= sum(each.committing.count for each in limiter.methods) <= 2
 
@@ -109,6 +110,9 @@ async def test_waiting_step_is_shown(entity_system: TestSystem, service: Service
     detail = (await entity_system.inspector.entity("Calls", second)).workflow
     assert detail is not None
     assert [each.status for each in detail.open] == ["waiting"]
+    registry, labels = CollectorRegistry(), {"type": "Calls", "step": "call", "limit": "rate"}
+    registry.register(entity_system.metrics_collector())
+    assert registry.get_sample_value("casty_steps_waiting", {"node": entity_system.node_id, **labels}) == 1
 
 
 async def test_restarts_do_not_pause_a_workflow_that_only_waits(entity_system: TestSystem, service: Service) -> None:

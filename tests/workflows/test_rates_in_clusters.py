@@ -10,6 +10,7 @@ import anyio
 import pytest
 
 from casty_trio import ClusteredActorSystem, MemoryStore, Rate
+from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.simulated_clusters import Cluster, cluster, run
 from tests.long_cases import long_after
@@ -19,9 +20,13 @@ NODES = ("n1", "n2", "n3")
 
 
 @asynccontextmanager
-async def three_nodes(sim: Simulation, service: Service) -> AsyncGenerator[Cluster]:
+async def three_nodes(
+    sim: Simulation, service: Service, settings: WorkflowSettings | None = None
+) -> AsyncGenerator[Cluster]:
     sim.network.set_conditions(Conditions(delay=(0.001, 0.004)))
-    async with cluster(sim, *NODES, store=MemoryStore(), begin=lambda system: system.serve(Calls, service)) as nodes:
+    async with cluster(
+        sim, *NODES, store=MemoryStore(), settings=settings, begin=lambda system: system.serve(Calls, service)
+    ) as nodes:
         await nodes.form(*NODES)
         await anyio.sleep(5)  # the shards spread
         yield nodes
@@ -144,6 +149,35 @@ def test_permits_that_arrive_late_are_not_used_together_with_later_ones() -> Non
                 await anyio.sleep(rng.uniform(1, 2.5))
                 sim.host(name).resume()
         assert busiest_window(service.times, 1) <= 5
+
+    run(scenario)
+
+
+def test_step_does_not_use_a_permit_from_before_a_pause() -> None:
+    """J5: it has got the permit, and waits for a place on its node. Meanwhile, the other node gets the permit."""
+
+    async def scenario(sim: Simulation) -> None:
+        homes: dict[str, str] = {}
+
+        async def note_home(caller: Calls) -> None:
+            homes[next(name for name, each in nodes.systems.items() if each is caller.ctx.system)] = caller.ctx.id
+
+        service = Service({"rate": Rate(1, per=1)}, work=note_home)
+        async with three_nodes(sim, service, WorkflowSettings(max_steps=1)) as nodes:
+            await start(nodes.systems["n1"], range(12), 1)
+            await finish(nodes.systems["n1"], range(12))
+            limiter = limiter_node(nodes)
+            system, other = nodes.systems[limiter], next(each for each in NODES if each != limiter)
+            await anyio.sleep(2)
+            service.work = lambda caller: anyio.sleep(3 if caller.ctx.id == homes[other] else 0)
+            await system.workflow(Calls, homes[other]).start(2, reuse_id=True)
+            await anyio.sleep(2)
+            sim.host(other).pause()
+            await system.workflow(Calls, homes[limiter]).start(3, reuse_id=True)
+            await anyio.sleep(2.8)
+            sim.host(other).resume()
+            await anyio.sleep(10)
+        assert (len(service.times), busiest_window(service.times, 1)) == (17, 1)
 
     run(scenario)
 
