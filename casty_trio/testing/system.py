@@ -13,6 +13,7 @@ import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
@@ -30,20 +31,22 @@ from casty_trio.durable.store_calls import BATCH
 from casty_trio.entities.entity import Entity
 from casty_trio.env import LOOPBACK, Env, RealEnv
 from casty_trio.errors import UnknownActorError, WaitTimeoutError
-from casty_trio.model.workflow import UNDER_WAY, WorkflowHandle, WorkflowShape
+from casty_trio.model.workflow import UNDER_WAY, WorkflowHandle, WorkflowInfo, WorkflowShape
 from casty_trio.serialization.state_codec import stored_name
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.settings import Settings, SettingsSection
+from casty_trio.sql.outbox import Outbox, take_rows
 from casty_trio.stores.sqlite_store import MemoryClock, MemoryStore
 from casty_trio.stores.state_store import DueMessage
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.testing.event_loops import is_on_real_time
 from casty_trio.testing.failures import LivelockError
-from casty_trio.validation import check_callable, check_instance, check_seconds
+from casty_trio.validation import check_callable, check_instance, check_seconds, refuse
 from casty_trio.workflows.handle import ProxyHandle
 from casty_trio.workflows.host import ALARM
 from casty_trio.workflows.rates import RateLine
 from casty_trio.workflows.records import WorkflowState
+from casty_trio.workflows.results import WorkflowReply
 from casty_trio.workflows.workflow import Workflow
 
 A = TypeVar("A")
@@ -132,6 +135,8 @@ class TestSystem(ClusteredActorSystem):
         self._native_loop: object = None
         self._has_threads = False
         self._checks: list[EndCheck] = []
+        self._outboxes: list[Outbox] = []
+        self._reading_outbox = anyio.Lock()  # while rows are taken, neither database has them
         env = self._new_env()
         super().__init__(
             name, LOOPBACK, PORT, name, messages=messages, converter=converter, settings=settings, env=env, store=self.store
@@ -176,6 +181,30 @@ class TestSystem(ClusteredActorSystem):
             await self.settle()
             await run_checks(checks)
 
+    def attach_outbox(self, outbox: Outbox, /) -> None:
+        """Deliver the rows of an outbox to this system, although its store is in memory.
+
+        `settle` and `advance` take the committed rows out of the database of the outbox. So do the methods of the result of
+        `workflow` that read its status or result. Nothing happens in the background.
+
+        Examples:
+            >>> system.attach_outbox(outbox)
+            >>> place_order("17")  # commits outbox.start_sync(connection, Checkout, "17", order)
+            >>> await system.workflow(Checkout, "17").result()
+        """
+        if not isinstance(outbox, Outbox):
+            refuse("outbox", outbox, "an Outbox")
+        self._outboxes.append(outbox)
+
+    async def _read_outboxes(self) -> None:
+        for outbox in self._outboxes:
+            async with self._reading_outbox:
+                with anyio.CancelScope(shield=True):  # the rows are deleted, so a cancellation would lose them
+                    messages = await self._runtime.env.run_sync(partial(take_rows, outbox))
+                    await self.store.post(messages)
+            for key in dict.fromkeys((each.kind, each.entity_id) for each in messages):
+                self._persistence.wake_actor(*key, position=0)
+
     def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See `ClusteredActorSystem.serve`. A fixture that is a plain function may call it, too."""
         serve, loop = super().serve, self._native_loop
@@ -195,6 +224,7 @@ class TestSystem(ClusteredActorSystem):
         """
         handle = _TestHandle[A, R](self._entities, cls, id, timeout)
         handle.skip_backoff, handle.is_busy = self._skip_backoff, self._has_busy_workflows
+        handle.read_outboxes = self._read_outboxes
         return handle
 
     def now(self) -> datetime:
@@ -239,6 +269,7 @@ class TestSystem(ClusteredActorSystem):
         await self._cluster.schedules.wait_declared()
         for _ in range(MAX_ROUNDS):
             await self._wait_for_workflows()
+            await self._read_outboxes()
             self._settled_at = self._clock.now()
             due = await self._due_messages()
             served = [each for each in due if self._cluster.sharding.spawned_region(each.kind) is not None]
@@ -360,8 +391,9 @@ class TestSystem(ClusteredActorSystem):
 class _TestHandle(ProxyHandle[A, R]):
     """A handle whose ``result`` moves the time to the next attempt of a step. Virtual time moves there by itself."""
 
-    __slots__ = ("is_busy", "skip_backoff")
+    __slots__ = ("is_busy", "read_outboxes", "skip_backoff")
     is_busy: Callable[[], bool]
+    read_outboxes: Callable[[], Awaitable[None]]
     skip_backoff: Callable[[], Awaitable[None]]
 
     async def result(self) -> R:
@@ -378,6 +410,10 @@ class _TestHandle(ProxyHandle[A, R]):
                 await self.skip_backoff()
                 await anyio.sleep(RESULT_INTERVAL)
         return await super().result()
+
+    async def _read(self, *, waits: bool) -> tuple[WorkflowInfo, WorkflowReply]:
+        await self.read_outboxes()
+        return await super()._read(waits=waits)
 
 
 async def run_checks(checks: Iterable[EndCheck]) -> None:

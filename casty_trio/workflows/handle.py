@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from types import new_class
 from typing import Any, NamedTuple, TypeVar, Unpack, cast
 
+import anyio
 from msgspec.structs import replace
 
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Raised
 from casty_trio.entities.proxy import ProxyWrapper, RemoteMethod, ToldCall, new_proxy, stored_calls, target_of
+from casty_trio.entities.running_method import current_method
 from casty_trio.errors import (
     DecodeError,
     InvalidCallError,
     ReplyDecodeError,
     UnknownActorError,
+    UnknownWorkflowError,
     WorkflowEndedError,
     WorkflowPausedError,
 )
@@ -80,14 +84,14 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
 
     async def send(self, message: object, /) -> None:
         remote, values = self._send(message)
-        if not await remote.call((), values, identity=[message]):
+        if not await self._call_started(partial(remote.call, (), values, identity=[message])):
             raise WorkflowEndedError(f"the workflow {self._name} has ended, so it receives no more messages")
 
     async def cancel(self, *, force: bool = False) -> None:
-        await self._proxy.cancel(force)
+        await self._call_started(partial(self._proxy.cancel, force))
 
     async def resume(self, *, force: bool = False) -> None:
-        await self._proxy.resume(force)
+        await self._call_started(partial(self._proxy.resume, force))
 
     async def info(self) -> WorkflowInfo:
         if stored_calls.get() is not None:
@@ -155,6 +159,17 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
         codec = self._target.gateway.codec
         codec.declare(type(message))  # only `receive` decodes it, and that names the classes
         return self._proxy.send, {"message": check_size(codec.encode_message(message))}
+
+    async def _call_started(self, call: Callable[[], Awaitable[object]]) -> object:
+        """Make a call that needs the workflow. If it has overtaken a start in the outbox, make it again after that start."""
+        try:
+            return await call()
+        except UnknownWorkflowError:
+            if stored_calls.get() is not None or current_method.get() is not None:
+                raise  # calls are numbered there, so a second one could take effect twice when the caller runs again
+        with anyio.move_on_after(self._target.timeout):
+            await self._read(waits=False)  # raises the same error, unless a start is under way
+        return await call()
 
     async def _read(self, *, waits: bool) -> tuple[WorkflowInfo, WorkflowReply]:
         target = self._target

@@ -266,7 +266,7 @@ def test_private_events_continue_in_a_copy_even_if_the_clock_is_behind(target: s
 
 def test_copy_without_messages_starts_nothing_by_itself(source: str, target: str) -> None:
     assert main(["state", "copy", source, target, "--without-messages"]) == 0
-    assert content(target) == content(source) | {"casty_message": [], "casty_running": []}
+    assert content(target) == content(source) | {"casty_message": [], "casty_outbox": [], "casty_running": []}
 
 
 def ledger() -> Behavior[ActorRef[int]]:

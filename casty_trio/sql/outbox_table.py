@@ -1,0 +1,194 @@
+"""The table ``casty_outbox``, as a session of the user reaches it. The stores create it, and move its rows.
+
+A row in another database would never be delivered, and nobody would notice. So each insert first checks that the session
+is connected to the database of the store. The checks read no table, because the role may only have the right to insert.
+"""
+
+from __future__ import annotations
+
+import os
+import threading  # noqa: TID251 - the threads of a web server share an outbox
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+
+from casty_trio.errors import SettingsError, StoreLayoutError
+from casty_trio.logs import library_logger
+from casty_trio.sql.drivers import Driver, Row
+from casty_trio.stores.layout import MIGRATE
+from casty_trio.stores.postgres_store import MIGRATIONS, PostgresStore
+from casty_trio.stores.sqlite_store import OUTBOX_TABLE, SqliteStore
+from casty_trio.stores.state_store import POSTED_COLUMNS, StoredMessage, posted_row
+
+if TYPE_CHECKING:
+    from casty_trio.stores.postgres_connection import PostgresConnection
+
+RunBlocking: TypeAlias = Callable[[Callable[[], None]], Awaitable[None]]
+"""Calls a function that blocks: in a thread for an async session, and directly for a sync one."""
+
+CREATED: Final = (
+    "%r had no tables, so the outbox has created its own. Its rows wait until a node starts with this store: if nodes run "
+    "already, they have another store"
+)
+
+DATABASE: Final = "CAST(current_database() AS text), CAST(extract(epoch FROM pg_postmaster_start_time()) * 1e6 AS bigint)"
+"""Identifies a database of a running server. An id in the database would be the same in a clone, such as one for staging."""
+
+_log = library_logger("store")
+
+
+class ProcessLock:
+    """A lock for the threads of one process. A fork gets a new one, because the thread that has the old one is gone."""
+
+    def __init__(self) -> None:
+        self._locks: dict[int, threading.RLock] = {}
+
+    def __call__(self) -> threading.RLock:
+        return self._locks.setdefault(os.getpid(), threading.RLock())
+
+
+class OutboxTable(ABC):
+    """The outbox of one store. It keeps no connection."""
+
+    @abstractmethod
+    async def insert(self, driver: Driver, messages: Sequence[StoredMessage], run_blocking: RunBlocking) -> None:
+        """Add rows in the transaction of a session. If the table is missing, create it.
+
+        Raises:
+            SettingsError: the session is connected to another database.
+            StoreLayoutError: the table is missing, and cannot be created.
+        """
+
+    @abstractmethod
+    def take(self) -> list[StoredMessage]:
+        """Delete and return the committed rows, for a `TestSystem`. This blocks."""
+
+
+class SqliteOutbox(OutboxTable):
+    def __init__(self, store: SqliteStore) -> None:
+        self._store = store
+
+    async def insert(self, driver: Driver, messages: Sequence[StoredMessage], run_blocking: RunBlocking) -> None:
+        if driver.dialect != "sqlite":
+            raise _other_database("PostgreSQL", self._store)
+        # No query may read the file before the insert. SQLite would then fail instead of waiting for another writer.
+        [(_, _, path), *_] = await driver.fetch("PRAGMA database_list")
+        if not _is_same_file(path, self._store.path):
+            raise _other_database(path or "a database in memory", self._store)
+        try:
+            await _insert(driver, "main.casty_outbox", messages)
+        except Exception as error:  # each library has its own class
+            if "no such table: main.casty_outbox" not in str(error):
+                raise
+            await driver.execute(OUTBOX_TABLE)  # a connection of our own would wait for the transaction of the caller
+            _log.warning(CREATED, self._store)
+            await _insert(driver, "main.casty_outbox", messages)
+
+    def take(self) -> list[StoredMessage]:
+        if not Path(self._store.path).exists():
+            return []
+        with closing(self._store.connect(read_only=True)) as database:
+            execute = database.connection.execute
+            has_table = execute("SELECT 1 FROM sqlite_master WHERE name = 'casty_outbox'").fetchall()
+            if not (has_table and execute("SELECT 1 FROM casty_outbox LIMIT 1").fetchall()):
+                return []
+            execute("PRAGMA query_only = OFF")  # a connection for writing would change the journal mode of the test's file
+            return _taken(database.transact(lambda connection: connection.execute(TAKE).fetchall()))
+
+
+class _Place(NamedTuple):
+    """The table of a store in PostgreSQL. ``database`` has the values of `DATABASE`."""
+
+    database: Row
+    table: str
+
+
+class PostgresOutbox(OutboxTable):
+    """Connects to the store only to learn its `_Place`: at the first insert, and after a restart of the server."""
+
+    def __init__(self, store: PostgresStore) -> None:
+        self._store = store
+        self._place: _Place | None = None
+        self._lock = ProcessLock()
+
+    async def insert(self, driver: Driver, messages: Sequence[StoredMessage], run_blocking: RunBlocking) -> None:
+        if driver.dialect != "postgresql":
+            raise _other_database("SQLite", self._store)
+        known = self._place
+        query = f"SELECT {DATABASE}, to_regclass(CAST(:name AS text)) IS NOT NULL"
+        [(*values, has_table)] = await driver.fetch(query, name=None if known is None else known.table)
+        database = tuple(values)
+        if known is None or known.database != database or not has_table:
+            await run_blocking(partial(self._find_place, database, known))
+        assert self._place is not None
+        await _insert(driver, self._place.table, messages)
+
+    def _find_place(self, database: Row, outdated: _Place | None) -> None:
+        """Check that the store is in the database of the session, and has the table."""
+        from casty_trio.stores.postgres_connection import qualify
+
+        with self._lock():
+            if self._place is not None and self._place is not outdated and self._place.database == database:
+                return  # another request has just done it, so a burst of them needs only one connection
+            with closing(self._store.connect(read_only=False)) as connection:
+                [own] = connection.execute(f"SELECT {DATABASE}")
+                if own != database:
+                    server = " of another server" if own[1] != database[1] else ""
+                    raise _other_database(f"the database {database[0]!r}{server}", self._store)
+                if not _has_table(connection):
+                    self._create_tables(connection)
+                self._place = _Place(database, qualify("casty_outbox", connection.schema))
+
+    def _create_tables(self, connection: PostgresConnection) -> None:
+        from casty_trio.stores.postgres_layout import STORES, migrate
+
+        stores = [schema for schema, _ in connection.execute(STORES, ["casty_store"])]
+        if stores and connection.schema not in stores:
+            raise StoreLayoutError(
+                f"the schema {connection.schema!r} has no store, but {', '.join(map(repr, stores))} has one: give the "
+                f"outbox the same store as the nodes. For a new store, start a node, or run `{MIGRATE} STORE`"
+            )
+        migrate(connection, MIGRATIONS)
+        _log.warning(CREATED, self._store)
+
+    def take(self) -> list[StoredMessage]:
+        with closing(self._store.connect(read_only=False)) as connection:
+            return _taken(connection.execute(TAKE)) if _has_table(connection) else []
+
+
+TAKE: Final = "DELETE FROM casty_outbox RETURNING position, kind, id, message"
+
+
+def _taken(rows: list[Row]) -> list[StoredMessage]:
+    return [StoredMessage(*fields) for _, *fields in sorted(rows)]
+
+
+def _has_table(connection: PostgresConnection) -> bool:
+    query = "SELECT 1 FROM pg_tables WHERE (schemaname::text, tablename::text) = (?::text, ?::text)"
+    return bool(connection.execute(query, [connection.schema, "casty_outbox"]))
+
+
+async def _insert(driver: Driver, table: str, messages: Sequence[StoredMessage]) -> None:
+    """One statement, so that a cancellation cannot separate the messages of one start."""
+    rows = [{f"v{row}_{place}": value for place, value in enumerate(posted_row(each))} for row, each in enumerate(messages)]
+    marks = ", ".join(f"({', '.join(f':{name}' for name in row)})" for row in rows)
+    values = {name: value for row in rows for name, value in row.items()}
+    await driver.execute(f"INSERT INTO {table} ({POSTED_COLUMNS}) VALUES {marks}", **values)
+
+
+def _is_same_file(first: str, second: str) -> bool:
+    """Opens neither file: closing it would end the locks of SQLite in this process."""
+    try:
+        return bool(first) and Path(first).samefile(second)
+    except FileNotFoundError:
+        return False
+
+
+def _other_database(session: str, store: object) -> SettingsError:
+    return SettingsError(
+        f"the session is connected to {session}, but the store of the outbox is {store!r}: keep the store in the database "
+        "of your tables, or start the work with a client after the commit"
+    )
