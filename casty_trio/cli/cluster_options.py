@@ -19,6 +19,8 @@ from casty_trio.tls import Config
 
 ClientCommand = Callable[..., Awaitable[int | None]]  # takes the parsed arguments and an `Env`
 
+AddCommand = Callable[[str, ClientCommand, str], argparse.ArgumentParser]  # takes its name, its function and its help
+
 DISCOVERY = f"such as dns:shop.internal?port=25520; the kinds are {', '.join(DISCOVERIES)}"
 
 

@@ -34,11 +34,13 @@ from casty_trio.cli.node import add_node_command
 from casty_trio.cli.option_parser import OptionParser
 from casty_trio.cli.output import write_json, write_rows
 from casty_trio.cli.passwords import check_passwords
+from casty_trio.cli.queues import add_queue_commands
+from casty_trio.cli.schedules import add_schedule_commands
 from casty_trio.cli.state import add_state_commands
 from casty_trio.cli.state_deletion import add_deletion_commands
 from casty_trio.cli.state_messages import add_message_commands
 from casty_trio.cli.top import add_top_arguments, top
-from casty_trio.cli.workflow_check import add_check_command, join_check_command
+from casty_trio.cli.workflow_check import add_check_command
 from casty_trio.cli.workflows import add_workflow_arguments, cancel, list_workflows, resume
 from casty_trio.client.client import ClusterClient
 from casty_trio.discovery import from_text
@@ -50,6 +52,7 @@ from casty_trio.model.entity import shard_of
 from casty_trio.model.events import TopologySnapshot
 from casty_trio.model.member import Member
 from casty_trio.model.ref import ActorRef
+from casty_trio.monitoring.reports import is_internal_type
 from casty_trio.serialization.json_values import from_json, to_json
 from casty_trio.serialization.pydantic_models import input_name, is_model, parse_model
 from casty_trio.serialization.type_inspection import fields_of, is_data, runtime_class
@@ -82,7 +85,7 @@ def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
     """
     replacements = dict(OPTIONS)
     try:
-        options = _parser().parse_args(join_check_command(sys.argv[1:] if arguments is None else arguments))
+        options = _parser().parse_args(_join_command(sys.argv[1:] if arguments is None else arguments))
         replacements = check_passwords(options) | OPTIONS
         options.arguments = sys.argv[1:] if arguments is None else arguments  # for --workers
         code: int = options.run(options, env if env is not None else RealEnv()) or 0
@@ -97,6 +100,17 @@ def main(arguments: Sequence[str] | None = None, env: Env | None = None) -> int:
             text = text.replace(original, replacement)
         sys.stderr.write(text)
         return 1
+
+
+def _join_command(arguments: Sequence[str]) -> Sequence[str]:
+    """Make one argument of a command with two words: argparse cannot give a command both its own options and commands."""
+    match arguments:
+        case ["workflows", "check", *rest]:
+            return ["workflows check", *rest]
+        case ["queues" | "schedules" as first, second, *rest] if not second.startswith("-"):
+            return [f"{first} {second}", *rest]
+        case _:
+            return arguments
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -127,6 +141,8 @@ def _parser() -> argparse.ArgumentParser:
         client_command("cancel", cancel, "cancel a workflow"),
     )
     add_check_command(commands)
+    add_queue_commands(client_command)
+    add_schedule_commands(client_command)
     add_removal_arguments(
         client_command("drain", drain, "let a member hand over its work and leave the cluster"),
         client_command("down", down, "declare a member down, for example one that stays unreachable"),
@@ -222,13 +238,13 @@ async def _shards(options: argparse.Namespace, env: Env) -> None:
     if options.entity is not None:
         _write_home(options, dict(topology.shard_homes))
         return
+    types = [(name, homes) for name, homes in topology.shard_homes if not is_internal_type(name)]
     rows = [
-        {"type": name, "num_shards": len(homes), "homes": [_home_as_json(home) for home in homes]}
-        for name, homes in topology.shard_homes
+        {"type": name, "num_shards": len(homes), "homes": [_home_as_json(home) for home in homes]} for name, homes in types
     ]
     table = [  # one line for each type and member with shards of it, and one for shards without a home
         [name, str(len(homes)), *_place(home), str(homes.count(home))]
-        for name, homes in topology.shard_homes
+        for name, homes in types
         for home in (*topology.members, None)
         if home in homes
     ]

@@ -1,4 +1,4 @@
-"""The command ``top``: one screen with the problems, the members, the types and the busiest entities of a cluster."""
+"""The command ``top``: one screen with the problems, the members, the queues, the types and the busiest entities of a cluster."""
 
 from __future__ import annotations
 
@@ -25,12 +25,13 @@ from casty_trio.cli.output import (
     write_json,
     write_lines,
 )
+from casty_trio.cli.queues import queue_table
 from casty_trio.env import Env
 from casty_trio.errors import AskError, RequestRefusedError
 from casty_trio.monitoring.details import ClusterDetail, History, Point, Top
 from casty_trio.monitoring.inspector import Inspector
-from casty_trio.monitoring.problems import Problem, find_problems
-from casty_trio.monitoring.reports import TypeReport
+from casty_trio.monitoring.problems import Problem, find_problems, queues_of
+from casty_trio.monitoring.reports import TypeReport, is_internal_type
 from casty_trio.monitoring.wording import count, number
 
 REFRESH: Final = 2.0
@@ -107,7 +108,7 @@ def overview_lines(overview: Overview, width: int | None = None, height: int | N
     title = f"{cluster.name}: {count(len(cluster.members), 'member')}, "
     title += f"{running:,} running, {number(now.calls)} calls/s, {number(now.failures)} failures/s"
     head = [cut(printable(title), width), "", *_problem_lines(overview.problems, width, is_short=height is not None)]
-    tables = [table_lines(*table(overview), width) for table in (_member_table, _type_table, _busiest_table)]
+    tables = [table_lines(*table(overview), width) for table in (_member_table, _queue_table, _type_table, _busiest_table)]
     tables = [table for table in tables if len(table) > 1]
     shown = [len(table) for table in tables]
     while height is not None and len(head) + sum(shown) + len(shown) > height and max(shown, default=0) > 3:
@@ -145,6 +146,10 @@ def _member_table(overview: Overview) -> tuple[list[str], list[list[str]]]:
     return ["NODE", "STATUS", ">CALLS/S", ">SHARDS", ">RUNNING", ">QUEUED", ">LATE", "ADDRESS"], rows
 
 
+def _queue_table(overview: Overview) -> tuple[list[str], list[list[str]]]:
+    return queue_table(sorted(queues_of(overview.cluster), key=lambda each: -each.queued))
+
+
 def _type_table(overview: Overview) -> tuple[list[str], list[list[str]]]:
     types = _types(overview.cluster)
     points = {name: _latest(overview.history.types.get(name, ())) for name in types}
@@ -170,12 +175,12 @@ def _busiest_table(overview: Overview) -> tuple[list[str], list[list[str]]]:
 
 
 def _types(cluster: ClusterDetail) -> dict[str, list[TypeReport]]:
-    """The reports of all members for each type."""
+    """The reports of all members for each type of the program."""
     types: dict[str, list[TypeReport]] = {}
     for member in cluster.members:
         for report in member.report.types if member.report else ():
             types.setdefault(report.name, []).append(report)
-    return types
+    return {name: reports for name, reports in types.items() if not is_internal_type(name)}
 
 
 def _latest(points: Sequence[Point]) -> Point:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import argparse
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn
@@ -36,23 +36,18 @@ from casty_trio.workflows.handle import hosted_type
 from casty_trio.workflows.workflow import is_workflow
 from casty_trio.workflows.workflow_type import WorkflowType
 
-COMMAND: Final = "workflows check"
-
 PASS_ARGUMENTS: Final = "In place of the class, name a function that takes the system, and passes the arguments to serve"
 
 
 def add_check_command(commands: Any) -> None:
-    parser = commands.add_parser(COMMAND, help="list the workflows that would pause with this code; exit with 1 if any")
+    parser = commands.add_parser(
+        "workflows check", help="list the workflows that would pause with this code; exit with 1 if any"
+    )
     parser.set_defaults(run=_check)
     program = "a workflow class, or a function that takes the system and only calls its method serve"
     parser.add_argument("program", nargs="+", metavar="MODULE:NAME", help=program)
     parser.add_argument("--store", required=True, help=f"is only read: {STORE}")
     parser.add_argument("--json", action="store_true", help="as JSON, for programs")
-
-
-def join_check_command(arguments: Sequence[str]) -> Sequence[str]:
-    """Make one argument of the two words: argparse cannot give ``workflows`` both a positional argument and a command."""
-    return [COMMAND, *arguments[2:]] if list(arguments[:2]) == COMMAND.split() else arguments
 
 
 class Finding(NamedTuple):

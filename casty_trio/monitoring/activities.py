@@ -36,6 +36,7 @@ from casty_trio.model.failures import shortened
 from casty_trio.model.keyed_message import KeyedMessage
 from casty_trio.model.traced_message import TracedMessage
 from casty_trio.monitoring.details import Activity, Failure, Top, Tree, TreeRow
+from casty_trio.monitoring.reports import is_internal_type
 from casty_trio.monitoring.stored_values import LONGEST_MESSAGE, call_text
 from casty_trio.serialization.refs import decode_for_logs
 from casty_trio.serialization.secret_values import masked_repr
@@ -144,7 +145,8 @@ class Activities:
         )
         async for cells in self._walk(shard_type):
             busy = [cell for cell in cells if cell.handled != counts.get(cell.ref.incarnation, 0)]
-            busy = [cell for cell in busy if cell.meter.type.workflows is None]  # most of their messages are internal
+            # Most messages of workflows are internal, too.
+            busy = [cell for cell in busy if not (cell.meter.type.workflows or is_internal_type(cell.meter.type.name))]
             waiting = [cell for cell in cells if cell.busy_since is not None or cell.queued > 0]
             for worst, measure, candidates in zip(found, measures, (busy, waiting, waiting), strict=True):
                 worst[:] = filter(measure, heapq.nlargest(limit, [*worst, *candidates], key=measure))

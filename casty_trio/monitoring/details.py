@@ -11,7 +11,7 @@ from typing import Any, Literal
 import msgspec
 
 from casty_trio.model.workflow import WorkflowStatus
-from casty_trio.monitoring.reports import NodeReport
+from casty_trio.monitoring.reports import NodeReport, QueueReport
 
 
 class MemberDetail(msgspec.Struct, frozen=True):
@@ -252,6 +252,67 @@ class Resumed(msgspec.Struct, frozen=True):
     count: int = 0
     unconfirmed: dict[str, str] = {}
     after: str | None = None
+
+
+class QueueList(msgspec.Struct, frozen=True):
+    """The queues of workflows, in the order of their names.
+
+    Attributes:
+        queues: at most 200 of them.
+        store_error: the reason why the store could not be read.
+    """
+
+    queues: tuple[QueueReport, ...] = ()
+    store_error: str | None = None
+
+
+class ScheduleRow(msgspec.Struct, frozen=True):
+    """One schedule.
+
+    Attributes:
+        name: its name.
+        workflow: the type of the workflows that it starts.
+        when: its times, such as ``0 2 * * * (Europe/Berlin)`` or ``every 5 min``.
+        is_declared: whether a workflow class declares it. Then only a deploy can change or delete it.
+        is_paused: whether an operator has paused it.
+        last_run: the planned time of the last workflow that it has started; None if there is none.
+        last_workflow_id: the id of that workflow.
+        next_run: the next planned time; None if there is none.
+        started: the number of workflows that it has started.
+        skipped: the number of planned times for which it has started none.
+    """
+
+    name: str
+    workflow: str
+    when: str
+    is_declared: bool = False
+    is_paused: bool = False
+    last_run: float | None = None
+    last_workflow_id: str | None = None
+    next_run: float | None = None
+    started: int = 0
+    skipped: int = 0
+
+
+class ScheduleList(msgspec.Struct, frozen=True):
+    """One page of the schedules, in the order of their names.
+
+    Attributes:
+        schedules: the page.
+        after: the argument for the next page; None if this is the last one.
+        store_error: the reason why the store could not be read.
+    """
+
+    schedules: tuple[ScheduleRow, ...] = ()
+    after: str | None = None
+    store_error: str | None = None
+
+
+class Triggered(msgspec.Struct, frozen=True):
+    """The type and the id of the workflow that `Inspector.trigger_schedule` has started."""
+
+    type: str
+    id: str
 
 
 class OperationDetail(msgspec.Struct, frozen=True):

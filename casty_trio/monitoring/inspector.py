@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar, get_args
 
+from msgspec import UNSET, UnsetType
+
+from casty_trio.errors import SettingsError
 from casty_trio.model.entity import is_entity_id
 from casty_trio.model.workflow import WorkflowStatus
 from casty_trio.monitoring import requests
@@ -14,10 +17,13 @@ from casty_trio.monitoring.details import (
     EntityDetail,
     FailedMessages,
     History,
+    QueueList,
     Resumed,
+    ScheduleList,
     StoreDetail,
     Top,
     Tree,
+    Triggered,
     Workflows,
 )
 from casty_trio.monitoring.requests import MOST_ROWS, Request
@@ -34,8 +40,8 @@ class Inspector:
     Each question is answered within a second. Members that do not answer in time are named in ``silent``. A question
     starts no entity and changes nothing. The results are the records of `casty_trio.monitoring.details`.
 
-    A client needs ``AccessSettings(client_inspect=...)`` on the nodes. For `retry`, `discard`, `resume`, `resume_all`,
-    `cancel`, `drain` and `down`, it needs ``client_operate``.
+    A client needs ``AccessSettings(client_inspect=...)`` on the nodes. For the methods that change something, such as
+    `retry`, `pause_queue` and `drain`, it needs ``client_operate``. The node logs each of these calls.
 
     All methods raise:
 
@@ -191,6 +197,71 @@ class Inspector:
         _check_entity(type, id)
         check_flag("force", force)
         await self._send(requests.Cancel(type, id, force))
+
+    async def queues(self) -> QueueList:
+        """Return the queues of workflows, with their limits and their lengths."""
+        return await self._ask(requests.GetQueues(), QueueList)
+
+    async def pause_queue(self, name: str) -> None:
+        """Let a queue admit no further workflows, as `Queues.pause` does. An unknown queue is refused."""
+        check_text("name", name)
+        await self._send(requests.ChangeQueue(name, "pause"))
+
+    async def resume_queue(self, name: str) -> None:
+        """Let a paused queue admit workflows again, as `Queues.resume` does."""
+        check_text("name", name)
+        await self._send(requests.ChangeQueue(name, "resume"))
+
+    async def set_queue_limits(
+        self, name: str, *, limit: int | UnsetType | None = UNSET, limit_per_key: int | UnsetType | None = UNSET
+    ) -> None:
+        """Change the limits of a queue, as `Queues.set_limits` does. None is no limit, and one that is left out stays."""
+        check_text("name", name)
+        if limit is UNSET and limit_per_key is UNSET:
+            raise SettingsError("no limit is given: name limit, limit_per_key or both")
+        for parameter, value in (("limit", limit), ("limit_per_key", limit_per_key)):
+            if value is not UNSET and value is not None:
+                check_count(parameter, value, 1, LAST_NUMBER)
+        await self._send(requests.ChangeQueue(name, "set_limits", limit, limit_per_key))
+
+    async def reset_queue_limits(self, name: str) -> None:
+        """Give a queue its declared limits again, as `Queues.reset_limits` does."""
+        check_text("name", name)
+        await self._send(requests.ChangeQueue(name, "reset_limits"))
+
+    async def schedules(self, *, prefix: str = "", after: str = "", limit: int = 100) -> ScheduleList:
+        """Return a page of the schedules, in the order of their names.
+
+        Parameters:
+            prefix: only those whose names start with this string.
+            after: `ScheduleList.after` of the page before.
+            limit: the length of the page, at most 100.
+        """
+        for name, text in (("prefix", prefix), ("after", after)):
+            if text != "":
+                check_text(name, text)
+        check_count("limit", limit, 1, MOST_ROWS)
+        return await self._ask(requests.GetSchedules(prefix, after, limit), ScheduleList)
+
+    async def pause_schedule(self, name: str) -> None:
+        """Let a schedule start no further workflows, as `Schedules.pause` does. An unknown schedule is refused."""
+        check_text("name", name)
+        await self._send(requests.ChangeSchedule(name, "pause"))
+
+    async def resume_schedule(self, name: str) -> None:
+        """Continue a paused schedule, as `Schedules.resume` does."""
+        check_text("name", name)
+        await self._send(requests.ChangeSchedule(name, "resume"))
+
+    async def trigger_schedule(self, name: str) -> Triggered:
+        """Start a workflow of a schedule now, as `Schedules.trigger` does."""
+        check_text("name", name)
+        return await self._ask(requests.TriggerSchedule(name), Triggered)
+
+    async def delete_schedule(self, name: str) -> None:
+        """Delete a schedule, as `Schedules.delete` does. One that a class declares is refused."""
+        check_text("name", name)
+        await self._send(requests.ChangeSchedule(name, "delete"))
 
     async def retry(self, number: int) -> None:
         """Try a message again now that has failed or was set aside. ``number`` is that of its `MessageDetail`."""

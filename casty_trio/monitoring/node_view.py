@@ -14,7 +14,7 @@ from casty_trio.monitoring import requests
 from casty_trio.monitoring.activities import Activities, first_messages, message_text, stack_of
 from casty_trio.monitoring.details import Activity, DeadLetterDetail, Value
 from casty_trio.monitoring.history import STEP, Sample, Samples
-from casty_trio.monitoring.reports import NodeReport
+from casty_trio.monitoring.reports import NodeReport, is_internal_type
 from casty_trio.monitoring.stored_values import LONGEST_STATE, bounded_value
 from casty_trio.open_sockets import sockets_at
 
@@ -28,7 +28,7 @@ class MemberPart(msgspec.Struct, frozen=True):
 
 
 class EntityPart(msgspec.Struct, frozen=True):
-    """An entity as one node sees it; see `EntityDetail`. ``types`` are the sharded types of the cluster."""
+    """An entity as one node sees it; see `EntityDetail`. ``types`` are the sharded types of the program."""
 
     types: tuple[str, ...]
     shard: int | None = None
@@ -120,7 +120,7 @@ class NodeView:
 
     def _entity(self, shard_type: str, entity_id: str) -> EntityPart:
         sharding = self._cluster.sharding
-        types = tuple(each.name for each in sharding.shard_types())
+        types = tuple(each.name for each in sharding.shard_types() if not is_internal_type(each.name))
         region = sharding.spawned_region(shard_type)
         if region is None:
             return EntityPart(types)

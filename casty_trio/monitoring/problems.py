@@ -10,7 +10,7 @@ import msgspec
 from casty_trio.durable.service import MOST_COUNTED
 from casty_trio.monitoring.activities import STUCK_AFTER
 from casty_trio.monitoring.details import Activity, ClusterDetail, Top
-from casty_trio.monitoring.reports import NodeReport
+from casty_trio.monitoring.reports import NodeReport, QueueReport
 from casty_trio.monitoring.requests import MOST_ROWS
 from casty_trio.monitoring.wording import count, number, spoken
 
@@ -28,6 +28,9 @@ SEVERE_FAILURES: Final = 5
 RECOVERED_AFTER: Final = 60.0
 """Seconds after the last failure of an actor."""
 
+STANDSTILL_AFTER: Final = 900.0
+"""Seconds for which workflows may wait in a queue that admits none. The alert has the same number."""
+
 CERTIFICATE_NOTICE: Final = 14 * 86_400.0
 """Seconds before the expiry of a certificate from which it is reported."""
 
@@ -37,7 +40,7 @@ class Problem(msgspec.Struct, frozen=True):
 
     Attributes:
         kind: the kind of the problem.
-        subject: the entity, actor, type, store or member that has it.
+        subject: the entity, actor, type, queue, store or member that has it.
         node: the nodes that report it; empty if it concerns a member or the whole cluster.
         text: the rest of the sentence that begins with the subject.
         activity: the work of the entity or actor; None for other subjects.
@@ -57,6 +60,7 @@ class Problem(msgspec.Struct, frozen=True):
         "retrying",
         "set aside",
         "paused",
+        "queue",
         "stuck",
         "flooded",
         "failing",
@@ -83,6 +87,7 @@ def find_problems(cluster: ClusterDetail, top: Top) -> list[Problem]:
     problems = [*_of_store(cluster), *_of_members(cluster)]
     problems += [problem for report in reports for problem in _of_node(report, cluster.seen_by)]
     problems += [*_of_failed_messages(reports), *_of_workflows(reports)]
+    problems += [problem for each in queues_of(cluster) if (problem := problem_of_queue(each))]
     problems += [problem for each in actors.values() for problem in problems_of_actor(each, now)]
     return sorted(problems, key=lambda problem: not problem.is_severe)
 
@@ -98,6 +103,42 @@ def problems_of_actor(each: Activity, now: float) -> Iterator[Problem]:
     if (last := each.last_failure) and now - last.at < RECOVERED_AFTER:
         text = "has failed once" if each.failures == 1 else f"has failed {count(each.failures, 'time')}"
         yield Problem("failing", each.name, each.node, text, each, last.error, last.place, each.failures >= SEVERE_FAILURES)
+
+
+def queues_of(cluster: ClusterDetail) -> tuple[QueueReport, ...]:
+    """The queues in the report of one member. Each member that serves workflows reports those of the whole cluster."""
+    reports = [each.report for each in cluster.members if each.report and each.report.queues]
+    reports.sort(key=lambda report: report.store is not None and not report.store.available)  # their numbers are old
+    return reports[0].queues if reports else ()
+
+
+def status_of_queue(queue: QueueReport) -> Literal["paused", "blocked", "stalled", "working", "idle"]:
+    """One word for a queue. The first three have a `problem_of_queue` while workflows wait."""
+    if queue.is_paused:
+        return "paused"
+    if queue.is_blocked:
+        return "blocked"
+    return "stalled" if queue.standstill >= STANDSTILL_AFTER else "working" if queue.running or queue.queued else "idle"
+
+
+def problem_of_queue(queue: QueueReport) -> Problem | None:
+    """The reason why a queue admits none of its waiting workflows, with the remedy; None if it moves or is empty."""
+    waiting, paused = count(queue.queued, "queued workflow"), count(queue.paused, "paused workflow")
+    if queue.is_paused and queue.queued:
+        return Problem("queue", queue.name, "", f"is paused, and has {waiting}. Resume it to start them", is_severe=False)
+    if queue.is_blocked:
+        text = f"stands still with {waiting}, because it has {paused} and a limit of {queue.limit:,}."
+        return Problem("queue", queue.name, "", f"{text} Remove the cause and resume the paused ones, or cancel them")
+    if queue.standstill < STANDSTILL_AFTER:
+        return None
+    if queue.paused:
+        remedy = f"It has {paused}, and each keeps the place of its key: resume or cancel them"
+    elif queue.running:
+        remedy = f"Look at its {count(queue.running, 'running workflow')}, or raise its limits"
+    else:
+        remedy = "Check that a node serves its workflows"
+    text = f"has {waiting}, and has admitted none for {spoken(queue.standstill)}. {remedy}"
+    return Problem("queue", queue.name, "", text, is_severe=False)
 
 
 def _of_node(report: NodeReport, seen_by: str) -> Iterator[Problem]:

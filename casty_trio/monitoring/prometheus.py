@@ -1,6 +1,6 @@
 """Turns a `NodeReport` into the metrics of Prometheus. Importing this module needs ``prometheus-client``.
 
-Labels come only from the names of nodes, types, methods and classes, and from fixed lists.
+Labels come only from the names of nodes, types, queues, methods and classes, and from fixed lists.
 ``docs/reference/metrics.md`` lists the metrics.
 """
 
@@ -58,6 +58,17 @@ _WORKFLOW_METRICS: Final = (
     ("paused_workflows", "paused", "Workflows that are paused at present in the whole cluster, at most 100."),
 )
 
+_QUEUE_METRICS: Final = (
+    ("queue_queued_workflows", "queued", "Workflows that wait for a place, in the whole cluster."),
+    ("queue_running_workflows", "running", "Workflows that have a place, in the whole cluster."),
+    ("queue_paused_workflows", "paused", "Paused workflows of the queue, in the whole cluster."),
+    ("queue_oldest_workflow_age_seconds", "oldest_queued", "Longest wait among the queued workflows."),
+    ("queue_standstill_seconds", "standstill", "Time for which workflows have waited while none was admitted."),
+    ("queue_paused", "is_paused", "1 while an operator has paused the queue, otherwise 0."),
+    ("queue_limit", "limit", "Workflows that may run concurrently; absent without a limit."),
+    ("queue_limit_per_key", "limit_per_key", "Workflows of one key that may run concurrently; absent without a limit."),
+)
+
 _STORE_METRICS: Final = (
     ("store_available", "available", "1, or 0 while the store fails or hangs."),
     ("store_unstored_changes", "unstored", "Changes that wait for their commit."),
@@ -108,6 +119,9 @@ def _metrics_of(report: NodeReport) -> Iterator[Metric]:
     yield from _node_metrics(report)
     yield from _type_metrics(report.types)
     yield from _workflow_metrics({each.name: each.workflows for each in report.types if each.workflows})
+    for name, field, text in _QUEUE_METRICS:
+        values = {(each.name,): getattr(each, field) for each in report.queues}
+        yield _metric(name, text, ("queue",), {key: value for key, value in values.items() if value is not None})
     if report.store is not None:
         yield from _store_metrics(report.store)
 

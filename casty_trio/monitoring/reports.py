@@ -19,6 +19,11 @@ FAILED_ASKS: Final = ASK_OUTCOMES[3:]
 """The outcomes that are failures. An `ApplicationError` is an answer, and a caller may cancel for its own reasons."""
 
 
+def is_internal_type(name: str) -> bool:
+    """Whether the library serves a sharded type for itself, as for queues. Lists of the program's types leave it out."""
+    return name.startswith("casty_trio.")
+
+
 class Histogram(msgspec.Struct, frozen=True):
     """Counts durations. ``a + b`` joins two histograms, and ``later - earlier`` has the durations between two reports.
 
@@ -109,6 +114,7 @@ class WorkflowReport(msgspec.Struct, frozen=True, kw_only=True):
         pauses: how often a workflow has paused on this node.
         paused: number of workflows that are paused at present in the whole cluster, at most 100. It is some seconds old.
         steps: the attempts on this node by step, sorted by name.
+        queue: name of the queue that the class declares; "" for none.
     """
 
     started: int = 0
@@ -116,6 +122,7 @@ class WorkflowReport(msgspec.Struct, frozen=True, kw_only=True):
     pauses: int = 0
     paused: int = 0
     steps: tuple[StepReport, ...] = ()
+    queue: str = ""
 
 
 class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -206,6 +213,41 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True):
     deleted_events: int = 0
 
 
+class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
+    """One queue of workflows, as the store has it. The numbers are those of the whole cluster.
+
+    Attributes:
+        name: name of the queue.
+        limit: number of workflows that may run concurrently; None for no limit.
+        limit_per_key: the same for the workflows of one key.
+        is_overridden: whether an operator has replaced the declared limits.
+        is_paused: whether an operator has paused the queue.
+        queued: number of workflows that wait for a place.
+        running: number of workflows that have a place.
+        paused: number of paused workflows. Each keeps the place of its key.
+        admitted: number of places that the queue has ever given out.
+        oldest_queued: longest wait among the queued workflows; 0 if there is none.
+        standstill: time for which workflows have waited while the queue has admitted none; 0 if none waits.
+    """
+
+    name: str
+    limit: int | None = None
+    limit_per_key: int | None = None
+    is_overridden: bool = False
+    is_paused: bool = False
+    queued: int = 0
+    running: int = 0
+    paused: int = 0
+    admitted: int = 0
+    oldest_queued: float = 0.0
+    standstill: float = 0.0
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether workflows wait, and the queue admits none because ``limit`` of its workflows are paused."""
+        return self.queued > 0 and self.limit is not None and self.paused >= self.limit
+
+
 class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     """One member of the cluster, as the reporting node sees it.
 
@@ -248,6 +290,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
         cancelled_work: number of entities and singletons that had to stop before their work had ended.
         store: the store; None without one.
         types: the sharded types, singletons and families of actors, sorted by name.
+        queues: the queues of the whole cluster, at most 200, if this node serves workflows. They are some seconds old.
     """
 
     system: str
@@ -267,6 +310,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     cancelled_work: int = 0
     store: StoreReport | None = None
     types: tuple[TypeReport, ...] = ()
+    queues: tuple[QueueReport, ...] = ()
 
     def type(self, name: str) -> TypeReport:
         """The report of one sharded type, singleton or family.

@@ -7,10 +7,10 @@ part of the answer, and joins the parts.
 from __future__ import annotations
 
 import zlib
-from typing import Annotated, Final, TypeAlias, TypeVar
+from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from casty_trio.errors import ReplyDecodeError
 from casty_trio.serialization.type_names import message
@@ -87,6 +87,36 @@ class GetWorkflows(_Request, frozen=True):
     limit: Limit
 
 
+class GetQueues(_Request, frozen=True):
+    pass
+
+
+class GetSchedules(_Request, frozen=True):
+    prefix: str
+    after: str
+    limit: Limit
+
+
+class ChangeQueue(_Request, frozen=True):
+    """Calls a method of `Queues`. The limits are the arguments of ``set_limits``."""
+
+    name: str
+    method: Literal["pause", "resume", "set_limits", "reset_limits"]
+    limit: int | UnsetType | None = UNSET
+    limit_per_key: int | UnsetType | None = UNSET
+
+
+class ChangeSchedule(_Request, frozen=True):
+    name: str
+    method: Literal["pause", "resume", "delete"]
+
+
+class TriggerSchedule(_Request, frozen=True):
+    """The reply is `Triggered`."""
+
+    name: str
+
+
 class Resume(_Request, frozen=True):
     type: str
     id: str
@@ -132,9 +162,12 @@ Question: TypeAlias = (
     | GetFailedMessages
     | GetStore
     | GetWorkflows
+    | GetQueues
+    | GetSchedules
 )
 SingleAction: TypeAlias = Resume | Cancel | Resolve | Drain | Down
-Action: TypeAlias = SingleAction | ResumePage
+JobAction: TypeAlias = ChangeQueue | ChangeSchedule | TriggerSchedule
+Action: TypeAlias = SingleAction | ResumePage | JobAction
 Request: TypeAlias = Question | Action
 
 

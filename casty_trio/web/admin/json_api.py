@@ -31,8 +31,14 @@ QUESTIONS: Final = (
     "set_aside",
     "store",
     "workflows",
+    "queues",
+    "schedules",
 )
-ACTIONS: Final = ("retry", "discard", "resume", "resume_all", "cancel", "drain", "down")
+ACTIONS: Final = (
+    *("retry", "discard", "resume", "resume_all", "cancel", "drain", "down"),
+    *("pause_queue", "resume_queue", "set_queue_limits", "reset_queue_limits"),
+    *("pause_schedule", "resume_schedule", "trigger_schedule", "delete_schedule"),
+)
 
 
 def api_routes(admin: Admin) -> list[BaseRoute]:

@@ -38,7 +38,16 @@ def rate(per_second: float) -> Markup:
 
 def ago(moment: float, now: float) -> Markup:
     """The time since a moment. The tooltip has the date."""
-    text = "just now" if now - moment < 1 else f"{spoken(int(now - moment))} ago"
+    return _time(moment, "just now" if now - moment < 1 else f"{spoken(int(now - moment))} ago")
+
+
+def until(moment: float, now: float) -> Markup:
+    """The time until a moment, or for how long it is overdue. The tooltip has the date."""
+    left = int(moment - now)
+    return _time(moment, f"in {spoken(left)}" if left > 0 else f"{spoken(-left)} overdue" if left < 0 else "now")
+
+
+def _time(moment: float, text: str) -> Markup:
     return Markup('<time datetime="{0:%Y-%m-%dT%H:%M:%SZ}" title="{0:%Y-%m-%d %H:%M:%S} UTC">{1}</time>').format(
         datetime.fromtimestamp(moment, UTC), text
     )

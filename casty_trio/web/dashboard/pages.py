@@ -13,10 +13,11 @@ from casty_trio.errors import CastyError
 from casty_trio.model.workflow import WorkflowStatus
 from casty_trio.monitoring.details import Top
 from casty_trio.monitoring.inspector import Inspector
-from casty_trio.monitoring.problems import find_problems
+from casty_trio.monitoring.problems import find_problems, problem_of_queue, queues_of
+from casty_trio.monitoring.reports import is_internal_type
 from casty_trio.monitoring.wording import count
 from casty_trio.web.dashboard.formats import link
-from casty_trio.web.dashboard.summaries import branches_of, methods_of, spans_of, steps_of, types_of
+from casty_trio.web.dashboard.summaries import branches_of, methods_of, spans_of, steps_of, types_by_queue, types_of
 
 Variables: TypeAlias = dict[str, Any]
 
@@ -63,7 +64,8 @@ async def overview(visit: Visit) -> Variables:
     inspector = visit.inspector
     found = await _together(cluster=inspector.cluster, history=inspector.history, top=inspector.top)
     problems = find_problems(found["cluster"], found["top"])
-    return {**found, "problems": problems, "types": types_of(found["cluster"])}
+    types = {name: reports for name, reports in types_of(found["cluster"]).items() if not is_internal_type(name)}
+    return {**found, "problems": problems, "types": types, "queues": queues_of(found["cluster"])}
 
 
 async def one_type(visit: Visit) -> Variables:
@@ -100,6 +102,17 @@ async def workflows(visit: Visit) -> Variables:
     problems = [each for each in find_problems(cluster, Top()) if each.kind == "paused" and each.subject == name]
     found = {"cluster": cluster, "types": types, "reports": reports, "steps": steps_of(reports), "problems": problems}
     return {**found, "type": name, "status": status, "after": after, "page": page}
+
+
+async def queues(visit: Visit) -> Variables:
+    found = await _together(cluster=visit.inspector.cluster, page=visit.inspector.queues)
+    problems = sorted(filter(None, map(problem_of_queue, found["page"].queues)), key=lambda each: not each.is_severe)
+    return {**found, "problems": problems, "types": types_by_queue(found["cluster"])}
+
+
+async def schedules(visit: Visit) -> Variables:
+    place = {name: visit.query.get(name, "") for name in ("prefix", "after")}
+    return {**place, "page": await visit.inspector.schedules(prefix=place["prefix"], after=place["after"], limit=50)}
 
 
 async def actors(visit: Visit) -> Variables:
@@ -157,6 +170,51 @@ async def resume_all(visit: Visit) -> str:
 async def cancel(visit: Visit) -> str:
     await visit.inspector.cancel(visit.text("type"), visit.text("id"), force=visit.query.get("force") == "true")
     return link("entity", type=visit.text("type"), id=visit.text("id"))
+
+
+async def pause_queue(visit: Visit) -> str:
+    await visit.inspector.pause_queue(visit.text("name"))
+    return "queues"
+
+
+async def resume_queue(visit: Visit) -> str:
+    await visit.inspector.resume_queue(visit.text("name"))
+    return "queues"
+
+
+async def set_queue_limits(visit: Visit) -> str:
+    limit, per_key = (visit.number(name) if visit.text(name) else None for name in ("limit", "limit_per_key"))
+    await visit.inspector.set_queue_limits(visit.text("name"), limit=limit, limit_per_key=per_key)
+    return "queues"
+
+
+async def reset_queue_limits(visit: Visit) -> str:
+    await visit.inspector.reset_queue_limits(visit.text("name"))
+    return "queues"
+
+
+async def pause_schedule(visit: Visit) -> str:
+    await visit.inspector.pause_schedule(visit.text("name"))
+    return _same_schedules(visit)
+
+
+async def resume_schedule(visit: Visit) -> str:
+    await visit.inspector.resume_schedule(visit.text("name"))
+    return _same_schedules(visit)
+
+
+async def trigger_schedule(visit: Visit) -> str:
+    await visit.inspector.trigger_schedule(visit.text("name"))
+    return _same_schedules(visit)
+
+
+async def delete_schedule(visit: Visit) -> str:
+    await visit.inspector.delete_schedule(visit.text("name"))
+    return _same_schedules(visit)
+
+
+def _same_schedules(visit: Visit) -> str:
+    return link("schedules", prefix=visit.query.get("prefix", ""), after=visit.query.get("after", ""))
 
 
 async def drain(visit: Visit) -> str:

@@ -6,6 +6,7 @@ from importlib.resources import files
 from typing import Any, Final, cast
 
 import jinja2
+from starlette.datastructures import QueryParams
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
@@ -24,14 +25,21 @@ _PAGES: Final = {
     "/entities": ("entities.html", pages.entities),
     "/entity": ("entity.html", pages.entity),
     "/workflows": ("workflows.html", pages.workflows),
+    "/queues": ("queues.html", pages.queues),
+    "/schedules": ("schedules.html", pages.schedules),
     "/actors": ("actors.html", pages.actors),
     "/messages": ("messages.html", pages.messages),
     "/store": ("store.html", pages.store),
 }
 _ACTIONS: Final = {
     f"/{each.__name__.replace('_', '-')}": each
-    for each in (pages.retry, pages.discard, pages.resume, pages.resume_all, pages.cancel, pages.drain, pages.down)
+    for each in (
+        *(pages.retry, pages.discard, pages.resume, pages.resume_all, pages.cancel, pages.drain, pages.down),
+        *(pages.pause_queue, pages.resume_queue, pages.set_queue_limits, pages.reset_queue_limits),
+        *(pages.pause_schedule, pages.resume_schedule, pages.trigger_schedule, pages.delete_schedule),
+    )
 }
+_MAX_FORM_BYTES: Final = 1_000
 _FILES: Final = {"dashboard.css": "text/css", "dashboard.js": "text/javascript", "logo.svg": "image/svg+xml"}
 
 
@@ -67,11 +75,11 @@ def _templates() -> jinja2.Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    filters = (formats.ago, formats.duration, formats.highlighted, formats.name, formats.rate, formats.size)
+    filters = (formats.ago, formats.duration, formats.highlighted, formats.name, formats.rate, formats.size, formats.until)
     cast("dict[str, object]", templates.filters).update(
         {each.__name__: each for each in (*filters, wording.count, wording.number, wording.spoken)}
     )
-    functions = (formats.link, charts.chart, summaries.recent, problems.problems_of_actor)
+    functions = (formats.link, charts.chart, summaries.recent, problems.problems_of_actor, problems.status_of_queue)
     cast("dict[str, Any]", templates.globals).update(
         {"nothing": formats.NOTHING, **{each.__name__: each for each in functions}}
     )
@@ -90,19 +98,27 @@ class _Dashboard:
         self, template: str, page: Callable[[pages.Visit], Awaitable[pages.Variables]], request: Request
     ) -> Response:
         try:
-            variables = await page(self._visit(request))
+            variables = await page(await self._visit(request))
             return self._render(request, variables.get("template", template), variables)
         except (CastyError, HTTPException) as error:
             return self._explain(request, error)
 
     async def redirect(self, action: Callable[[pages.Visit], Awaitable[str]], request: Request) -> Response:
         try:
-            return RedirectResponse(await action(self._visit(request)), 303)
+            return RedirectResponse(await action(await self._visit(request)), 303)
         except (CastyError, HTTPException) as error:
             return self._explain(request, error)
 
-    def _visit(self, request: Request) -> pages.Visit:
-        return pages.Visit(self._admin.system(request).inspector, request.query_params)
+    async def _visit(self, request: Request) -> pages.Visit:
+        """The fields of a posted form count as parameters of the address."""
+        form = b""
+        if request.method == "POST":
+            async for part in request.stream():
+                form += part
+                if len(form) > _MAX_FORM_BYTES:
+                    raise HTTPException(413, f"a form may have at most {_MAX_FORM_BYTES} bytes")
+        query = QueryParams([*QueryParams(form).multi_items(), *request.query_params.multi_items()])
+        return pages.Visit(self._admin.system(request).inspector, query)
 
     def _explain(self, request: Request, error: CastyError | HTTPException) -> Response:
         if isinstance(error, HTTPException):

@@ -23,6 +23,15 @@ def types_of(cluster: ClusterDetail) -> dict[str, dict[str, TypeReport]]:
     return types
 
 
+def types_by_queue(cluster: ClusterDetail) -> dict[str, list[str]]:
+    """The names of the types of workflows that use each queue."""
+    types: dict[str, list[str]] = {}
+    for name, by_node in types_of(cluster).items():
+        for queue in {each.workflows.queue for each in by_node.values() if each.workflows and each.workflows.queue}:
+            types.setdefault(queue, []).append(name)
+    return types
+
+
 def methods_of(reports: Iterable[TypeReport]) -> list[MethodReport]:
     """The methods of one type on all nodes together, the most called one first."""
     methods: dict[str, MethodReport] = {}
