@@ -90,6 +90,54 @@ groups:
             Workflows of {{ $labels.type }} are paused. `casty-trio workflows {{ $labels.type }} --status paused` says why.
           description: They have lost nothing. Deploy a correction, or remove the cause and use `casty-trio resume TYPE/ID`.
 
+      - alert: CastyQueueStandsStill # each node reports the queues of the whole cluster
+        expr: |
+          max by (job, namespace, queue) (
+            casty_queue_queued_workflows > 0 and casty_queue_paused_workflows >= casty_queue_limit
+          )
+        for: 1m
+        labels: { severity: critical, cause: paused_workflows }
+        annotations:
+          summary: "{{ $value }} workflows wait in the queue {{ $labels.queue }}, because too many of its workflows are paused."
+          description: >-
+            A queue admits nobody while `limit` workflows are paused. `casty-trio workflows TYPE --status paused` says why they
+            are. Remove the cause and use `casty-trio resume TYPE --all`, or cancel them.
+
+      - alert: CastyQueueStandsStill
+        expr: |
+          max by (job, namespace, queue) (
+            casty_queue_standstill_seconds > 900
+              unless (casty_queue_paused == 1 or casty_queue_paused_workflows >= casty_queue_limit)
+          )
+        labels: { severity: warning, cause: no_free_place }
+        annotations:
+          summary: >-
+            The queue {{ $labels.queue }} has admitted none of its waiting workflows for {{ $value | humanizeDuration }}.
+          description: >-
+            Workflows keep their places while they sleep or wait. `casty-trio workflows TYPE --status running` shows what
+            they wait for, and `casty-trio queues limit` raises the limits.
+
+      - alert: CastyQueueStandsStill
+        expr: max by (job, namespace, queue) (casty_queue_queued_workflows > 0 and casty_queue_paused == 1)
+        for: 60m
+        labels: { severity: warning, cause: paused_queue }
+        annotations:
+          summary: "The queue {{ $labels.queue }} has been paused for an hour, and {{ $value }} workflows wait in it."
+          description: "`casty-trio queues resume {{ $labels.queue }}` starts them."
+
+      - alert: CastySkippedRuns # after a downtime, a node skips runs before its first scrape, which is no increase
+        expr: |
+          sum by (job, namespace, type, reason) (
+            increase(casty_skipped_runs_total[15m]) > 0
+              or (casty_skipped_runs_total > 0 unless casty_skipped_runs_total offset 15m)
+          )
+        labels: { severity: warning }
+        annotations:
+          summary: "Planned runs of {{ $labels.type }} were skipped ({{ $labels.reason }}). The log names their times."
+          description: >-
+            With `overlap`, an earlier workflow has not ended. With `missed`, no node could start the run in time. With
+            `failed`, the method of a recurring timer keeps failing. `casty-trio schedules trigger NAME` makes up for a run.
+
       - alert: CastyMessagesRetrying # each node counts those of the whole store
         expr: max by (job, namespace) (casty_store_retrying_messages) > 0
         for: 5m

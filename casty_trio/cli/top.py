@@ -1,4 +1,4 @@
-"""The command ``top``: one screen with the problems, the members, the queues, the types and the busiest entities of a cluster."""
+"""The command ``top``: one screen with the problems, members, queues, types and busiest entities of a cluster."""
 
 from __future__ import annotations
 

@@ -27,6 +27,7 @@ from casty_trio.monitoring.details import (
     Workflows,
 )
 from casty_trio.monitoring.requests import MOST_ROWS, Request
+from casty_trio.queues.queue import check_limit
 from casty_trio.validation import check_choice, check_count, check_flag, check_text, refuse
 
 T = TypeVar("T")
@@ -220,8 +221,8 @@ class Inspector:
         if limit is UNSET and limit_per_key is UNSET:
             raise SettingsError("no limit is given: name limit, limit_per_key or both")
         for parameter, value in (("limit", limit), ("limit_per_key", limit_per_key)):
-            if value is not UNSET and value is not None:
-                check_count(parameter, value, 1, LAST_NUMBER)
+            if value is not UNSET:
+                check_limit(parameter, value)
         await self._send(requests.ChangeQueue(name, "set_limits", limit, limit_per_key))
 
     async def reset_queue_limits(self, name: str) -> None:

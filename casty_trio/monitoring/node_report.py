@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from casty_trio.actors.meters import Durations, MethodMeter, TypeMeter, WorkflowMeter
+from casty_trio.actors.meters import Durations, Meters, MethodMeter, TypeMeter, WorkflowMeter
 from casty_trio.durable.service import PersistenceService
 from casty_trio.model.outcomes import CALL_OUTCOMES, STEP_OUTCOMES, WORKFLOW_ENDS
 from casty_trio.monitoring.reports import (
@@ -50,6 +50,7 @@ def report_system(runtime: ActorRuntime) -> NodeReport:
         open_asks=len(runtime.asks),
         dead_letters=runtime.dead_letter_count,
         cancelled_work=meters.cancelled_work,
+        skipped_runs=_report_skipped_runs(meters),
         store=_report_store(persistence, now) if isinstance(persistence, PersistenceService) else None,
         types=tuple(_report_type(meter, now, began.get(meter, now), has_calls=meters.is_on) for meter in types),
     )
@@ -72,6 +73,14 @@ def report_node(node: ClusterRuntime) -> NodeReport:
         certificate_expires_at=node.node.connector.certificate_expires_at,
         types=tuple(types.values()),
     )
+
+
+def _report_skipped_runs(meters: Meters) -> dict[str, dict[str, int]]:
+    """Any type of workflows may get a schedule. Its counters start at 0, so that the first skipped run is an increase."""
+    skipped = {name: {"missed": 0, "overlap": 0} for name, meter in meters.types.items() if meter.workflows}
+    for (name, reason), number in meters.skipped_runs.items():
+        skipped.setdefault(name, {})[reason] = number
+    return skipped
 
 
 def _report_members(state: ClusterState) -> tuple[MemberReport, ...]:

@@ -119,9 +119,7 @@ def _metrics_of(report: NodeReport) -> Iterator[Metric]:
     yield from _node_metrics(report)
     yield from _type_metrics(report.types)
     yield from _workflow_metrics({each.name: each.workflows for each in report.types if each.workflows})
-    for name, field, text in _QUEUE_METRICS:
-        values = {(each.name,): getattr(each, field) for each in report.queues}
-        yield _metric(name, text, ("queue",), {key: value for key, value in values.items() if value is not None})
+    yield from _job_metrics(report)
     if report.store is not None:
         yield from _store_metrics(report.store)
 
@@ -203,6 +201,14 @@ def _workflow_metrics(types: dict[str, WorkflowReport]) -> Iterator[Metric]:
     yield _metric("steps_waiting", "Attempts of steps that wait for a limit.", labels, waiting)
     waited: dict[Labels, float] = {(*key, limit): n for key, each in steps.items() for limit, n in each.waited.items()}
     yield _metric("step_wait_seconds_total", "Time that attempts of steps have waited for a limit.", labels, waited)
+
+
+def _job_metrics(report: NodeReport) -> Iterator[Metric]:
+    for name, field, text in _QUEUE_METRICS:
+        values = {each.name: getattr(each, field) for each in report.queues}
+        yield _metric(name, text, ("queue",), {(key,): value for key, value in values.items() if value is not None})
+    runs: dict[Labels, float] = {(key, why): n for key, each in report.skipped_runs.items() for why, n in each.items()}
+    yield _metric("skipped_runs_total", "Skipped times of schedules and recurring timers.", ("type", "reason"), runs)
 
 
 def _store_metrics(store: StoreReport) -> Iterator[Metric]:

@@ -288,6 +288,8 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
         open_asks: number of asks of this node's own callers that wait for a reply.
         dead_letters: number of all dead letters, including late replies and messages to unknown actors.
         cancelled_work: number of entities and singletons that had to stop before their work had ended.
+        skipped_runs: number of planned times that schedules and recurring timers have skipped on this node, by the type of
+            the workflow or entity, and then by the reason: ``missed``, ``overlap`` or ``failed``.
         store: the store; None without one.
         types: the sharded types, singletons and families of actors, sorted by name.
         queues: the queues of the whole cluster, at most 200, if this node serves workflows. They are some seconds old.
@@ -308,6 +310,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     open_asks: int = 0
     dead_letters: int = 0
     cancelled_work: int = 0
+    skipped_runs: dict[str, dict[str, int]] = {}
     store: StoreReport | None = None
     types: tuple[TypeReport, ...] = ()
     queues: tuple[QueueReport, ...] = ()

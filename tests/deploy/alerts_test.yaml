@@ -93,3 +93,47 @@ tests:
         expr: count by (alertname, type) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="CastyPausedWorkflows", type="Checkout"}', value: 1 }]
       - { eval_time: 61m, expr: ALERTS, exp_samples: [] }
+
+  - name: a queue that stands still fires once for the cluster, with its cause
+    interval: 1m
+    input_series:
+      - { series: 'casty_queue_queued_workflows{job="a", instance="1", queue="blocked"}', values: 9x70 }
+      - { series: 'casty_queue_paused_workflows{job="a", instance="1", queue="blocked"}', values: 2x70 }
+      - { series: 'casty_queue_limit{job="a", instance="1", queue="blocked"}', values: 2x70 }
+      - { series: 'casty_queue_queued_workflows{job="a", instance="2", queue="blocked"}', values: 9x70 }
+      - { series: 'casty_queue_paused_workflows{job="a", instance="2", queue="blocked"}', values: 2x70 }
+      - { series: 'casty_queue_limit{job="a", instance="2", queue="blocked"}', values: 2x70 }
+      - { series: 'casty_queue_standstill_seconds{job="a", instance="1", queue="blocked"}', values: 0+60x70 }
+      - { series: 'casty_queue_standstill_seconds{job="a", instance="1", queue="full"}', values: 0+60x70 }
+      - { series: 'casty_queue_standstill_seconds{job="a", instance="2", queue="full"}', values: 0+60x70 }
+      - { series: 'casty_queue_standstill_seconds{job="a", instance="1", queue="paused"}', values: 0+60x70 }
+      - { series: 'casty_queue_queued_workflows{job="a", instance="1", queue="paused"}', values: 9x70 }
+      - { series: 'casty_queue_paused{job="a", instance="1", queue="paused"}', values: 1x70 }
+      - { series: 'casty_queue_standstill_seconds{job="a", instance="1", queue="moving"}', values: 5x70 }
+      - { series: 'casty_queue_queued_workflows{job="a", instance="1", queue="moving"}', values: 9000x70 }
+      - { series: 'casty_queue_queued_workflows{job="a", instance="1", queue="empty"}', values: 0x70 }
+      - { series: 'casty_queue_paused{job="a", instance="1", queue="empty"}', values: 1x70 }
+    promql_expr_test:
+      - eval_time: 10m
+        expr: count by (queue, cause) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{queue="blocked", cause="paused_workflows"}', value: 1 }]
+      - eval_time: 65m
+        expr: count by (queue, cause) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - { labels: '{queue="blocked", cause="paused_workflows"}', value: 1 }
+          - { labels: '{queue="full", cause="no_free_place"}', value: 1 }
+          - { labels: '{queue="paused", cause="paused_queue"}', value: 1 }
+
+  - name: a skipped run fires for a while, also if it precedes the first scrape of its node
+    interval: 1m
+    input_series:
+      - { series: 'casty_skipped_runs_total{job="a", instance="1", type="Report", reason="overlap"}', values: 0x20 1x40 }
+      - { series: 'casty_skipped_runs_total{job="a", instance="2", type="Digest", reason="missed"}', values: _x20 7x40 }
+      - { series: 'casty_skipped_runs_total{job="a", instance="2", type="Refund", reason="missed"}', values: _x20 0x40 }
+    promql_expr_test:
+      - eval_time: 25m
+        expr: count by (alertname, type) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - { labels: '{alertname="CastySkippedRuns", type="Report"}', value: 1 }
+          - { labels: '{alertname="CastySkippedRuns", type="Digest"}', value: 1 }
+      - { eval_time: 40m, expr: ALERTS, exp_samples: [] }

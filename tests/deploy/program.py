@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import anyio
 
-from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, Entity, Workflow
+from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, Entity, Queue, Workflow
 
 
 @dataclass
@@ -24,8 +24,8 @@ class Till(Entity[Count], num_shards=12, timeout=600):
             await anyio.sleep(0.1)
 
 
-class Refund(Workflow[None, None], num_shards=1):
-    """A node has the metrics of workflows only if it serves some."""
+class Refund(Workflow[None, None], num_shards=1, queue=Queue(limit=1)):
+    """A node has the metrics of workflows and queues only if it serves some."""
 
     async def run(self, _: None) -> None:
         pass

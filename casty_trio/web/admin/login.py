@@ -28,7 +28,7 @@ from casty_trio.web.admin.tokens import Tokens
 SESSION_SECONDS: Final = 12 * 3_600
 
 MAX_FORM: Final = 16_384
-"""Bytes of a login form."""
+"""Bytes of a form."""
 
 CHALLENGE: Final = {"WWW-Authenticate": "Bearer"}
 
@@ -105,7 +105,7 @@ class Login:
         """Answer the form of the login page."""
         if is_from_other_site(request):
             raise HTTPException(403, OTHER_SITE)
-        form = await _read_form(request)
+        form = await read_form(request)
         key, target = _matching(self._keys(request), form.get("token", "")), form.get("next", "")
         return self._page(request, target, "This is not the token.") if key is None else self._admit(request, key, target)
 
@@ -165,7 +165,8 @@ def _digest(token: str) -> bytes:
     return sha256(token.strip().encode()).digest()
 
 
-async def _read_form(request: Request) -> dict[str, str]:
+async def read_form(request: Request) -> dict[str, str]:
+    """The fields of a small form that was posted."""
     body = b""
     with suppress(ClientDisconnect):  # otherwise, anybody could fill the log with tracebacks
         async with aclosing(request.stream()) as chunks:
@@ -173,4 +174,4 @@ async def _read_form(request: Request) -> dict[str, str]:
                 body += chunk
                 if len(body) > MAX_FORM:
                     raise HTTPException(413, "the form is too large")
-    return dict(parse_qsl(body.decode("latin-1")))
+    return dict(parse_qsl(body.decode("latin-1"), keep_blank_values=True))

@@ -1,12 +1,11 @@
 """The pages and actions of the dashboard. Each page asks the inspector, and returns the variables of its template."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias, cast
 
 import anyio
-from starlette.datastructures import QueryParams
 from starlette.exceptions import HTTPException
 
 from casty_trio.errors import CastyError
@@ -27,7 +26,7 @@ class Visit:
     """One request."""
 
     inspector: Inspector
-    query: QueryParams
+    query: Mapping[str, str]
 
     def text(self, name: str) -> str:
         if name not in self.query:

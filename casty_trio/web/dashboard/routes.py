@@ -6,7 +6,6 @@ from importlib.resources import files
 from typing import Any, Final, cast
 
 import jinja2
-from starlette.datastructures import QueryParams
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
@@ -17,6 +16,7 @@ from casty_trio.errors import CastyError, RequestRefusedError, SettingsError
 from casty_trio.monitoring import problems, wording
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.web.admin.context import Admin
+from casty_trio.web.admin.login import read_form
 from casty_trio.web.dashboard import charts, formats, pages, summaries
 
 _PAGES: Final = {
@@ -39,7 +39,6 @@ _ACTIONS: Final = {
         *(pages.pause_schedule, pages.resume_schedule, pages.trigger_schedule, pages.delete_schedule),
     )
 }
-_MAX_FORM_BYTES: Final = 1_000
 _FILES: Final = {"dashboard.css": "text/css", "dashboard.js": "text/javascript", "logo.svg": "image/svg+xml"}
 
 
@@ -111,14 +110,8 @@ class _Dashboard:
 
     async def _visit(self, request: Request) -> pages.Visit:
         """The fields of a posted form count as parameters of the address."""
-        form = b""
-        if request.method == "POST":
-            async for part in request.stream():
-                form += part
-                if len(form) > _MAX_FORM_BYTES:
-                    raise HTTPException(413, f"a form may have at most {_MAX_FORM_BYTES} bytes")
-        query = QueryParams([*QueryParams(form).multi_items(), *request.query_params.multi_items()])
-        return pages.Visit(self._admin.system(request).inspector, query)
+        form = await read_form(request) if request.method == "POST" else {}
+        return pages.Visit(self._admin.system(request).inspector, {**form, **request.query_params})
 
     def _explain(self, request: Request, error: CastyError | HTTPException) -> Response:
         if isinstance(error, HTTPException):
