@@ -922,7 +922,7 @@ class ClusteredActorSystem(ScheduleAccess, ActorSystem):
         return self._cluster.actors.region_state(shard_type)
 
     def _report(self) -> NodeReport:
-        return report_node(self._cluster)
+        return report_node(self._cluster, self._inspection.queues)
 
     def access_statistics(self) -> AccessStatistics:
         """Return the numbers of incoming connections and of refused ones, by reason."""

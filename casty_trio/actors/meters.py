@@ -128,9 +128,11 @@ class WorkflowMeter:
         changes: how many have ``started`` on this node, and how many have reached each status.
         steps: the meters by the name of the step.
         paused: the number of paused workflows in the store, when it was last read.
+        queue: the name of their queue; empty for none.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, queue: str) -> None:
+        self.queue: str = queue
         self.changes: Counter[str] = Counter()
         self.steps: defaultdict[str, StepMeter] = defaultdict(StepMeter)
         self.paused: int = 0

@@ -88,6 +88,10 @@ def _workflow_facts(entity: EntityDetail, workflow: WorkflowDetail) -> Iterator[
     yield from (("child", "/".join(each.child)) for each in workflow.open if each.child)  # the table may cut their ids
     yield "node", entity.node or "none"
     yield "status", summary.status + (", cancelling" if summary.is_cancelling else "")
+    if summary.queue:
+        yield "queue", summary.queue + f", key {summary.key}" * bool(summary.key) + f", priority {summary.priority}"
+    if summary.status == "queued":
+        yield "waits for", ", ".join(summary.waits_for)
     texts = ("reason", summary.reason), ("remedy", summary.remedy), ("failure", workflow.last_failure)
     yield from ((label, text) for label, text in texts if text)
     yield "started", time_text(summary.started)

@@ -6,12 +6,14 @@ the method as an argument, and type checkers check the call as they check an ``a
 
 from __future__ import annotations
 
+import builtins
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from operator import itemgetter
 from os import PathLike
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, overload
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, Unpack, overload
 
 import anyio
 import anyio.lowlevel
@@ -27,7 +29,8 @@ from casty_trio.model.address import AddressMap
 from casty_trio.model.context import EntityShape
 from casty_trio.model.recurrence import Cron, Every
 from casty_trio.model.schedule import ScheduleInfo
-from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo, WorkflowShape, WorkflowStatus
+from casty_trio.model.workflow import StartKeywords, WorkflowHandle, WorkflowInfo, WorkflowShape, WorkflowStatus
+from casty_trio.queues.queue import QueueInfo
 from casty_trio.schedules.access import NO_ARGUMENT
 from casty_trio.serialization.codec import Serializer
 from casty_trio.settings import Settings, SettingsSection
@@ -154,6 +157,15 @@ class SyncClient:
             >>> checkout.result(timeout=30)
         """
         return SyncWorkflowHandle(self._connection, cls, id, _check_timeout(timeout))
+
+    @property
+    def queues(self) -> SyncQueues:
+        """Shows, pauses and changes the queues of the cluster.
+
+        Examples:
+            >>> client.queues.set_limits(Document, limit=10)
+        """
+        return SyncQueues(self._connection)
 
     @property
     def schedules(self) -> SyncSchedules:
@@ -288,12 +300,12 @@ class SyncWorkflowHandle(Generic[A, R]):
         return f"<SyncWorkflowHandle {self._cls.__name__}/{self.id}>"
 
     @overload
-    def start(self: SyncWorkflowHandle[None, Any], /, *, reuse_id: bool = False) -> bool: ...
+    def start(self: SyncWorkflowHandle[None, Any], /, **options: Unpack[StartKeywords]) -> bool: ...
     @overload
-    def start(self, argument: A, /, *, reuse_id: bool = False) -> bool: ...
-    def start(self, argument: Any = None, /, *, reuse_id: bool = False) -> bool:
+    def start(self, argument: A, /, **options: Unpack[StartKeywords]) -> bool: ...
+    def start(self, argument: Any = None, /, **options: Unpack[StartKeywords]) -> bool:
         """Start the workflow, and return False if it exists already; see `WorkflowHandle.start`."""
-        return self._call(lambda handle: handle.start(argument, reuse_id=reuse_id))
+        return self._call(lambda handle: handle.start(argument, **options))
 
     def send(self, message: object, /) -> None:
         """Store a message for the workflow; see `WorkflowHandle.send`."""
@@ -319,7 +331,7 @@ class SyncWorkflowHandle(Generic[A, R]):
         return self._call(lambda handle: handle.info())
 
     def status(self) -> WorkflowStatus:
-        """Return ``"running"``, ``"paused"``, ``"completed"``, ``"failed"`` or ``"cancelled"``."""
+        """Return ``"queued"``, ``"running"``, ``"paused"``, ``"completed"``, ``"failed"`` or ``"cancelled"``."""
         return self.info().status
 
     def cancel(self, *, force: bool = False) -> None:
@@ -335,6 +347,46 @@ class SyncWorkflowHandle(Generic[A, R]):
             return function(client.workflow(self._cls, self.id, timeout=self._timeout))
 
         return self._connection.call(call, self._timeout)
+
+
+class SyncQueues:
+    """The value of `SyncClient.queues`. Its methods are those of `Queues`, but block."""
+
+    __slots__ = ("_connection",)
+
+    def __init__(self, connection: SyncConnection) -> None:
+        self._connection = connection
+
+    def info(self, queue: str | type[WorkflowShape[Any, Any]], /) -> QueueInfo:
+        """Return the limits of a queue, and the numbers of its workflows; see `Queues.info`."""
+        return self._connection.call(lambda client: client.queues.info(queue))
+
+    def list(self) -> builtins.list[QueueInfo]:
+        """Return all queues that have been used; see `Queues.list`."""
+        return self._connection.call(lambda client: client.queues.list())
+
+    def pause(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
+        """Admit no workflows until `resume`; see `Queues.pause`."""
+        self._connection.call(lambda client: client.queues.pause(queue))
+
+    def resume(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
+        """Admit workflows again; see `Queues.resume`."""
+        self._connection.call(lambda client: client.queues.resume(queue))
+
+    def set_limits(
+        self,
+        queue: str | type[WorkflowShape[Any, Any]],
+        /,
+        *,
+        limit: int | EllipsisType | None = ...,
+        limit_per_key: int | EllipsisType | None = ...,
+    ) -> None:
+        """Replace limits of the class until `reset_limits`; see `Queues.set_limits`."""
+        self._connection.call(lambda client: client.queues.set_limits(queue, limit=limit, limit_per_key=limit_per_key))
+
+    def reset_limits(self, queue: str | type[WorkflowShape[Any, Any]], /) -> None:
+        """Return to the limits of the class; see `Queues.reset_limits`."""
+        self._connection.call(lambda client: client.queues.reset_limits(queue))
 
 
 class SyncSchedules:

@@ -26,7 +26,9 @@ from casty_trio.monitoring.details import (
     FailedMessages,
     History,
     MemberDetail,
+    QueueList,
     Resumed,
+    ScheduleList,
     StoreDetail,
     Top,
     Tree,
@@ -77,6 +79,7 @@ class ClusterView:
         self._cluster = cluster.cluster
         self._life_cycle = cluster.life_cycle
         self._gateway = cluster.entities.gateway
+        self._declared_queues = cluster.workflows.queues
         self._own = own
         self._store = store
 
@@ -107,6 +110,10 @@ class ClusterView:
                 return await self._store_in_detail(request)
             case requests.GetWorkflows():
                 return await self._workflows(request)
+            case requests.GetQueues():
+                return QueueList() if self._store is None else await self._store.queues(self._declared_queues)
+            case requests.GetSchedules():
+                return ScheduleList() if self._store is None else await self._store.schedules(request)
 
     async def act(self, request: requests.SingleAction, asker: str) -> None:
         """Carry out an action, and log it together with ``asker``.

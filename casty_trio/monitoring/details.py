@@ -213,6 +213,9 @@ class WorkflowRow(msgspec.Struct, frozen=True):
         is_cancelling: whether it was cancelled, and has not ended yet.
         remedy: how a paused workflow can continue; otherwise empty.
         parent: the type and the id of the workflow whose child it is.
+        queue: the queue in which it waits or has a place; empty without one, during its delay, and after its end.
+        key: its key in that queue; empty for none.
+        priority: its priority there.
     """
 
     id: str
@@ -224,6 +227,9 @@ class WorkflowRow(msgspec.Struct, frozen=True):
     is_cancelling: bool = False
     remedy: str = ""
     parent: tuple[str, str] | None = None
+    queue: str = ""
+    key: str = ""
+    priority: int = 0
 
 
 class Workflows(msgspec.Struct, frozen=True):

@@ -17,6 +17,7 @@ from casty_trio.monitoring.reports import (
     MemberReport,
     MethodReport,
     NodeReport,
+    QueueReport,
     StepReport,
     StoreReport,
     TypeReport,
@@ -56,7 +57,7 @@ def report_system(runtime: ActorRuntime) -> NodeReport:
     )
 
 
-def report_node(node: ClusterRuntime) -> NodeReport:
+def report_node(node: ClusterRuntime, queues: tuple[QueueReport, ...]) -> NodeReport:
     """The report of a node of a cluster."""
     report, state = report_system(node.node.runtime), node.cluster.state
     types = {each.name: each for each in report.types}
@@ -72,6 +73,7 @@ def report_node(node: ClusterRuntime) -> NodeReport:
         members=_report_members(state),
         certificate_expires_at=node.node.connector.certificate_expires_at,
         types=tuple(types.values()),
+        queues=queues,
     )
 
 
@@ -134,6 +136,7 @@ def _report_workflows(meter: WorkflowMeter) -> WorkflowReport:
         pauses=meter.changes["paused"],
         paused=meter.paused,
         steps=tuple(steps),
+        queue=meter.queue,
     )
 
 

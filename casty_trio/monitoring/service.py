@@ -17,8 +17,9 @@ from casty_trio.failure_guards import catch_failures
 from casty_trio.model.failures import describe_error
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.cluster_view import ClusterView
+from casty_trio.monitoring.job_actions import JobActions
 from casty_trio.monitoring.node_view import NodeView
-from casty_trio.monitoring.reports import NodeReport
+from casty_trio.monitoring.reports import NodeReport, QueueReport
 from casty_trio.monitoring.requests import Inspect, Request
 from casty_trio.monitoring.store_view import StoreView
 from casty_trio.remote.connection import PeerConnection, RemoteReplyRef
@@ -35,6 +36,9 @@ class InspectionService:
         cluster: the services of the node.
         store: its store, if it has one.
         report: returns its report.
+
+    Attributes:
+        queues: the queues of the cluster, as they were last read; for the report of the node.
     """
 
     def __init__(self, cluster: ClusterRuntime, store: StateStore | None, report: Callable[[], NodeReport]) -> None:
@@ -43,25 +47,33 @@ class InspectionService:
         self._own = NodeView(cluster, report)
         self._store = None if store is None else StoreView(store, node.nursery, cluster.entities.gateway)
         self._view = ClusterView(cluster, self._own, self._store)
-        self._workflow_types = cluster.workflows.served
+        self._jobs = JobActions(cluster)
+        self._workflows = cluster.workflows
+        self.queues: tuple[QueueReport, ...] = ()
         self._open = {True: 0, False: 0}  # by `Inspect.is_part`
         node.codec.register(Inspect)
         node.endpoints[requests.PATH] = self._receive
 
     def start(self) -> None:
         """Begin the history. The task ends with the connections of the node, so a leaving node still has one."""
-        self._node.nursery.start_soon(partial(self._own.take_samples, self._count_paused), "history")
+        self._node.nursery.start_soon(partial(self._own.take_samples, self._read_store), "history")
 
-    def _count_paused(self) -> None:
-        """Only the store has this number, because paused workflows leave the memory."""
+    def _read_store(self) -> None:
+        """Only the store has these numbers, because paused workflows and idle queues leave the memory."""
 
         async def count(store: StoreView, name: str, meter: WorkflowMeter) -> None:
             page = await store.workflows(requests.GetWorkflows(name, "paused", "", requests.MOST_ROWS))
             if page.store_error is None:
                 meter.paused = len(page.workflows)
 
-        if self._store is not None:
-            for name, served in self._workflow_types.items():
+        async def read_queues(store: StoreView) -> None:
+            found = await store.queues(self._workflows.queues)
+            if found.store_error is None:
+                self.queues = found.queues
+
+        if self._store is not None and self._workflows.served:
+            self._node.nursery.start_soon(partial(read_queues, self._store), "reads the queues")
+            for name, served in self._workflows.served.items():
                 self._node.nursery.start_soon(partial(count, self._store, name, served.meter), "counts paused workflows")
 
     async def answer(self, request: Request, asker: str = "the program") -> bytes:
@@ -71,6 +83,8 @@ class InspectionService:
         await checkpoint()
         if isinstance(request, requests.ResumePage):
             return requests.pack(await self._view.resume_page(request, asker))
+        if isinstance(request, requests.JobAction):
+            return requests.pack(await self._jobs.act(request, asker))
         if isinstance(request, requests.Action):
             await self._view.act(request, asker)
             return requests.pack(None)

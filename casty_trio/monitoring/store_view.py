@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final, TypeVar
 
@@ -23,10 +23,21 @@ from casty_trio.errors import RequestRefusedError, StoreUnavailableError
 from casty_trio.event_loop import current_time
 from casty_trio.failure_guards import catch_failures
 from casty_trio.model.failures import describe_error, escaped, shortened
-from casty_trio.monitoring.details import EntityDetail, EventDetail, FailedMessages, StoreDetail, StoredType, Workflows
-from casty_trio.monitoring.requests import GetFailedMessages, GetWorkflows
+from casty_trio.monitoring.details import (
+    EntityDetail,
+    EventDetail,
+    FailedMessages,
+    QueueList,
+    ScheduleList,
+    StoreDetail,
+    StoredType,
+    Workflows,
+)
+from casty_trio.monitoring.requests import GetFailedMessages, GetSchedules, GetWorkflows
+from casty_trio.monitoring.stored_jobs import StoredJobs
 from casty_trio.monitoring.stored_values import LONGEST_STATE, bounded_value, message_detail
 from casty_trio.monitoring.stored_workflows import StoredWorkflows
+from casty_trio.queues.records import Limits
 from casty_trio.stores import records
 from casty_trio.stores.state_store import StateStore, is_storable
 
@@ -58,6 +69,7 @@ class StoreView:
     def __init__(self, store: StateStore, nursery: ServiceNursery, gateway: EntityGateway) -> None:
         self._store = store
         self._workflows = StoredWorkflows(store, gateway)
+        self._jobs = StoredJobs(store, gateway)
         self._nursery = nursery
         self._count: _Count | None = None
         self._last_count: _Count | None = None
@@ -107,6 +119,20 @@ class StoreView:
             return await self._within(READ_TIMEOUT, partial(self._workflows.page, request))
         except StoreUnavailableError as error:
             return Workflows(store_error=str(error))
+
+    async def queues(self, declared: Mapping[str, Limits]) -> QueueList:
+        """See `StoredJobs.queues`."""
+        try:
+            return await self._within(READ_TIMEOUT, partial(self._jobs.queues, declared))
+        except StoreUnavailableError as error:
+            return QueueList(store_error=str(error))
+
+    async def schedules(self, request: GetSchedules) -> ScheduleList:
+        """See `Inspector.schedules`."""
+        try:
+            return await self._within(READ_TIMEOUT, partial(self._jobs.schedules, request))
+        except StoreUnavailableError as error:
+            return ScheduleList(store_error=str(error))
 
     async def check_open_workflow(self, kind: str, workflow_id: str) -> None:
         """Raise `RequestRefusedError` unless an entity is a workflow that has not ended, or `StoreUnavailableError`."""

@@ -25,6 +25,7 @@ from casty_trio.workflows.host import WorkflowHost
 from casty_trio.workflows.ledger import STEP_REMEDY
 from casty_trio.workflows.records import (
     MAX_CHARACTERS,
+    PLAIN_START,
     JournalEntry,
     OpenOperation,
     Operation,
@@ -81,8 +82,8 @@ class StoredWorkflows:
         return Workflows(rows, page.after)
 
     async def unfinished(self, kind: str) -> AsyncIterator[tuple[str, WorkflowState]]:
-        """The ids and the states of the workflows of a type that are running or paused."""
-        for status in ("running", "paused"):
+        """The ids and the states of the workflows of a type whose ``run`` has started, and has not ended."""
+        for status in ("queued", "running", "paused"):  # a resumed workflow is queued until it has a place again
             after: str | None = ""
             while after is not None:
                 page = await self._find(kind, status, after, PAGE_ENTRIES)
@@ -90,7 +91,7 @@ class StoredWorkflows:
                     raise IndexNotReadyError(f"the stored states of {kind} have no index of their status: is it a workflow?")
                 after = page.after
                 for workflow_id, stored in page.states:
-                    if state := self.decode(stored):
+                    if (state := self.decode(stored)) and state.has_run:
                         yield workflow_id, state
 
     async def _find(self, kind: str, status: str | None, after: str, limit: int) -> StatePage | None:
@@ -124,10 +125,13 @@ class StoredWorkflows:
         # The journal was read after the state, so it may have the end of an operation that the state lists as open.
         still_open = [_open_detail(each, state, openings) for each in shown if each.number not in ended]
         if state.timer and not state.has_ended:
-            still_open.append(OperationDetail("timer", "timer", "timer", "waiting", until=state.timer))
+            still_open.append(
+                OperationDetail("timer", "timer", "delay" if state.pending else "timer", "waiting", until=state.timer)
+            )
+        argument = state.pending.argument if state.pending else first[0].value if first else None
         return WorkflowDetail(
             _row(workflow_id, state),
-            argument=_value(first[0].value, LONGEST_STATE) if first else None,
+            argument=None if argument is None else _value(argument, LONGEST_STATE),
             result=_value(state.outcome.value, LONGEST_STATE) if isinstance(state.outcome, Returned) else None,
             journal=tuple(_entry_details(last, omitted, openings)),
             omitted=omitted,
@@ -149,7 +153,7 @@ def _reason_and_remedy(state: WorkflowState) -> tuple[str, str]:
     if state.status == "cancelled" and isinstance(state.outcome, Raised):
         return state.outcome.text, ""
     if state.status != "paused":
-        return state.reason, ""
+        return state.info().reason, ""
     if state.phase is Phase.PAUSED and state.paused_on:
         return split_remedy(state.reason)
     return _without(STEP_REMEDY, state.reason), f"{STEP_REMEDY}. Finished steps do not run again"
@@ -161,6 +165,7 @@ def _without(remedy: str, reason: str) -> str:
 
 def _row(workflow_id: str, state: WorkflowState) -> WorkflowRow:
     reason, remedy = _reason_and_remedy(state)
+    place = state.place.ticket if state.place else state.pending.options if state.pending else PLAIN_START
     return WorkflowRow(
         workflow_id,
         state.status,
@@ -171,6 +176,9 @@ def _row(workflow_id: str, state: WorkflowState) -> WorkflowRow:
         is_cancelling=bool(state.cancels) and not state.has_ended,
         remedy=remedy,
         parent=None if state.parent is None else (state.parent.type_name, state.parent.workflow_id),
+        queue=state.place.ticket.queue if state.place else "",
+        key=place.key,
+        priority=place.priority,
     )
 
 

@@ -39,6 +39,7 @@ class WorkflowService:
 
     Attributes:
         served: the types that this node serves, by name.
+        queues: the queues that they declare, by name.
         limits: the limits of their steps.
     """
 
@@ -50,13 +51,13 @@ class WorkflowService:
         meters: Meters,
     ) -> None:
         self.served: dict[str, ServedType] = {}
+        self.queues: dict[str, Limits] = {}
         self.limits: NodeLimits = NodeLimits(entities.gateway.runtime, NodeRates(entities))
         self._entities = entities
         self._calls = calls
         self._meters = meters
         self._entity_ref = entity_ref
         self._set_aside: SetAsideCalls | None = None
-        self._queues: dict[str, Limits] = {}
 
     def serve(self, cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """See `ClusteredActorSystem.serve`."""
@@ -74,8 +75,9 @@ class WorkflowService:
         handle = partial(ProxyHandle[Any, Any], gateway, timeout=None)
         program = Program(workflow_type, construct, gateway, handle)
         places = QueuePlaces(workflow_type.options, self._entity_ref)
+        queue = "" if workflow_type.options.queue is None else workflow_type.options.queue.name or name
         served = ServedType(
-            workflow_type, program, self._entity_ref, results, self._set_aside, self.limits, WorkflowMeter(), places
+            workflow_type, program, self._entity_ref, results, self._set_aside, self.limits, WorkflowMeter(queue), places
         )
         self._serve_queues(workflow_type, self._calls)
         self._entities.serve(host, (served,), {}, manages_itself=True)
@@ -92,14 +94,14 @@ class WorkflowService:
         """Serve queues also if no class has one: a deploy may have removed it, and its workflows still wait there."""
         if (queue := workflow_type.options.queue) is not None:
             name, limits = queue.name or workflow_type.options.name, Limits.of(queue)
-            if (other := self._queues.setdefault(name, limits)) != limits:
+            if (other := self.queues.setdefault(name, limits)) != limits:
                 raise SettingsError(
                     f"{workflow_type.cls.__name__} declares the queue {name!r} with {limits}, and another class with "
                     f"{other}: give both classes the same Queue object, or use two names"
                 )
         if QUEUE_TYPE not in self._entities.served:
             knows = partial(knows_ticket, calls, self._entities.gateway.codec)
-            surroundings = QueueSurroundings(self._queues, calls, self._entity_ref, knows)
+            surroundings = QueueSurroundings(self.queues, calls, self._entity_ref, knows)
             self._entities.serve(QueueHost, (surroundings,), {}, manages_itself=True)
 
 
