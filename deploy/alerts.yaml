@@ -138,6 +138,13 @@ groups:
             With `overlap`, an earlier workflow has not ended. With `missed`, no node could start the run in time. With
             `failed`, the method of a recurring timer keeps failing. `casty-trio schedules trigger NAME` makes up for a run.
 
+      - alert: CastyOutboxLag # one node is enough to empty it
+        expr: min by (job, namespace) (casty_outbox_lag_seconds) > 60
+        labels: { severity: warning }
+        annotations:
+          summary: "No node has emptied the outbox for {{ $value | humanizeDuration }}, so new work starts late."
+          description: No row is lost. Either the store fails, and the log says why, or rows arrive faster than nodes move them.
+
       - alert: CastyMessagesRetrying # each node counts those of the whole store
         expr: max by (job, namespace) (casty_store_retrying_messages) > 0
         for: 5m

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import anyio
 
+from casty_trio.cli.deletion_notices import NotifyingDeletion
 from casty_trio.cli.state import BATCH, STORE, parse_entity, use_store
 from casty_trio.cli.state_messages import visit_actors, visit_messages
 from casty_trio.data import storage
@@ -51,12 +52,16 @@ def delete_actors(options: argparse.Namespace, env: Env) -> None:
 
     async def delete(store: StateStore) -> None:
         keys = await _find_entities(store, options.entity) if key is None else [key]
-        deleted = {each for each in keys if await store.delete(*each)}
+        deletion = NotifyingDeletion(store, env)
+        for each in keys:
+            await deletion.check(*each)
+        deleted = {each for each in keys if await deletion.delete(*each)}
         if not deleted:
             raise SettingsError(f"{options.store} has no state of {options.entity}")
         actors = {each for each in deleted if each[0] != storage.KIND}  # no node confirms a row of shared data
         if unconfirmed := await _wait_forgotten(store, actors):
             sys.stderr.write(UNCONFIRMED.format(name=options.entity, count=unconfirmed))
+        await deletion.give_places_back()
 
     use_store(options, delete, writes=True)
 

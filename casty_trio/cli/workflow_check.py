@@ -14,22 +14,17 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 import anyio
 
-from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.cli.imports import import_object, with_traceback
+from casty_trio.cli.offline_gateway import offline_gateway
 from casty_trio.cli.output import printable, terminal_width, wrapped_lines, write_json, write_lines
 from casty_trio.cli.state import STORE, use_store
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.service import constructor_of
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError, UsageError
-from casty_trio.model.address import ActorAddress
 from casty_trio.model.message_types import signature_of
-from casty_trio.model.ref import ActorRef
 from casty_trio.monitoring.stored_workflows import StoredWorkflows, split_remedy
 from casty_trio.monitoring.wording import count
-from casty_trio.serialization import refs
-from casty_trio.serialization.codec import Codec
-from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.stores.state_store import StateStore
 from casty_trio.workflows.check import pause_after_replay
 from casty_trio.workflows.handle import hosted_type
@@ -75,7 +70,7 @@ class _CheckedType:
 
 
 def _check(options: argparse.Namespace, env: Env) -> int:
-    program = _Program(_offline_gateway(env))
+    program = _Program(offline_gateway(env))
     for name in options.program:
         program.add(name)
     checked, findings = use_store(options, partial(_replay_all, program))
@@ -169,35 +164,3 @@ def _placeholder(parameter: str, used: list[str]) -> object:
     operators = "add radd sub rsub mul rmul truediv rtruediv floordiv rfloordiv mod rmod eq ne lt le gt ge"
     protocols = "getattribute call bool hash repr str format int float index len iter contains getitem enter exit"
     return type("Placeholder", (), {f"__{name}__": refuse for name in f"{operators} {protocols}".split()})()
-
-
-class _StoredRef(ActorRef[Any]):
-    """A ref in a journal. It is encoded again as it was stored, so that the arguments of operations are found."""
-
-    def __init__(self, code: int, payload: memoryview) -> None:
-        self.encoded = code, bytes(payload)
-
-    @property
-    def address(self) -> ActorAddress:
-        return ActorAddress("check", f"/{self.encoded[1].hex()}")
-
-    def _tell_now(self, message: object) -> None:
-        _refuse_io()
-
-    async def send(self, message: object) -> None:
-        _refuse_io()
-
-
-def _refuse_io(*arguments: object) -> NoReturn:
-    raise UsageError("run sends a message to an actor, which each replay would repeat: send it in a step")
-
-
-def _offline_gateway(env: Env) -> EntityGateway:
-    """A gateway that encodes and decodes, but reaches no entity."""
-
-    def entity_ref(type_name: str, entity_id: str) -> _StoredRef:
-        code, payload = refs.pack_entity(type_name, entity_id)
-        return _StoredRef(code, memoryview(payload))
-
-    codec = StateCodec(Codec(), lambda ref: ref.encoded if isinstance(ref, _StoredRef) else None, _StoredRef)
-    return EntityGateway(ActorRuntime("check", None, env), codec, _refuse_io, entity_ref)

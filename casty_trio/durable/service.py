@@ -181,6 +181,7 @@ class PersistenceService:
         self.stored: int = 0
         self.set_aside: int = 0
         self.retrying: int = 0
+        self.outbox_emptied_at: float | None = None  # in scheduler time; None on a system that moves no rows
         runtime.shutdown.add_limited_step("actors", "storing the last changes", self._wait_stored)
 
     @property
@@ -548,10 +549,13 @@ class PersistenceService:
         if not self._runtime.clustered:  # the rows are for entities, and a system that only reads events may not write
             return False
         end = current_time() + SEARCH_INTERVAL
+        if self.outbox_emptied_at is None:
+            self.outbox_emptied_at = self._runtime.clock()
         with suppress(StoreUnavailableError):  # the search must continue if only this call fails
             while await self.calls.attempt("move_outbox", partial(self._store.move_outbox, BATCH)):
                 if current_time() >= end:
                     return True
+            self.outbox_emptied_at = self._runtime.clock()
         return False
 
     async def _count_failed(self) -> None:

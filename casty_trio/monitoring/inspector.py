@@ -28,6 +28,7 @@ from casty_trio.monitoring.details import (
 )
 from casty_trio.monitoring.requests import MOST_ROWS, Request
 from casty_trio.queues.queue import check_limit
+from casty_trio.stores.state_store import MOST_KEY_BYTES, is_storable
 from casty_trio.validation import check_choice, check_count, check_flag, check_text, refuse
 
 T = TypeVar("T")
@@ -149,7 +150,7 @@ class Inspector:
         if status is not None:
             check_choice("status", status, get_args(WorkflowStatus))
         if after != "":
-            check_text("after", after)
+            _check_id("after", after)
         check_count("limit", limit, 1, MOST_ROWS)
         return await self._ask(requests.GetWorkflows(type, status, after, limit), Workflows)
 
@@ -186,7 +187,7 @@ class Inspector:
         check_flag("force", force)
         for name, text in (("reason", reason), ("after", after)):
             if text != "":
-                check_text(name, text)
+                _check_id(name, text)
         total = Resumed(after=after)
         while total.after is not None and len(total.unconfirmed) < MOST_ROWS:
             page = await self._ask(requests.ResumePage(type, reason, force, total.after), Resumed)
@@ -240,28 +241,28 @@ class Inspector:
         """
         for name, text in (("prefix", prefix), ("after", after)):
             if text != "":
-                check_text(name, text)
+                _check_id(name, text)
         check_count("limit", limit, 1, MOST_ROWS)
         return await self._ask(requests.GetSchedules(prefix, after, limit), ScheduleList)
 
     async def pause_schedule(self, name: str) -> None:
         """Let a schedule start no further workflows, as `Schedules.pause` does. An unknown schedule is refused."""
-        check_text("name", name)
+        _check_id("name", name)
         await self._send(requests.ChangeSchedule(name, "pause"))
 
     async def resume_schedule(self, name: str) -> None:
         """Continue a paused schedule, as `Schedules.resume` does."""
-        check_text("name", name)
+        _check_id("name", name)
         await self._send(requests.ChangeSchedule(name, "resume"))
 
     async def trigger_schedule(self, name: str) -> Triggered:
         """Start a workflow of a schedule now, as `Schedules.trigger` does."""
-        check_text("name", name)
+        _check_id("name", name)
         return await self._ask(requests.TriggerSchedule(name), Triggered)
 
     async def delete_schedule(self, name: str) -> None:
         """Delete a schedule, as `Schedules.delete` does. One that a class declares is refused."""
-        check_text("name", name)
+        _check_id("name", name)
         await self._send(requests.ChangeSchedule(name, "delete"))
 
     async def retry(self, number: int) -> None:
@@ -293,6 +294,12 @@ class Inspector:
 
     async def _ask(self, request: Request, result: type[T]) -> T:
         return requests.unpack(await self._send(request), result)
+
+
+def _check_id(what: str, value: str) -> None:
+    """The ids of workflows and the names of schedules may be longer than other names."""
+    if not (isinstance(value, str) and value and is_storable(value)):
+        refuse(what, value, f"a string of 1 to {MOST_KEY_BYTES} bytes without NUL characters")
 
 
 def _check_entity(type_name: str, entity_id: str) -> None:

@@ -8,7 +8,14 @@ import anyio
 from msgspec import UNSET
 
 from casty_trio.cluster_runtime.runtime import ClusterRuntime
-from casty_trio.errors import ApplicationError, AskTimeoutError, RequestRefusedError, SettingsError, UsageError
+from casty_trio.errors import (
+    ApplicationError,
+    AskTimeoutError,
+    RequestRefusedError,
+    SettingsError,
+    UnknownActorError,
+    UsageError,
+)
 from casty_trio.model.failures import escaped
 from casty_trio.monitoring.details import Triggered
 from casty_trio.monitoring.requests import ChangeQueue, ChangeSchedule, JobAction, TriggerSchedule
@@ -39,6 +46,8 @@ class JobActions:
                 result, text = await self._carry_out(request)
             except (ApplicationError, SettingsError, UsageError) as error:  # a client gets only an `AskError` as it is
                 raise RequestRefusedError(str(error)) from error
+            except UnknownActorError as error:
+                raise RequestRefusedError("no node serves a workflow class, so no queue or schedule runs") from error
             self._log.info("%s %s", asker, escaped(text))
             return result
         raise AskTimeoutError(f"{escaped(request.name)} has not replied for {TIMEOUT:g} s: the action may still take effect")

@@ -186,6 +186,7 @@ def _report_store(service: PersistenceService, now: float) -> StoreReport:
         set_aside=service.set_aside,
         retrying=service.retrying,
         deleted_events=service.deleted_events,
+        outbox_lag=0.0 if service.outbox_emptied_at is None else now - service.outbox_emptied_at,
     )
 
 

@@ -31,6 +31,9 @@ RECOVERED_AFTER: Final = 60.0
 STANDSTILL_AFTER: Final = 900.0
 """Seconds for which workflows may wait in a queue that admits none. The alert has the same number."""
 
+OUTBOX_LATE_AFTER: Final = 60.0
+"""Seconds for which no node has emptied the outbox. The alert has the same number."""
+
 CERTIFICATE_NOTICE: Final = 14 * 86_400.0
 """Seconds before the expiry of a certificate from which it is reported."""
 
@@ -61,6 +64,7 @@ class Problem(msgspec.Struct, frozen=True):
         "set aside",
         "paused",
         "queue",
+        "outbox",
         "stuck",
         "flooded",
         "failing",
@@ -184,6 +188,9 @@ def _of_store(cluster: ClusterDetail) -> Iterator[Problem]:
             text += f"; {waiting} {'change or load waits' if waiting == 1 else 'changes and loads wait'}"
             text += f", the oldest for {spoken(waits[worst])}"
         yield Problem("store", stalled[worst].name, ", ".join(stalled), text, error=next(filter(None, errors), ""))
+    elif (lag := min((store.outbox_lag for store in stores.values()), default=0.0)) >= OUTBOX_LATE_AFTER:
+        text = f"has had rows in its outbox for {spoken(lag)}, so new work starts late"
+        yield Problem("outbox", next(iter(stores.values())).name, "", text, is_severe=False)
 
 
 def _of_members(cluster: ClusterDetail) -> Iterator[Problem]:

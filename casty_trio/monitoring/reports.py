@@ -195,6 +195,7 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True):
         set_aside: number of messages that are set aside at present in the whole store, at most 100. It is some seconds old.
         retrying: the same for the stored messages and timers that have failed, and wait for their next attempt.
         deleted_events: number of events that this node has deleted, because their ``event_retention`` was over.
+        outbox_lag: time since this node has last emptied the outbox, usually under a second. No row has waited longer.
     """
 
     name: str
@@ -211,6 +212,7 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True):
     set_aside: int = 0
     retrying: int = 0
     deleted_events: int = 0
+    outbox_lag: float = 0.0
 
 
 class QueueReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -12,7 +12,7 @@ import anyio
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
-from casty_trio import ApplicationError, ClusteredActorSystem, Entity, Workflow
+from casty_trio import ApplicationError, ClusteredActorSystem, Entity, Queue, Workflow
 
 ROOT = Path(__file__).parents[2]
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(ROOT)}
@@ -64,6 +64,11 @@ class Greeting(Workflow[str, str]):
         return f"{word} {(await self.ctx.receive(Added)).item}"
 
 
+class Delivery(Workflow[str, str], queue=Queue(limit=1), num_shards=1):
+    async def run(self, item: str) -> str:
+        return item
+
+
 @contextmanager
 def node(store: str) -> Generator[None]:
     """Run the node until the end of the block."""
@@ -82,6 +87,7 @@ async def serve(store: str) -> None:
     async with ClusteredActorSystem("shop", store=store) as system:
         system.serve(Cart)
         system.serve(Greeting)
+        system.serve(Delivery)
         await system.entity(Cart, "warm-up").count()
         print("ready", flush=True)
         await anyio.sleep_forever()

@@ -31,7 +31,7 @@ from casty_trio.errors import (
     UsageError,
     WaitTimeoutError,
 )
-from tests.client.sync_shop import ENVIRONMENT, Added, Cart, Contents, Greeting, SoldOutError, node
+from tests.client.sync_shop import ENVIRONMENT, Added, Cart, Contents, Delivery, Greeting, SoldOutError, node
 from tests.monitoring.traces import Till, Traces
 from tests.stores.postgres import new_database
 from tests.web.server import PATIENCE, web_server
@@ -304,3 +304,23 @@ def test_workers_of_gunicorn_use_a_client_that_was_used_before_they_were_forked(
     assert counts == tuple(range(2, 12))
     assert len(set(workers)) > 2
     assert "Traceback" not in server.log
+
+
+# --- Queues ---------------------------------------------------------------------------------------------------------------
+
+
+def test_workflow_waits_in_a_paused_queue_and_for_its_delay(client: SyncClient) -> None:
+    client.queues.pause(Delivery)
+    soon, late = client.workflow(Delivery, "soon"), client.workflow(Delivery, "late")
+    soon.start("tea", key="ann", priority=1)
+    late.start("milk", delay=3600)
+    assert soon.status() == "queued"
+    client.queues.resume(Delivery)
+    assert (soon.result(timeout=PATIENCE), late.status()) == ("tea", "queued")
+
+
+def test_limits_of_a_queue_are_changed_and_reset(client: SyncClient) -> None:
+    client.queues.set_limits(Delivery, limit_per_key=3)
+    assert [(each.limit, each.limit_per_key) for each in client.queues.list()] == [(1, 3)]
+    client.queues.reset_limits("Delivery")
+    assert client.queues.info(Delivery).limit_per_key is None

@@ -137,3 +137,14 @@ tests:
           - { labels: '{alertname="CastySkippedRuns", type="Report"}', value: 1 }
           - { labels: '{alertname="CastySkippedRuns", type="Digest"}', value: 1 }
       - { eval_time: 40m, expr: ALERTS, exp_samples: [] }
+
+  - name: the outbox lags only if no node empties it
+    interval: 15s
+    input_series:
+      - { series: 'casty_outbox_lag_seconds{job="a", instance="1"}', values: 0+15x10 }
+      - { series: 'casty_outbox_lag_seconds{job="b", instance="2"}', values: 0+15x10 }
+      - { series: 'casty_outbox_lag_seconds{job="b", instance="3"}', values: 1x10 }
+    promql_expr_test:
+      - eval_time: 2m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="CastyOutboxLag", job="a"}', value: 1 }]

@@ -1,0 +1,87 @@
+"""Keeps ``state delete`` from leaving others waiting: the queue, the parent and the watchers of a deleted workflow."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from casty_trio.cli.offline_gateway import offline_gateway
+from casty_trio.cli.state import BATCH
+from casty_trio.entities.messages import Call, stored_reply
+from casty_trio.env import Env
+from casty_trio.errors import CastyError, SettingsError, UnknownWorkflowError
+from casty_trio.monitoring.stored_workflows import StoredWorkflows
+from casty_trio.monitoring.wording import count
+from casty_trio.queues.records import QUEUE_TYPE, QueueState, Ticket, leave_message
+from casty_trio.stores.state_store import StateStore, StoredMessage
+from casty_trio.workflows.records import Caller, WorkflowState
+
+CALLER_ARGUMENTS: Final = {"start_child": "parent", "watch": "watcher"}
+"""The methods of `WorkflowHost` whose callers wait for the outcome, and the parameters that name them."""
+
+
+class NotifyingDeletion:
+    """Deletes actors from a store, and posts the messages that the end of a workflow would have sent."""
+
+    def __init__(self, store: StateStore, env: Env) -> None:
+        self._store = store
+        self._gateway = offline_gateway(env)
+        self._workflows = StoredWorkflows(store, self._gateway)
+        self._tickets: list[Ticket] = []
+
+    async def check(self, kind: str, entity_id: str) -> None:
+        """Raise a `SettingsError` for a queue whose workflows would wait for ever."""
+        if kind != QUEUE_TYPE:
+            return
+        self._gateway.codec.declare(QueueState)
+        # The messages come first: a node that handles one meanwhile moves its ticket into the state.
+        has_messages = any(not each.name for each in await self._store.list_messages((kind, entity_id), 0, BATCH))
+        row = await self._store.read(kind, entity_id)
+        state: QueueState = QueueState() if row is None or row.state is None else self._gateway.codec.decode(row.state)
+        if tickets := state.queued + state.running + state.paused:
+            raise SettingsError(
+                f"the queue {entity_id!r} has {count(tickets, 'workflow')}, which would wait for ever or exceed its limits: "
+                "let them end, cancel them, or delete them first"
+            )
+        if has_messages:
+            raise SettingsError(f"messages of workflows wait for the queue {entity_id!r}: let a node handle them first")
+
+    async def delete(self, kind: str, entity_id: str) -> bool:
+        """See `StateStore.delete`. Each workflow that waits for the actor gets an `UnknownWorkflowError`."""
+        callers = await self._arriving_callers(kind, entity_id)
+        state = WorkflowState()
+        with suppress(CastyError):  # a damaged state can be deleted, too
+            state = await self._workflows.state(kind, entity_id) or state
+        if not await self._store.delete(kind, entity_id):
+            return False
+        if not state.has_ended:
+            callers += filter(None, [state.parent, *state.watchers])
+        if state.place is not None:
+            self._tickets.append(state.place.ticket)
+        if callers:
+            error = UnknownWorkflowError(f"an operator has deleted the workflow {kind}/{entity_id}")
+            reply = self._gateway.codec.encode(self._gateway.errors.encode(error), check=False)
+            await self._post([(each.type_name, each.workflow_id, stored_reply(each.call_id, reply)) for each in callers])
+        return True
+
+    async def give_places_back(self) -> None:
+        """Call this when the owners have forgotten the workflows, so that no old step runs beside the next workflow."""
+        await self._post([(QUEUE_TYPE, ticket.queue, leave_message(ticket)) for ticket in self._tickets])
+
+    async def _arriving_callers(self, kind: str, entity_id: str) -> list[Caller]:
+        """The callers whose messages the workflow has not handled yet, for example because no node serves its type."""
+        callers = list[Caller]()
+        for stored in await self._store.list_messages((kind, entity_id), 0, BATCH):
+            with suppress(CastyError, KeyError, msgspec.MsgspecError):  # it is any other message
+                if isinstance(call := self._gateway.codec.decode(stored.message), Call):
+                    callers.append(msgspec.msgpack.decode(call.arguments[CALLER_ARGUMENTS[call.method]], type=Caller))
+        return callers
+
+    async def _post(self, calls: list[tuple[str, str, Call]]) -> None:
+        encode = self._gateway.codec.encode_message
+        for start in range(0, len(calls), BATCH):
+            await self._store.post(
+                [StoredMessage(kind, key, encode(call)) for kind, key, call in calls[start : start + BATCH]]
+            )

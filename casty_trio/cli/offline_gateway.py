@@ -1,0 +1,47 @@
+"""Encodes and decodes stored values in commands that run no system."""
+
+from __future__ import annotations
+
+from typing import Any, NoReturn
+
+from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.entities.gateway import EntityGateway
+from casty_trio.env import Env
+from casty_trio.errors import UsageError
+from casty_trio.model.address import ActorAddress
+from casty_trio.model.ref import ActorRef
+from casty_trio.serialization import refs
+from casty_trio.serialization.codec import Codec
+from casty_trio.serialization.state_codec import StateCodec
+
+
+class _StoredRef(ActorRef[Any]):
+    """A ref in a journal. It is encoded again as it was stored, so that the arguments of operations are found."""
+
+    def __init__(self, code: int, payload: memoryview) -> None:
+        self.encoded = code, bytes(payload)
+
+    @property
+    def address(self) -> ActorAddress:
+        return ActorAddress("check", f"/{self.encoded[1].hex()}")
+
+    def _tell_now(self, message: object) -> None:
+        _refuse_io()
+
+    async def send(self, message: object) -> None:
+        _refuse_io()
+
+
+def _refuse_io(*arguments: object) -> NoReturn:
+    raise UsageError("run sends a message to an actor, which each replay would repeat: send it in a step")
+
+
+def offline_gateway(env: Env) -> EntityGateway:
+    """A gateway that encodes and decodes, but reaches no entity."""
+
+    def entity_ref(type_name: str, entity_id: str) -> _StoredRef:
+        code, payload = refs.pack_entity(type_name, entity_id)
+        return _StoredRef(code, memoryview(payload))
+
+    codec = StateCodec(Codec(), lambda ref: ref.encoded if isinstance(ref, _StoredRef) else None, _StoredRef)
+    return EntityGateway(ActorRuntime("check", None, env), codec, _refuse_io, entity_ref)
