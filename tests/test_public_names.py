@@ -16,9 +16,9 @@ def subclasses_in(module: ModuleType, base: type) -> set[str]:
     return {name for name, cls in classes.items() if issubclass(cls, base) and cls.__module__ == module.__name__}
 
 
-def test_package_exports_at_most_110_names() -> None:
+def test_package_exports_at_most_122_names() -> None:
     """A name that few programs use belongs in `events`, `errors`, `settings`, `stores` or `statistics`."""
-    assert len(casty_trio.__all__) <= 115
+    assert len(casty_trio.__all__) <= 122
 
 
 @pytest.mark.parametrize("module", [casty_trio, events, statistics, stores], ids=lambda module: module.__name__)

@@ -128,6 +128,7 @@ async def fill(store: StateStore) -> None:
     shard = StateClaim("cart/running", "0/1", 7)
     await store.claim([shard])
     assert await store.commit([StateCommit(shard, 0, 1, started=("ann",))]) == [True]
+    assert await store.commit([StateCommit(claim_of("ann"), 9, 1, items=((b"key", b"value"),))]) == [True]
     assert isinstance(store, SqlStore)
     await store._execute("INSERT INTO casty_outbox (kind, id, message, channel) VALUES ('cart', 'bob', ?, 1)", b"add")
     member = MemberRow(9, "127.0.0.1", 25520, "n1")

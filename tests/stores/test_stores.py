@@ -573,7 +573,7 @@ async def test_postgres_store_does_not_create_its_tables_again() -> None:
         connection.execute(
             "DROP TABLE casty_writer, casty_cluster, casty_member, casty_store, casty_entity, casty_event, casty_tag, "
             "casty_message, casty_answer, casty_age, casty_running, casty_head, casty_removed, casty_deletion, "
-            "casty_outbox, casty_erasure, casty_index"
+            "casty_outbox, casty_erasure, casty_index, casty_item"
         )
         with pytest.raises(StoreLayoutError, match="tables are missing or empty"):
             await store.open()
@@ -683,6 +683,10 @@ CALLS: dict[str, Callable[[PostgresStore, list[StateClaim]], Awaitable[object]]]
     "find by prefix": lambda store, claims: store.find(StateQuery("account", prefix="1", limit=5)),
     "unindexed": lambda store, claims: store.unindexed("account", ["status"], "", 5),
     "extend_index": lambda store, claims: store.extend_index("account", [(UnindexedState("7", 0, (), b""), OPEN)]),
+    "items": lambda store, claims: store.items("account", "ann", b"2", 5),
+    "change items": lambda store, claims: store.commit(
+        [StateCommit(claim, 1, 1, b"", 1, items=((b"7", None), (b"8", b"new"))) for claim in claims]
+    ),
     "claim": PostgresStore.claim,
     "messages": lambda store, claims: store.messages([(claim.kind, claim.entity_id) for claim in claims], 10),
     "take_messages": lambda store, claims: store.take_messages("account", "ann", 10),
@@ -693,6 +697,7 @@ MANY_ROWS = """
 INSERT INTO casty_entity SELECT 'account', n::text, 0, 0, 0, 1 FROM generate_series(1, 3000) n;
 UPDATE casty_entity SET state = '', index_fields = '' WHERE id < 'a';
 INSERT INTO casty_index SELECT kind, id, 'status', {term} || id::bytea FROM casty_entity WHERE id < 'a';
+INSERT INTO casty_item SELECT 'account', 'ann', n::text::bytea, '' FROM generate_series(1, 3000) n;
 INSERT INTO casty_running SELECT 'account', n::text, n FROM generate_series(1, 3000) n;
 INSERT INTO casty_message (kind, id, message, name, due)
 SELECT 'account', n::text, '', 'timer', now() + n % 2 * interval '1 day' FROM generate_series(1, 3000) n;
