@@ -684,9 +684,7 @@ CALLS: dict[str, Callable[[PostgresStore, list[StateClaim]], Awaitable[object]]]
     "unindexed": lambda store, claims: store.unindexed("account", ["status"], "", 5),
     "extend_index": lambda store, claims: store.extend_index("account", [(UnindexedState("7", 0, (), b""), OPEN)]),
     "items": lambda store, claims: store.items("account", "ann", b"2", 5),
-    "change items": lambda store, claims: store.commit(
-        [StateCommit(claim, 1, 1, b"", 1, items=((b"7", None), (b"8", b"new"))) for claim in claims]
-    ),
+    "change items": committing(items=((b"7", None), (b"new", b"value"))),
     "claim": PostgresStore.claim,
     "messages": lambda store, claims: store.messages([(claim.kind, claim.entity_id) for claim in claims], 10),
     "take_messages": lambda store, claims: store.take_messages("account", "ann", 10),
