@@ -16,8 +16,8 @@ from casty_trio.testing import Bench, Invariant, Life, Network, NodeProgram, Sim
 from tests.internals import is_downed, member_of, observations_of, refuses_connections
 from tests.sim.entities import EntityTraffic, Item, Tally
 from tests.sim.hand_offs import HandOffs, first_fault
-from tests.sim.jobs import JobTraffic
 from tests.sim.memberships import Convergence, MembershipInvariant, ObservedView, Suspicions, system_of
+from tests.sim.open_work import JobTraffic
 from tests.sim.services import Listings, Subscriptions
 from tests.sim.singletons import SingletonTraffic
 from tests.sim.traffic import MESSAGES, Traffic
