@@ -1,0 +1,26 @@
+"""Queues and schedules in simulated clusters. The invariants of `tests.sim.job_invariants` judge each run."""
+
+from __future__ import annotations
+
+import pytest
+
+from casty_trio.testing import run_plan
+from tests.sim.jobs import SWARM, jobs
+
+FIGURES = (
+    *("admissions up to the limit", "admissions up to the limit_per_key", "ordered pairs", "told starts", "children"),
+    *("paused", "returns", "cancelled", "deleted", "changes of limits", "planned times"),
+)
+
+
+def test_queues_and_schedules_keep_their_guarantees_under_faults() -> None:
+    """J1, J2, J3, J4, J7."""
+    reports = [run_plan(jobs, SWARM.plan(seed)) for seed in (1, 2)]
+    assert [name for name in FIGURES if not any(report.figures.get(name) for report in reports)] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(300))
+def test_queues_and_schedules_keep_their_guarantees_in_many_seeds(seed: int) -> None:
+    """J1, J2, J3, J4, J7."""
+    assert run_plan(jobs, SWARM.plan(seed)).figures["planned times"] > 0
