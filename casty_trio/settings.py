@@ -423,6 +423,7 @@ class ClientSettings(SettingsSection):
         overflow: what happens to further messages, as in `Mailbox`.
         discovery_interval: time until a function given as ``contact_points`` is called again after it has found no nodes.
         discovery_timeout: maximum time of one call of this function.
+        needs_node: whether a client with a ``store`` also needs a node to enter its block, and to start a workflow.
     """
 
     establishing: PositiveSeconds = 3.0
@@ -433,6 +434,7 @@ class ClientSettings(SettingsSection):
     overflow: Overflow = "drop_new"
     discovery_interval: PositiveSeconds = 1.0
     discovery_timeout: PositiveSeconds = 60.0
+    needs_node: bool = False
 
     def __post_init__(self) -> None:
         check_fields(self)

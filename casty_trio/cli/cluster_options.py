@@ -15,6 +15,7 @@ from casty_trio.discovery import DISCOVERIES, from_text
 from casty_trio.discovery.lookups import parse_address
 from casty_trio.env import Env
 from casty_trio.errors import DiscoveryError, SettingsError
+from casty_trio.settings import ClientSettings
 from casty_trio.tls import Config
 
 ClientCommand = Callable[..., Awaitable[int | None]]  # takes the parsed arguments and an `Env`
@@ -87,6 +88,7 @@ def create_client(
         store=None if options.store is None else create_store(options.store),
         messages=messages,
         connect_timeout=options.timeout,
+        settings=ClientSettings(needs_node=True),
         env=env,
         **read_credentials(options, env),
     )

@@ -24,6 +24,7 @@ from casty_trio.client.contact_points import SERVING, Contact, ContactFinder, ac
 from casty_trio.client.incoming import IncomingMessages
 from casty_trio.client.refs import ClientData, ClientRef, ClientRefs, PathRef
 from casty_trio.client.runtime import ClientRuntime
+from casty_trio.client.stored_starts import StoredStarts
 from casty_trio.client.streams import ContactStream, Stream, StreamRouter
 from casty_trio.client.system import ClientSystem
 from casty_trio.client.topics import FollowedTopics
@@ -52,6 +53,7 @@ from casty_trio.model.pubsub import Topic, actor_path, topic_name
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import Listing, ServiceEntry, ServiceKey
 from casty_trio.model.shared_data import SharedData
+from casty_trio.model.workflow import WorkflowHandle
 from casty_trio.monitoring import requests
 from casty_trio.monitoring.inspector import Inspector
 from casty_trio.schedules.access import ScheduleAccess
@@ -97,6 +99,7 @@ class ClientStatistics(msgspec.Struct, frozen=True):
         streams: direct connections to other nodes.
         actors: living local actors.
         topics: topics that the client follows.
+        stored_starts: starts of workflows that the client has stored, because no node could take them.
     """
 
     asks: int
@@ -107,6 +110,7 @@ class ClientStatistics(msgspec.Struct, frozen=True):
     streams: int = 0
     actors: int = 0
     topics: int = 0
+    stored_starts: int = 0
 
 
 class ClusterClient(ScheduleAccess, Asker):
@@ -131,7 +135,8 @@ class ClusterClient(ScheduleAccess, Asker):
         tls: the certificate of this client and the authorities that it trusts, if the nodes have ``tls``.
         secret: the ``secret`` of the nodes, if they have one; or a list of the new one and the old one.
         store: the ``store`` of the nodes. The client reads their addresses there, and their secret unless it has ``tls`` or
-            ``secret``. It connects to the database only when it knows no node that accepts it, and changes nothing.
+            ``secret``. It connects to the database only when it knows no node that accepts it. Then it also stores the
+            starts of workflows there, so a program starts and accepts work while no node runs.
         connect_timeout: the seconds that entering the block may take.
         link: limits and timeouts of connections; replaces the section in ``settings``.
         settings: all `Settings`, or one section of them, such as `ClientSettings`. A client uses ``client``, ``link``
@@ -182,17 +187,16 @@ class ClusterClient(ScheduleAccess, Asker):
         settings = merge_settings(settings, link=link)
         codec = Codec(check_types("messages", messages), converter=converter, max_decoded=settings.link.max_decoded)
         given = _check_contact_points(contact_points, has_store=store is not None)
-        if given and (tls is not None or secret is not None):
-            store = None  # it has nothing to add, and may be away
+        reads_store = not given or (tls is None and secret is None)  # otherwise, it matters only while no node answers
 
         def new_parts() -> ClientParts:
-            limits, stored = settings.link, None if store is None else StoredSecret()
+            limits, stored = settings.link, StoredSecret() if store is not None and reads_store else None
             connector = Connector(
                 tls, secret, system_name, "client", env=env, limits=limits, address_map=address_map, stored=stored
             )
             directory = None if store is None else StoreDirectory(store, system_name, connector.use_stored_secrets)
             runtime = ClientRuntime(system_name, (host, port), codec, settings, env, connector, directory)
-            contacts = given if directory is None else partial(_find_in_store, directory, given)
+            contacts = partial(_find_in_store, directory, given) if directory is not None and reads_store else given
             return ClientParts(runtime, ContactFinder(runtime, contacts), connect_timeout)
 
         self._new_parts = new_parts
@@ -201,6 +205,9 @@ class ClusterClient(ScheduleAccess, Asker):
     @property
     def _entities(self) -> EntityGateway:
         return self._parts.system.gateway
+
+    def _new_handle(self, cls: Any, workflow_id: str, timeout: float | None) -> WorkflowHandle[Any, Any]:
+        return self._parts.system.workflow(cls, workflow_id, timeout=timeout)
 
     def __repr__(self) -> str:
         link = self._parts.contact.link
@@ -211,8 +218,11 @@ class ClusterClient(ScheduleAccess, Asker):
     async def __aenter__(self) -> Self:
         """Connect, and wait for the state of the cluster.
 
+        If no node answers, but nodes of this cluster have used ``store`` before, the block starts without one. `members` is
+        empty, and messages wait, until the client has connected in the background.
+
         Raises:
-            ConnectError: no contact point answered within ``connect_timeout``, or the store has named none.
+            ConnectError: no contact point answered within ``connect_timeout``, and no ``store`` has a cluster of this name.
             HandshakeError: all contact points refuse this client permanently, for example because of another system name,
                 protocol version or secret. It is the error of the first one; the errors of the others are its notes.
             WrongStoreError: ``store`` belongs to a system with another name.
@@ -639,6 +649,7 @@ class ClusterClient(ScheduleAccess, Asker):
             streams=len(parts.router),
             actors=local.meters.actors,
             topics=len(parts.topics),
+            stored_starts=0 if parts.starts is None else parts.starts.count,
         )
 
 
@@ -677,7 +688,9 @@ class ClientParts:
         self.router: StreamRouter = StreamRouter(runtime, self.contact)
         self.refs: ClientRefs = ClientRefs(runtime, self.router)
         self.data: ClientData = ClientData(self.refs)
-        self.system: ClientSystem = ClientSystem(self.refs, self.data)
+        directory = None if runtime.settings.client.needs_node else runtime.directory
+        self.starts: StoredStarts | None = None if directory is None else StoredStarts(runtime, self.contact, directory)
+        self.system: ClientSystem = ClientSystem(self.refs, self.data, self.starts)
         self.incoming: IncomingMessages = IncomingMessages(runtime, self.refs.read_ref)
         self.topology: TopologySnapshot = TopologySnapshot()
         self.ready: anyio.Event = anyio.Event()
@@ -706,17 +719,31 @@ class ClientParts:
         self._life = in_own_task(self.runtime.open(), "casty_trio client (host)")
         await self._life.__aenter__()
         try:
-            contact, link = await self.finder.connect(self._connect_timeout, is_first=True)
-            self.runtime.start_soon(partial(self.contact.run, contact, link), "stream to the contact")
-            with anyio.CancelScope(deadline=deadline):
-                await self.ready.wait()
-            if not self.ready.is_set():
-                silent = f"{link.peer_name} has not sent the state of the cluster within {self._connect_timeout:g} s"
-                raise ConnectError(f"{silent}: it may be in none yet, because other nodes are missing")
+            connection = await self.finder.connect(self._connect_timeout, is_first=True)
+            self.runtime.start_soon(partial(self.contact.run, connection), "stream to the contact")
+            if connection is not None:
+                await self._wait_for_state(connection[1], deadline)
         except BaseException as error:
             await self.leave(error)
             raise
         self.runtime.actors.shutdown.add_step("connections", self._close_connections)
+        if self.starts is not None and not self.ready.is_set():
+            self.starts.expect_late_nodes()
+            log.warning("no node of %s answers: the client starts without one, and connects later", self.runtime.system_name)
+
+    async def _wait_for_state(self, link: Link, deadline: float) -> None:
+        with anyio.CancelScope(deadline=deadline):
+            await self.ready.wait()
+        if not self.ready.is_set() and not self.finder.can_do_without_node:
+            silent = f"{link.peer_name} has not sent the state of the cluster within {self._connect_timeout:g} s"
+            raise ConnectError(f"{silent}: it may be in none yet, because other nodes are missing")
+
+    async def wait_for_first_node(self) -> None:
+        """Wait if the block has started without a node. Raises `ConnectError` after ``connect_timeout``."""
+        with anyio.move_on_after(self._connect_timeout):
+            await self.ready.wait()
+        if not self.ready.is_set():
+            raise self.finder.connect_error(self._connect_timeout)
 
     async def leave(self, error: BaseException | None) -> bool:
         """See `ClusterClient.__aexit__`."""

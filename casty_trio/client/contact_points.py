@@ -75,6 +75,7 @@ class ContactFinder:
         self._seeds_are_current = True  # False from a connection until the next look-up
         self._failed: list[Contact] = []  # the latest failure is the last one
         self._rounds = 0  # rounds of dials since a node has sent the state of the cluster
+        self._errors: dict[str, Exception] = {}  # of the current search: the last one of each contact point, by its address
         self._throttled_log = ThrottledLogger(log, runtime.env.now)
 
     # --- The list ---------------------------------------------------------------------------------------------------------
@@ -130,8 +131,11 @@ class ContactFinder:
 
     # --- Connecting -------------------------------------------------------------------------------------------------------
 
-    async def connect(self, timeout: float, *, is_first: bool) -> tuple[Contact, Link]:
+    async def connect(self, timeout: float, *, is_first: bool) -> tuple[Contact, Link] | None:
         """Dial all contact points, round after round, until one accepts. The time of a reconnect begins at `lost_at`.
+
+        Returns:
+            None if it is the first connection, no contact point has accepted, and the client `can_do_without_node`.
 
         Raises:
             HandshakeError: it is the first connection, and all contact points refuse the client permanently. The error is
@@ -140,7 +144,7 @@ class ContactFinder:
             ReconnectTimeoutError: the same for a reconnect.
             WrongStoreError: it is the first connection, and the store belongs to another system.
         """
-        errors: dict[str, Exception] = {}  # the last one of each contact point, by its address
+        errors = self._errors = {}
         if is_first:
             self.lost_at = anyio.current_time()
         with anyio.CancelScope(deadline=self.lost_at + timeout):
@@ -154,21 +158,44 @@ class ContactFinder:
                     return answer
                 found = self._discovery is not None and await self._discover(self._discovery, errors, is_first=is_first)
                 self._seeds_are_current = True  # after a look-up that has found nothing, the old ones are the best guess
-                refusals = [errors.get(format_address(*contact)) for contact in self.points]
-                if is_first and refusals and all(getattr(error, "code", "") in LASTING_REFUSALS for error in refusals):
-                    first = refusals[0]
-                    assert isinstance(first, HandshakeError)  # it has a code
-                    first.reason = f"{format_address(*self.points[0])}: {first.reason}"
-                    raise self._with_notes(first, errors)
+                if is_first:
+                    self._raise_lasting_refusal(errors)
                 if known or not found:  # otherwise, dial at once: all contact points are new
+                    if is_first and await self._find_cluster_in_store():
+                        return None
                     await self._back_off(0.0 if found or self._discovery is None else self._settings.discovery_interval)
-        name = self._runtime.system_name
         if not is_first:
-            raise self._with_notes(ReconnectTimeoutError(f"there was no contact to {name} for {timeout:g} s"), errors)
+            text = f"there was no contact to {self._runtime.system_name} for {timeout:g} s"
+            raise self._with_notes(ReconnectTimeoutError(text), errors)
+        if not self.can_do_without_node:
+            raise self.connect_error(timeout)
+        return None
+
+    @property
+    def can_do_without_node(self) -> bool:
+        """Whether the store has confirmed the name of the cluster, so that a missing node is no sign of a mistake."""
+        directory = self._runtime.directory
+        return directory is not None and directory.has_cluster and not self._settings.needs_node
+
+    def connect_error(self, timeout: float) -> Exception:
+        """The `ConnectError` for the current search, which has lasted so many seconds."""
+        errors = dict(self._errors)
         places = ", ".join(format_address(*contact) for contact in self.points)
         places = places or f"none is known: {errors.pop('discovery', 'the discovery was not called')}"
-        text = f"no contact point of {name} answered within {timeout:g} s: {places}"
-        raise self._with_notes(ConnectError(text), errors)
+        text = f"no contact point of {self._runtime.system_name} answered within {timeout:g} s: {places}"
+        return self._with_notes(ConnectError(text), errors)
+
+    async def _find_cluster_in_store(self) -> bool:
+        directory = self._runtime.directory
+        return directory is not None and not self._settings.needs_node and await directory.find_cluster()
+
+    def _raise_lasting_refusal(self, errors: dict[str, Exception]) -> None:
+        refusals = [errors.get(format_address(*contact)) for contact in self.points]
+        if refusals and all(getattr(error, "code", "") in LASTING_REFUSALS for error in refusals):
+            first = refusals[0]
+            assert isinstance(first, HandshakeError)  # it has a code
+            first.reason = f"{format_address(*self.points[0])}: {first.reason}"
+            raise self._with_notes(first, errors)
 
     def _with_notes(self, failed: Exception, errors: dict[str, Exception]) -> Exception:
         """Add the last error of each contact point and of the discovery as notes, except ``failed`` itself."""

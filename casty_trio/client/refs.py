@@ -78,7 +78,7 @@ class ClientRefs:
         if num_shards is not None:
             check_count("num_shards", num_shards, 1, MOST_SHARDS)
         known = self.runtime.num_shards
-        actual = known.get(shard_type, num_shards) or self.router.num_shards_of(shard_type)
+        actual = known.get(shard_type) or num_shards or self.router.num_shards_of(shard_type)
         if num_shards not in (None, actual):
             raise ShardCountError(f"{shard_type!r} has {actual} shards, not {num_shards}: they have to agree everywhere")
         known[shard_type] = actual
@@ -316,7 +316,7 @@ def _entity_frame(
 ) -> tuple[int, bytes]:
     check_entity_message(shard_type, entity_id, message)
     name, body = refs.encode(message)
-    return FrameKind.ENTITY, messages.pack_entity(ask, timeout, shard_type, num_shards, entity_id, name, body)
+    return FrameKind.ENTITY, messages.pack_entity(ask, timeout, shard_type, num_shards or 1, entity_id, name, body)
 
 
 class ClientRef(ClusterRef[Any]):

@@ -61,7 +61,9 @@ class ClientRuntime:
         failure: why the client has failed; empty if it has not.
         dropped: the number of lost messages, without the dead letters of the actors.
         direct: the addresses of the nodes to which the client has a direct stream.
-        num_shards: the number of shards of each sharded type, from the cluster or from the program.
+        num_shards: the number of shards of each sharded type, from the cluster or from the program. It is 0 if neither has
+            named one: then messages wait with a guess, which is corrected before they are written.
+        directory: the store of the cluster, if the client has it.
     """
 
     identity: Identity  # set by `enter`
@@ -88,7 +90,7 @@ class ClientRuntime:
         self.asks: ClientAsks = ClientAsks(self.actors)
         self._nursery = ServiceNursery("casty_trio client")
         self.connector: Connector = connector
-        self._directory = directory
+        self.directory: StoreDirectory | None = directory
         self.failure: str = ""
         self.dropped: int = 0
         self._loss_log = LossLog(log, env.now, settings.actors.logged_dead_letters)
@@ -159,18 +161,18 @@ class ClientRuntime:
         """
         admit = None if any_cluster else self._refuse_stranger
         dial = partial(self.connector.dial, self.identity, *address, admit, Dial(int(address in self.direct)))
-        if self._directory is not None:
-            secrets = self._directory.secrets
+        if self.directory is not None:
+            secrets = self.directory.secrets
             try:
                 return await dial()
             except HandshakeError as error:
-                if error.code != "authentication" or not await self._directory.has_newer_secrets(secrets):
+                if error.code != "authentication" or not await self.directory.has_newer_secrets(secrets):
                     raise
         return await dial()
 
     def without_store_connection(self) -> AbstractAsyncContextManager[object]:
         """Return a block in which the client has no connection to its store, which a forked process must not inherit."""
-        return nullcontext() if self._directory is None else self._directory.without_connection()
+        return nullcontext() if self.directory is None else self.directory.without_connection()
 
     def _refuse_stranger(self, offer: Offer) -> HandshakeError | None:
         if offer.cluster == self.cluster:

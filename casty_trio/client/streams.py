@@ -179,7 +179,7 @@ class Stream(ABC):
         """A message that has waited, corrected if the cluster has started again with another number of shards."""
         if kind == FrameKind.ENTITY:
             frame = messages.unpack_entity(body)
-            num_shards = self._runtime.num_shards[frame.shard_type]
+            num_shards = self._runtime.num_shards[frame.shard_type] or frame.num_shards
             if frame.num_shards != num_shards:
                 return messages.with_fields(kind, body, num_shards=num_shards)
         return body
@@ -294,6 +294,17 @@ class ContactStream(Stream):
                 body = self._update_num_shards(kind, body)
         self.write(kind, body)
 
+    async def wait_for_next_contact(self, seconds: float) -> None:
+        """Wait for a contact, until so many seconds after the loss of the previous one. Without one, do not wait."""
+        while self._active_link is None and self.connections and not self._closing:
+            is_leaving = self.link is not None and self._node_leaves
+            with anyio.CancelScope(
+                deadline=(anyio.current_time() if is_leaving else self._finder.lost_at) + seconds
+            ) as scope:
+                await self._changed.wait()
+            if scope.cancelled_caught:
+                return
+
     def _has_room(self, message: BufferedMessage) -> bool:
         """Whether the buffer takes a message without dropping another one."""
         return len(self._buffer) < self._runtime.settings.client.buffer and self._buffer.fits(message)
@@ -305,8 +316,8 @@ class ContactStream(Stream):
 
     # --- Connections ------------------------------------------------------------------------------------------------------
 
-    async def run(self, contact: Contact, link: Link) -> None:
-        """Use a connection, and reconnect when it ends, until the client leaves its block.
+    async def run(self, connection: tuple[Contact, Link] | None) -> None:
+        """Use the first connection, if there is one, and reconnect when it ends, until the client leaves its block.
 
         Raises:
             ReconnectTimeoutError: there was no contact for ``reconnect_timeout`` seconds.
@@ -314,10 +325,11 @@ class ContactStream(Stream):
         reconnect_timeout = self._runtime.settings.client.reconnect_timeout
         try:
             while True:
-                await self._use(contact, link)
+                if connection is not None:
+                    await self._use(*connection)
                 if self._closing:
                     break
-                contact, link = await self._finder.connect(reconnect_timeout, is_first=False)
+                connection = await self._finder.connect(reconnect_timeout, is_first=False)
         except ReconnectTimeoutError as error:  # also log it: the block may run in a thread that nobody waits for
             self._end_reason = self._runtime.failure = f"{error}: make a new client"
             log.error("the client ends: %s", self._end_reason)
@@ -550,11 +562,13 @@ class StreamRouter:
         return len(self._streams)
 
     def num_shards_of(self, shard_type: str) -> int:
-        """The number of shards of a sharded type.
+        """The number of shards of a sharded type; 0 until a node has sent the state of the cluster.
 
         Raises:
             UnknownActorError: the cluster has no such type.
         """
+        if not self._contact_uid:
+            return self._runtime.num_shards.setdefault(shard_type, 0)
         if shard_type not in self._shard_homes:
             raise UnknownActorError(f"the cluster has no sharded type {shard_type!r}")
         return self._runtime.num_shards[shard_type]

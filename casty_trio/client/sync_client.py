@@ -56,8 +56,8 @@ class SyncClient:
     immediately, and is closed at the end.
 
     Calls raise the errors of a `ClusterClient`. While the client cannot connect, these are `ConnectError` and
-    `HandshakeError`, and the next call tries again. Ctrl-C ends the wait for a call, which may still take effect. In a
-    thread with a running event loop, calls raise `UsageError`.
+    `HandshakeError`, and the next call tries again. With ``store``, the start of a workflow needs no node. Ctrl-C ends the
+    wait for a call, which may still take effect. In a thread with a running event loop, calls raise `UsageError`.
 
     The parameters are those of `ClusterClient`.
 
@@ -111,7 +111,7 @@ class SyncClient:
 
     def __enter__(self) -> Self:
         """Connect; see `ClusterClient.__aenter__` for the errors."""
-        self.run(lambda _: anyio.lowlevel.checkpoint())
+        self._connection.call(lambda _: anyio.lowlevel.checkpoint(), needs_node=False)
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -305,7 +305,7 @@ class SyncWorkflowHandle(Generic[A, R]):
     def start(self, argument: A, /, **options: Unpack[StartKeywords]) -> bool: ...
     def start(self, argument: Any = None, /, **options: Unpack[StartKeywords]) -> bool:
         """Start the workflow, and return False if it exists already; see `WorkflowHandle.start`."""
-        return self._call(lambda handle: handle.start(argument, **options))
+        return self._call(lambda handle: handle.start(argument, **options), needs_node=False)
 
     def send(self, message: object, /) -> None:
         """Store a message for the workflow; see `WorkflowHandle.send`."""
@@ -342,11 +342,11 @@ class SyncWorkflowHandle(Generic[A, R]):
         """Continue a paused workflow; see `WorkflowHandle.resume`."""
         self._call(lambda handle: handle.resume(force=force))
 
-    def _call(self, function: Callable[[WorkflowHandle[A, R]], Awaitable[T]]) -> T:
+    def _call(self, function: Callable[[WorkflowHandle[A, R]], Awaitable[T]], *, needs_node: bool = True) -> T:
         def call(client: ClusterClient) -> Awaitable[T]:
             return function(client.workflow(self._cls, self.id, timeout=self._timeout))
 
-        return self._connection.call(call, self._timeout)
+        return self._connection.call(call, self._timeout, needs_node=needs_node)
 
 
 class SyncQueues:

@@ -42,19 +42,26 @@ class SyncConnection:
         self._current: _ClientThread | None = None
         self._is_closed = False
 
-    def call(self, function: Callable[[ClusterClient], Awaitable[T]], connect_timeout: float | None = None) -> T:
+    def call(
+        self,
+        function: Callable[[ClusterClient], Awaitable[T]],
+        connect_timeout: float | None = None,
+        *,
+        needs_node: bool = True,
+    ) -> T:
         """Await a function with the connected client, and wait for its result.
 
         Parameters:
             function: it runs in the thread of the client.
             connect_timeout: seconds for which this caller waits for the connection; by default, as long as the client tries.
+            needs_node: whether it waits for the first node if the client has started without one.
         """
         if is_in_event_loop():
             raise UsageError(IN_EVENT_LOOP)
         current = self._current
         if current is None or not current.is_usable:
             current = self._connect()
-        return current.call(function, math.inf if connect_timeout is None else connect_timeout)
+        return current.call(function, math.inf if connect_timeout is None else connect_timeout, needs_node)
 
     def close(self) -> None:
         """Disconnect, and refuse all later calls."""
@@ -79,10 +86,11 @@ class _ClientThread:
     """Keeps the block of one client open, at most until its ``owner`` is garbage."""
 
     def __init__(self, client: ClusterClient, owner: object) -> None:
-        runtime = client._parts.runtime  # pyright: ignore[reportPrivateUsage] # the two clients belong together
+        self._parts = client._parts  # pyright: ignore[reportPrivateUsage] # the two clients belong together
+        runtime = self._parts.runtime
         self._client = client
         self._has_tried = anyio.Event()
-        self._has_connected = False
+        self._has_entered = False
         self._failure: Exception | None = None
         self._stop_with_owner = weakref.ref(owner, lambda _: self.thread.stop())
         stop_timeout = 2 * runtime.settings.link.close_timeout + STOP_MARGIN  # the contact is closed after the other nodes
@@ -94,10 +102,10 @@ class _ClientThread:
     def is_usable(self) -> bool:
         return self._failure is None and not self.thread.has_ended
 
-    def call(self, function: Callable[[ClusterClient], Awaitable[T]], connect_timeout: float) -> T:
+    def call(self, function: Callable[[ClusterClient], Awaitable[T]], connect_timeout: float, needs_node: bool) -> T:
         async def connect_and_call() -> T:
-            if not self._has_connected:
-                await self._wait_for_connection(connect_timeout)
+            if not self._has_entered or (needs_node and not self._parts.ready.is_set()):
+                await self._wait_for_connection(connect_timeout, needs_node)
             return await function(self._client)
 
         try:
@@ -109,7 +117,7 @@ class _ClientThread:
     async def _keep_open(self) -> None:
         try:
             async with self._client:
-                self._has_connected = True
+                self._has_entered = True
                 self._has_tried.set()
                 await anyio.sleep_forever()
         except Exception as error:  # noqa: BLE001 - the waiting calls raise it
@@ -117,10 +125,12 @@ class _ClientThread:
         finally:
             self._has_tried.set()
 
-    async def _wait_for_connection(self, timeout: float) -> None:
+    async def _wait_for_connection(self, timeout: float, needs_node: bool) -> None:
         with anyio.move_on_after(timeout):
             await self._has_tried.wait()
-        if not self._has_tried.is_set():
+            if self._has_entered and needs_node:
+                await self._parts.wait_for_first_node()
+        if not self._has_tried.is_set() or (self._has_entered and needs_node and not self._parts.ready.is_set()):
             raise NotConnectedError(f"the client has not reached a node of {self._client.name} within {timeout:g} s")
-        if not self._has_connected:
+        if not self._has_entered:
             raise LoopEndedError

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from anyio.lowlevel import checkpoint
 
 from casty_trio.client.refs import ClientData, ClientRefs
+from casty_trio.client.stored_starts import StoredStarts, StoringHandle
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.errors import NotSupportedOnClientError
 from casty_trio.model.behavior import Broadcasted, Durable, Sharded, Singleton, behavior_message_types, collect_wrappers
@@ -18,6 +19,7 @@ from casty_trio.model.pubsub import PubSub
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import Listing, ReceptionistMessage, ServiceKey
 from casty_trio.model.shared_data import SharedData
+from casty_trio.model.workflow import WorkflowHandle
 from casty_trio.schedules.access import ScheduleAccess
 from casty_trio.settings import ASK_TIMEOUT
 
@@ -29,7 +31,8 @@ NEEDS_NODE = (Broadcasted, Durable, Projection, Sharded, Singleton)
 class ClientSystem(ScheduleAccess, System):
     """The client as its actors see it. `ClusterClient` describes the methods."""
 
-    def __init__(self, refs: ClientRefs, data: ClientData) -> None:
+    def __init__(self, refs: ClientRefs, data: ClientData, starts: StoredStarts | None) -> None:
+        self._starts = starts
         self._refs = refs
         self._data = data
         self._runtime = refs.runtime
@@ -39,6 +42,11 @@ class ClientSystem(ScheduleAccess, System):
     @property
     def _entities(self) -> EntityGateway:
         return self.gateway
+
+    def _new_handle(self, cls: Any, workflow_id: str, timeout: float | None) -> WorkflowHandle[Any, Any]:
+        if self._starts is None:
+            return super()._new_handle(cls, workflow_id, timeout)
+        return StoringHandle[Any, Any](self._starts, self.gateway, cls, workflow_id, timeout)
 
     @property
     def name(self) -> str:

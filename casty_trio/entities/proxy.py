@@ -20,7 +20,7 @@ from casty_trio.errors import DecodeError, InvalidCallError, KeyReusedError, Rep
 from casty_trio.model.entity import check_entity_message
 from casty_trio.model.failures import UnstorableIdError
 from casty_trio.model.ref import ActorRef
-from casty_trio.stores.state_store import check_key
+from casty_trio.stores.state_store import StoredMessage, check_key
 from casty_trio.validation import check_seconds, check_text, refuse
 
 WAITING_TIME: Final = 5.0
@@ -105,6 +105,13 @@ class RemoteMethod:
             call = entry.coroutine = self._call(partial(nested.send, entry, ask))
         call.__qualname__ = method.title  # for Python's warning about a call that was never awaited
         return cast("Coroutine[Any, Any, Any]", call)
+
+    def as_stored(self, values: dict[str, Any], tracer: Any) -> StoredMessage:
+        """Encode a call for a sender that is no actor, as ``ctx.tell`` does. ``tracer`` is None without traces."""
+        target, arguments = self.target, self.method.encode_arguments(values, check=True)
+        call = Call(self.method.name, arguments, id=target.gateway.runtime.env.token(16).hex())
+        message = call if tracer is None else tracer.carry(call)
+        return StoredMessage(target.type.name, target.id, target.gateway.codec.encode_message(message))
 
     def _ask(self, arguments: dict[str, bytes], key: AskKey | None) -> Awaitable[object]:
         def new_message(reply_to: ActorRef[Any]) -> object:

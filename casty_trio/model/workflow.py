@@ -91,10 +91,12 @@ class WorkflowHandle(ABC, Generic[A, R]):
             reuse_id: start a new run if the workflow with this id has ended. Its journal and its result are deleted.
 
         Returns:
-            False if a workflow with this id exists. Then nothing changes.
+            False if a workflow with this id exists. Then nothing changes. A client that reaches no node stores the start in
+            its ``store``. Then True only means that the start is stored: an earlier one with this id still wins.
 
         Raises:
             InvalidCallError: the argument does not fit the annotation of ``run``, or a keyword does not fit the queue.
+            StoreUnavailableError: a client reaches neither a node nor its store. The start may have been stored.
             SettingsError: the value of a keyword is not allowed.
 
         Examples:

@@ -74,7 +74,7 @@ def sync_driver(session: object) -> Driver:
     """The driver for a synchronous session. Raises `SettingsError` for any other object."""
     driver = _find_sync_driver(session)
     if driver is None and _find_async_driver(session) is not None:
-        raise SettingsError(f"{_class_name(session)} is asynchronous: await the async form of this function")
+        raise SettingsError(f"{_class_name(session)} is asynchronous: await the function whose name has no _sync")
     if driver is None:
         raise _no_session(session, SYNC_SESSIONS)
     return driver
@@ -85,8 +85,8 @@ def async_driver(session: object) -> Driver:
     driver = _find_async_driver(session)
     if driver is None and _find_sync_driver(session) is not None:
         raise SettingsError(
-            f"{_class_name(session)} is synchronous, and would block the event loop: call the sync form of this function, "
-            "in a plain def"
+            f"{_class_name(session)} is synchronous, and would block the event loop: call the function whose name "
+            "ends in _sync, in a plain def"
         )
     if driver is None:
         raise _no_session(session, ASYNC_SESSIONS)

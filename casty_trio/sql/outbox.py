@@ -18,7 +18,6 @@ import cattrs
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.tracing_switch import open_tracer
 from casty_trio.entities.gateway import EntityGateway
-from casty_trio.entities.messages import Call
 from casty_trio.entities.proxy import ProxyWrapper, RemoteMethod, new_proxy
 from casty_trio.env import RealEnv
 from casty_trio.errors import SettingsError, UsageError
@@ -223,13 +222,10 @@ class Outbox:
             return [self._stored_call(remote, values) for remote, values in calls]
 
     def _stored_call(self, remote: RemoteMethod, values: dict[str, Any]) -> StoredMessage:
-        target = remote.target
-        if target.gateway is not self._gateway:
+        if remote.target.gateway is not self._gateway:
             raise UsageError(f"{remote!r} does not belong to this outbox: use outbox.entity(...) or outbox.workflow(...)")
-        call = Call(remote.method.name, remote.method.encode_arguments(values, check=True), id=self._env.token(16).hex())
         with open_tracer(self._settings.traces, self._env, lambda: "outbox") as tracer:
-            message = call if tracer is None else tracer.carry(call)
-        return StoredMessage(target.type.name, target.id, self._gateway.codec.encode_message(message))
+            return remote.as_stored(values, tracer)
 
 
 def take_rows(outbox: Outbox) -> list[StoredMessage]:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from os import PathLike
 from typing import Final
 
 import anyio
 
-from casty_trio.errors import CastyError, DiscoveryError, SettingsError
+from casty_trio.errors import CastyError, DiscoveryError, SettingsError, WrongStoreError
 from casty_trio.model.failures import describe_error
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.stores.locations import parse_store
@@ -34,6 +34,9 @@ class StoreDirectory:
         store: see `parse_store`.
         system: the name of the cluster.
         on_secrets: called with the secrets after each read.
+
+    Attributes:
+        has_cluster: whether a read has shown that nodes of this cluster use the store, or have used it.
     """
 
     def __init__(
@@ -44,6 +47,7 @@ class StoreDirectory:
         self._on_secrets = on_secrets
         self._secrets: tuple[str, ...] = ()
         self._turn = anyio.Lock()
+        self.has_cluster: bool = False
 
     @property
     def secrets(self) -> tuple[str, ...]:
@@ -73,6 +77,20 @@ class StoreDirectory:
             raise DiscoveryError(f"no node of {self._system!r} is running on {self._store!r}")
         return found
 
+    async def find_cluster(self) -> bool:
+        """Return `has_cluster`. If it is False, read the store first.
+
+        Raises:
+            WrongStoreError: the store belongs to another system.
+        """
+        try:
+            if not self.has_cluster:
+                await self.addresses()
+        except DiscoveryError as error:
+            if isinstance(error.__cause__, WrongStoreError):
+                raise error.__cause__ from None
+        return self.has_cluster
+
     async def has_newer_secrets(self, refused: tuple[str, ...]) -> bool:
         """Read the table after a node has refused some secrets, and return whether there are other ones now."""
         async with self._turn:
@@ -83,22 +101,32 @@ class StoreDirectory:
                     return False  # the caller reports the refusal
         return self._secrets != refused
 
+    @asynccontextmanager
+    async def open_for_cluster(self) -> AsyncGenerator[StateStore]:
+        """Open the store for reading, in turn with all other reads. The errors are those of `existing_table`."""
+        async with self._turn, _opened(self._store) as store:
+            await existing_table(store, self._system)
+            yield store
+
     async def _read(self) -> MemberTable:
-        store = self._store.duplicate() or self._store  # a node of this process may use the original
         try:
-            table = await _read_table(store, self._system)
+            async with _opened(self._store) as store:
+                table = await store.members(self._system)
         except Exception as error:  # each database has its own exceptions
             reason = str(error) if isinstance(error, CastyError) else describe_error(error)
             raise DiscoveryError(f"{self._store!r} cannot be read: {reason}") from error
+        self.has_cluster = bool(table.version) and not table.other_system
         self._secrets = table.secrets
         self._on_secrets(table.secrets)
         return table
 
 
-async def _read_table(store: StateStore, system: str) -> MemberTable:
+@asynccontextmanager
+async def _opened(original: StateStore) -> AsyncGenerator[StateStore]:
+    store = original.duplicate() or original  # a node of this process may use the original
     try:
         await store.open_read_only()
-        return await store.members(system)
+        yield store
     finally:
         with anyio.move_on_after(CLOSE_TIMEOUT, shield=True):
             await store.close()

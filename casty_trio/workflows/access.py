@@ -42,7 +42,10 @@ class WorkflowAccess(EntityAccess):
             >>> await checkout.start(order)
             >>> await checkout.result()
         """
-        return ProxyHandle[A, R](self._entities, cls, id, timeout)
+        return self._new_handle(cls, id, timeout)
+
+    def _new_handle(self, cls: Any, workflow_id: str, timeout: float | None) -> WorkflowHandle[Any, Any]:
+        return ProxyHandle[Any, Any](self._entities, cls, workflow_id, timeout)
 
     @property
     def queues(self) -> Queues:

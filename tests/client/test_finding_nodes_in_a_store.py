@@ -16,6 +16,7 @@ from psycopg.conninfo import make_conninfo
 
 from casty_trio import ActorSystem, Behaviors, ClusterClient, ClusteredActorSystem, MemoryStore
 from casty_trio.errors import ConnectError
+from casty_trio.settings import ClientSettings
 from casty_trio.stores import StateStore
 from casty_trio.stores.member_directory import rotate_secret
 from casty_trio.testing import Simulation, simulate
@@ -91,8 +92,9 @@ def test_client_names_the_reason_why_the_store_has_no_node(previous: type[ActorS
         store = MemoryStore()
         async with previous("shop", store=store, env=sim.env("a")):
             pass
+        settings = ClientSettings(needs_node=previous is ClusteredActorSystem)
         with pytest.raises(ConnectError, match=reason):
-            await ClusterClient(system_name="shop", store=store, env=sim.env("client")).__aenter__()
+            await ClusterClient(system_name="shop", store=store, settings=settings, env=sim.env("client")).__aenter__()
 
     simulate(scenario, seed=1)
 
