@@ -29,6 +29,7 @@ from casty_trio.held_calls import HeldCall, drop_calls, held_reply
 from casty_trio.model.behavior import SAME, UNHANDLED
 from casty_trio.model.context import Behavior
 from casty_trio.model.failures import unhandled_error
+from casty_trio.serialization.state_codec import stored_name
 from casty_trio.stores.state_store import StoredAnswer
 
 MAX_CHANGES: Final = 256
@@ -163,7 +164,10 @@ class MessageHandler:
                 return None
         transaction = Transaction(self._storage, self._actor.changes.revision, message, slot, ask_id, item)
         if item is not None and isinstance(item.message, CastyError):  # it cannot be decoded
-            return self._accept(transaction, transaction.roll_back(item.message))
+            if stored_name(item.stored.message):
+                return self._accept(transaction, transaction.roll_back(item.message))
+            transaction.outcome.refusal = "its bytes are damaged"  # no deploy helps, so later messages must not wait for it
+            return self._accept(transaction, transaction.outcome)
         token = current_attempt.set(self._attempt(ask_id))  # for the watchdog
         try:
             result = self._actor.runner.run(transaction)
