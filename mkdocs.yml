@@ -21,6 +21,7 @@ nav:
           - Change and repair: how-to/change-a-workflow.md
       - Background jobs:
           - Run background jobs: how-to/run-background-jobs.md
+          - Start work from your transaction: how-to/start-from-a-transaction.md
       - Actors:
           - Write a behaviour: how-to/write-a-behaviour.md
           - Ask an actor: how-to/ask-an-actor.md

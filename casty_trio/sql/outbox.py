@@ -124,7 +124,8 @@ class Outbox:
         Examples:
             >>> await outbox.start(session, Document, "17", job, key="acme")
         """
-        return self.tell(session, self.workflow(cls, id).start, argument, **options)
+        start: Callable[..., Awaitable[bool]] = self.workflow(cls, id).start
+        return self.tell(session, start, argument, **options)
 
     @overload
     def start_sync(
@@ -144,7 +145,8 @@ class Outbox:
             ...     order = Order.objects.create(total=30)
             ...     outbox.start_sync(connection, Checkout, str(order.pk), order.pk)
         """
-        self.tell_sync(session, self.workflow(cls, id).start, argument, **options)
+        start: Callable[..., Awaitable[bool]] = self.workflow(cls, id).start
+        self.tell_sync(session, start, argument, **options)
 
     def send(
         self, session: object, cls: type[WorkflowShape[Any, Any]], id: str, message: object, /

@@ -202,8 +202,8 @@ class TestSystem(ClusteredActorSystem):
                 with anyio.CancelScope(shield=True):  # the rows are deleted, so a cancellation would lose them
                     messages = await self._runtime.env.run_sync(partial(take_rows, outbox))
                     await self.store.post(messages)
-            for key in dict.fromkeys((each.kind, each.entity_id) for each in messages):
-                self._persistence.wake_actor(*key, position=0)
+                    for key in dict.fromkeys((each.kind, each.entity_id) for each in messages):
+                        self._persistence.wake_actor(*key, position=0)
 
     def serve(self, cls: Callable[P, Entity[Any] | Workflow[Any, Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See `ClusteredActorSystem.serve`. A fixture that is a plain function may call it, too."""

@@ -342,6 +342,18 @@ MUTANTS = [
         ("WorkflowHost._load", "state.crashes + 1", "0"),
     ),
     _mutant(
+        "J10",
+        "the rows of the outbox are delivered again and again",
+        "sql/test_moving_rows.py::test_call_arrives_once_and_within_a_second",
+        ("_move_outbox", "database.execute('DELETE FROM casty_outbox WHERE position <= ?', (last,))", "pass"),
+    ),
+    _mutant(
+        "J10-unknown",
+        "a workflow whose start is in the outbox counts as unknown",
+        "sql/test_moving_rows.py::test_workflow_in_the_outbox_is_not_unknown",
+        ("WorkflowResults._has_messages", "return True", "pass"),
+    ),
+    _mutant(
         "J5",
         "the next limiter of a rate starts from zero",
         "workflows/test_rates_in_clusters.py::test_next_limiter_knows_the_uses_of_a_long_period",

@@ -188,12 +188,13 @@ async def node(autojump_clock: MockClock) -> AsyncIterator[TestSystem]:
         yield system
 
 
-async def test_work_starts_within_a_second(autojump_clock: MockClock, node: TestSystem, tmp_path: Path) -> None:
+async def test_call_arrives_once_and_within_a_second(autojump_clock: MockClock, node: TestSystem, tmp_path: Path) -> None:
     """J10."""
     producer = Producer(tmp_path)
-    producer.tell(node.store, producer.outbox.workflow(Note, "1").start, "line")
-    await anyio.sleep(1)
-    assert await node.entity(Notebook, "book").read() == ["line"]
+    producer.tell(node.store, producer.outbox.entity(Notebook, "book").add, "line")
+    for seconds in (1, 10):
+        await anyio.sleep(seconds)
+        assert await node.entity(Notebook, "book").read() == ["line"]
 
 
 async def test_workflow_in_the_outbox_is_not_unknown(autojump_clock: MockClock, node: TestSystem, tmp_path: Path) -> None:

@@ -98,7 +98,7 @@ async def start(opened: Transaction, outbox: Outbox, name: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 async def test_only_committed_starts_run_and_each_once(kind: str, system: TestSystem, tmp_path: Path) -> None:
-    """No node has created the tables, and the first rollback may remove the outbox again."""
+    """J10. No node has created the tables, and the first rollback may remove the outbox again."""
     outbox = attached(system, database := new_database(kind, tmp_path))
     async with transaction(kind, database, commit=False) as opened:
         await start(opened, outbox, "rolled back")
