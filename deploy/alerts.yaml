@@ -98,7 +98,7 @@ groups:
         for: 1m
         labels: { severity: critical, cause: paused_workflows }
         annotations:
-          summary: "{{ $value }} workflows wait in the queue {{ $labels.queue }}, because too many of its workflows are paused."
+          summary: "The queue {{ $labels.queue }} is blocked, because too many of its workflows are paused. Waiting: {{ $value }}."
           description: >-
             A queue admits nobody while `limit` workflows are paused. `casty-trio workflows TYPE --status paused` says why they
             are. Remove the cause and use `casty-trio resume TYPE --all`, or cancel them.

@@ -30,14 +30,14 @@ class Nodes:
 
 
 @contextmanager
-def running_nodes(folder: Path, count: int) -> Generator[Nodes]:
+def running_nodes(folder: Path, count: int, program: str = "tests.dashboard.program:Note") -> Generator[Nodes]:
     """Start the nodes n1, n2 and so on, with actions. The block begins when all are ready."""
     store, processes, urls = str(folder / "store.db"), {}, {}
     variables = {**os.environ, "CASTY_HTTP_TOKEN": TOKEN}
     with ExitStack() as stack:
         for number, port in enumerate(stack.enter_context(reserve_ports(count, Random())), 1):
             node = f"n{number}"
-            command = [sys.executable, "-m", "casty_trio", "node", "tests.dashboard.program:Note", "--system=notes"]
+            command = [sys.executable, "-m", "casty_trio", "node", program, "--system=notes"]
             command += [f"--store={store}", f"--node-id={node}", f"--ready-file={folder / node}"]
             command += [f"--http=127.0.0.1:{port}", "--http-actions"]
             processes[node] = stack.enter_context(subprocess.Popen(command, cwd=ROOT, env=variables))

@@ -4,15 +4,18 @@ import re
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 from playwright.sync_api import Page, expect
 
+from casty_trio import Every
 from casty_trio.errors import ActorFailedError
 from tests.browser import page as page
 from tests.dashboard.nodes import TOKEN, Nodes, running_nodes
 from tests.dashboard.program import HOSTILE_IDS, Note
+from tests.monitoring.jobs import Nightly, Scan
 
 pytestmark = [pytest.mark.slow, pytest.mark.servers]
 
@@ -134,6 +137,27 @@ def test_a_member_is_drained_after_a_confirmation(nodes: Nodes, page: Page) -> N
     page.get_by_role("dialog").get_by_role("button", name="Drain").click()
     expect(page.locator(".verdict")).to_contain_text("2 of 2 members")
     expect(member).to_have_count(0)
+
+
+def test_typed_limit_outlasts_updates_and_the_pages_of_jobs_fit_a_phone(tmp_path: Path, page: Page) -> None:
+    with running_nodes(tmp_path, 1, "tests.monitoring.jobs:serve_all") as node:
+        log_in(page, node)
+        url, queues = node.urls["n1"], page.get_by_role("region", name="Queues")
+        findings = watch(page, url)
+        page.set_viewport_size({"width": PHONE, "height": 720})
+        page.goto(f"{url}queues")
+        page.get_by_role("button", name="Limits").click()
+        page.get_by_label("In the whole cluster").fill("7")
+        node.portal.call(partial(node.client.workflow(Scan, "1").start, "page", key="acme"))
+        expect(queues).to_contain_text("1 of 2")
+        page.get_by_role("button", name="Save").click()
+        expect(queues).to_contain_text("1 of 7")
+        assert not page.evaluate(OVERFLOW)
+        node.portal.call(node.client.schedules.set, "x" * 900, Nightly, Every(hours=1))
+        page.get_by_role("link", name="Schedules").click()
+        expect(page.get_by_role("button", name="Delete")).to_be_visible()
+        assert not page.evaluate(OVERFLOW)
+        assert findings == []
 
 
 def test_the_theme_follows_the_system_until_it_is_switched(node: Nodes, page: Page) -> None:

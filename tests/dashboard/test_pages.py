@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
 BASE = "http://dashboard/a/prefix/"
 PAGES = ["", "type?name=Note", "entities", "entity?type=Note&id=ann", "actors", "messages", "store", "workflows"]
+PAGES += ["queues", "schedules"]
 
 
 def browser(system: TestSystem | Callable[[], None], *, actions: bool = False) -> httpx.AsyncClient:

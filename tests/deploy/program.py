@@ -28,7 +28,7 @@ class Refund(Workflow[None, None], num_shards=1, queue=Queue(limit=1)):
     """A node has the metrics of workflows and queues only if it serves some."""
 
     async def run(self, _: None) -> None:
-        pass
+        raise ValueError("a bug")
 
 
 @dataclass(frozen=True)

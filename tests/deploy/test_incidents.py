@@ -10,12 +10,13 @@ import signal
 import time
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from tests.deploy.cluster import WatchedCluster
-from tests.deploy.program import Mail, Till
+from tests.deploy.program import Mail, Refund, Till
 from tests.deploy.prometheus import DEPLOY, promtool
 from tests.stores.postgres import query
 
@@ -104,6 +105,18 @@ def test_flooded_entity(cluster: WatchedCluster, file: str) -> None:
     cluster.portal.call(flood)
     assert "A message to mailer on" in cluster.wait_for_alert("CastyStuckEntity")["annotations"]["summary"]
     cluster.assert_named("flooded mailer/flooded")
+
+
+def test_queue_that_a_paused_workflow_blocks(cluster: WatchedCluster) -> None:
+    refunds = [cluster.client.workflow(Refund, name) for name in ("paused", "queued")]
+    for refund in refunds:
+        cluster.portal.call(refund.start)
+    try:
+        assert "queue Refund is blocked" in cluster.wait_for_alert("CastyQueueStandsStill")["annotations"]["summary"]
+        cluster.assert_named("queue Refund")
+    finally:
+        for refund in reversed(refunds):
+            cluster.portal.call(partial(refund.cancel, force=True))
 
 
 def test_frozen_database(cluster: WatchedCluster) -> None:

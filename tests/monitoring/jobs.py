@@ -2,7 +2,7 @@
 
 from datetime import datetime
 
-from casty_trio import Cron, Queue, Workflow
+from casty_trio import ClusteredActorSystem, Cron, Queue, Workflow
 from casty_trio.errors import UnknownWorkflowError
 
 
@@ -27,3 +27,8 @@ class Binder(Workflow[str, str], num_shards=1):
 class Nightly(Workflow[datetime, None], schedule=Cron("0 2 * * *", zone="Europe/Berlin"), num_shards=1):
     async def run(self, planned: datetime) -> None:
         await self.ctx.receive(str)
+
+
+def serve_all(system: ClusteredActorSystem) -> None:
+    for cls in (Scan, Binder, Nightly):
+        system.serve(cls)
