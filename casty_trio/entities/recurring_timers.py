@@ -116,8 +116,9 @@ class RecurringTimers:
                 hold(SkippedRuns(entity.shard_type, title, "missed", due.number - runs, tick.due).report, runtime)
         if runs:
             call = replace(tick.call, id=runtime.env.token(16).hex(), planned=local_time(due.latest, zone_of(tick.when)))
-            with untraced():  # due before the next tick, however long the commit takes
-                self._actor.timers.once(name, DelayUntil(now, now), call)
+            past = now - 0.001  # so it is due despite rounding, and before the next tick however long the commit takes
+            with untraced():
+                self._actor.timers.once(name, DelayUntil(past, past), call)
         self._set_tick(replace(tick, due=due.following, previous=due.latest if runs else tick.previous), now)
 
     def _set_tick(self, tick: Tick, now: float) -> None:

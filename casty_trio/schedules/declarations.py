@@ -7,7 +7,7 @@ reports its ``schedule=``, or that it has none.
 | --- | --- |
 | a rule that the schedule has never had | immediately |
 | an earlier rule, or none | when no member has declared the current rule for `ROLLBACK_DELAY` |
-| none, and no other member has reported | immediately, because the whole cluster was replaced |
+| none when it starts, and no member has reported | immediately, because the whole cluster was replaced |
 
 A release without ``schedule=`` stores nothing, so it always counts as an earlier one.
 """
@@ -53,8 +53,8 @@ class Declarations(msgspec.Struct, omit_defaults=True):
     reports: list[Report] = []
     outdated_since: float = 0.0
 
-    def add(self, report: Report, is_member: Callable[[int], bool]) -> None:
-        """Apply the report of a node."""
+    def add(self, report: Report, is_member: Callable[[int], bool], *, is_starting: bool) -> None:
+        """Apply the report of a node. ``is_starting`` is whether it has just begun to serve the class."""
         if any((each.uid, each.when) == (report.uid, report.when) for each in self.reports):
             return
         others = self.rules_of_members(is_member)
@@ -62,7 +62,7 @@ class Declarations(msgspec.Struct, omit_defaults=True):
         is_new = report.when is not None and report.when not in self.earlier
         if not others:  # a downtime does not count
             self.outdated_since = 0.0
-        if is_new or (report.when is None and not others):
+        if is_new or (report.when is None and is_starting and not others):
             self._change_to(report.when)
         self.review(report.at, lambda uid: uid == report.uid or is_member(uid))
 

@@ -43,7 +43,7 @@ REVIEW_INTERVAL: Final = Every(seconds=30)
 """While nodes declare different schedules, the entity looks so often which of them are still members."""
 
 MAX_RUNS: Final = 20
-"""The workflows that a schedule remembers. An older one that is resumed after a pause is no overlap."""
+"""The workflows that a schedule remembers. If more are paused, a forgotten one is no overlap after its resume."""
 
 
 class NodeParts(NamedTuple):
@@ -110,13 +110,13 @@ class Schedule(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Passivatio
 
     # --- For the nodes and the timers ---------------------------------------------------------------------------------
 
-    async def declare(self, uid: int, when: Cron | Every | None) -> None:
+    async def declare(self, uid: int, when: Cron | Every | None, is_starting: bool) -> None:
         """A node serves the workflow type with the name of this schedule, and ``when`` is its ``schedule=``."""
         state = self.state
         if state.declarations is None and when is None:
             return
         state.declarations = state.declarations or Declarations()
-        state.declarations.add(Report(uid, when, self._now()), self._node.is_member)
+        state.declarations.add(Report(uid, when, self._now()), self._node.is_member, is_starting=is_starting)
         self._follow(state.declarations)
         if 0 < state.next_run <= self._now():  # the timer has fired while no node served the class
             self.ctx.tell(self.fire)
@@ -203,7 +203,9 @@ class Schedule(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Passivatio
         call = Call("start_scheduled", {"start": encode(start)}, id=self._node.runtime.env.token(16).hex())
         with untraced():
             self._node.entity_ref(definition.workflow, run_id).tell(call)
-        state.runs = [*state.runs, Run(definition.workflow, run_id, planned, self._now())][-MAX_RUNS:]
+        state.runs.append(Run(definition.workflow, run_id, planned, self._now()))
+        if len(state.runs) > MAX_RUNS:
+            del state.runs[1]  # the oldest one shows for how long starts have waited
         state.started += 1
 
     def _skip(self, definition: Definition, reason: str, number: int, since: float) -> None:
@@ -215,10 +217,9 @@ class Schedule(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Passivatio
     async def _find_obstacle(self, when: Cron | Every, now: float) -> Literal["missed", "overlap"] | None:
         """The reason why no workflow may start now. This also forgets the workflows that have ended."""
         state = self.state
-        if when.overlap == "allow":
-            state.runs = state.runs[-1:]
         found = [(run, await self._status_of(run)) for run in state.runs]
-        state.runs = [run for run, status in found if status != "over" or run == state.runs[-1]]
+        kept = ("sent",) if when.overlap == "allow" else ("sent", "active", "paused")
+        state.runs = [run for run, status in found if status in kept or run == state.runs[-1]]
         if any(status == "sent" and now - run.at >= MAX_LATENESS for run, status in found):
             return "missed"  # no node serves the class, and further starts would be a burst when one does
         has_overlap = when.overlap == "skip" and any(status in ("sent", "active") for _, status in found)

@@ -36,8 +36,6 @@ class ScheduleService:
         calls: calls the store; None without one.
         entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
 
-    Attributes:
-        is_declaring: whether a class was served whose schedule does not have the report of this node yet.
     """
 
     def __init__(
@@ -47,7 +45,7 @@ class ScheduleService:
         calls: StoreCalls | None,
         entity_ref: Callable[[str, str], ActorRef[Any]],
     ) -> None:
-        self.is_declaring: bool = False
+        self._is_declaring = False
         self._cluster = cluster
         self._runtime = runtime = entities.gateway.runtime
         self._entities = entities
@@ -55,6 +53,7 @@ class ScheduleService:
         self._node = None if calls is None else NodeParts(runtime, calls, codec, entity_ref, self._is_member)
         self._nursery = ServiceNursery(runtime.name)
         self._rules: dict[str, Recurrence | None] = {}
+        self._starting: set[str] = set()  # the classes whose first check has not succeeded yet
         self._reported_uid = 0
         self._wakeup = anyio.Event()
         self._declared = anyio.Event()
@@ -71,7 +70,8 @@ class ScheduleService:
             self._nursery.start_soon(self._report_regularly, "schedules")
         options = options_of(cls)
         self._rules[options.name] = options.schedule
-        self.is_declaring = True
+        self._starting.add(options.name)
+        self._is_declaring = True
         self._wakeup.set()
 
     def cluster_changed(self, *_: object) -> None:
@@ -81,7 +81,7 @@ class ScheduleService:
 
     async def wait_declared(self) -> None:
         """Wait until the schedules have the reports for all served classes, or an attempt has failed."""
-        while self.is_declaring:
+        while self._is_declaring:
             await self._declared.wait()
 
     def _is_member(self, uid: int) -> bool:
@@ -94,7 +94,7 @@ class ScheduleService:
             self._wakeup, self._reported_uid = anyio.Event(), self._runtime.uid
             reported = [await self._report(name, when) for name, when in list(self._rules.items())]
             if not self._wakeup.is_set():
-                self.is_declaring = False
+                self._is_declaring = False
                 self._declared.set()
                 self._declared = anyio.Event()
             with anyio.move_on_after(CHECK_INTERVAL if all(reported) else retry):
@@ -108,11 +108,13 @@ class ScheduleService:
         try:
             state = await self._node.read_state(SCHEDULE_TYPE, name)
             known = state.declarations if isinstance(state, ScheduleState) else None
-            if when is not None if known is None else all(each.uid != uid for each in known.reports):
+            is_missing = when is not None if known is None else all(each.uid != uid for each in known.reports)
+            if is_missing:
                 schedule: Schedule = new_proxy(self._entities.gateway, Schedule, name, None, None)
-                await schedule.declare(uid, when)
+                await schedule.declare(uid, when, name in self._starting)
         except CastyError as error:
             if self._runtime.running and self._runtime.repeat_log.allows("declarations of schedules", once_for=name):
                 self._runtime.log.warning("this node cannot declare the schedule of %s, and tries again: %s", name, error)
             return False
+        self._starting.discard(name)
         return True

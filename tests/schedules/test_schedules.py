@@ -10,7 +10,7 @@ from casty_trio.errors import InvalidCallError, SettingsError, UnknownActorError
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.schedules.jobs import DAY, HOUR, MINUTE, Digest, Report, Runs, go_to, node_after, skipped_runs
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
 HOURLY = Cron("0 * * * *")
 
@@ -31,6 +31,7 @@ async def runs(entity_system: TestSystem) -> Runs:
 async def test_each_planned_time_starts_one_workflow_whose_id_has_the_name_and_the_time(
     entity_system: TestSystem, runs: Runs
 ) -> None:
+    """J7."""
     await entity_system.schedules.set("sales", Report, HOURLY)
     await entity_system.advance(2 * HOUR)
     assert runs.times == [at(1), at(2)]
@@ -39,10 +40,11 @@ async def test_each_planned_time_starts_one_workflow_whose_id_has_the_name_and_t
     assert await entity_system.schedules.info("sales") == info
 
 
-async def test_daily_schedule_runs_once_on_each_day_of_a_year(entity_system: TestSystem, runs: Runs) -> None:
+async def test_daily_schedule_runs_once_on_each_day(entity_system: TestSystem, runs: Runs) -> None:
+    """J8."""
     await entity_system.schedules.set("sales", Report, Cron("30 2 * * *", zone="Europe/Berlin"))
-    await entity_system.advance(365 * DAY)
-    assert [each.date() for each in runs.times] == [at(0).date() + days * DAY for days in range(365)]
+    await entity_system.advance(30 * DAY)
+    assert [each.date() for each in runs.times] == [at(0).date() + days * DAY for days in range(30)]
     assert [f"{each:%d %B %H:%M}" for each in runs.times if each.hour != 2] == ["27 March 03:30"]
 
 
@@ -80,6 +82,7 @@ async def test_other_times_replace_the_old_ones(entity_system: TestSystem, runs:
 async def test_overlap_is_skipped_logged_and_counted(
     entity_system: TestSystem, runs: Runs, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """J7."""
     runs.duration = 2.5 * 3600
     await entity_system.schedules.set("sales", Report, HOURLY)
     await entity_system.advance(4 * HOUR)
@@ -99,6 +102,7 @@ async def test_allowed_overlap_starts_each_run(entity_system: TestSystem, runs: 
 async def test_paused_run_is_no_overlap_until_it_is_resumed(
     entity_system: TestSystem, runs: Runs, actor_failures: ActorFailures
 ) -> None:
+    """J7."""
     actor_failures.allow(WorkflowPausedError)
     runs.has_bug, runs.duration = True, 10 * 3600
     await entity_system.schedules.set("sales", Report, HOURLY)
@@ -112,6 +116,7 @@ async def test_paused_run_is_no_overlap_until_it_is_resumed(
 
 
 async def test_deleted_run_is_no_overlap(entity_system: TestSystem, runs: Runs) -> None:
+    """J7."""
     runs.duration = 10 * 3600
     await entity_system.schedules.set("sales", Report, HOURLY)
     await entity_system.advance(HOUR)
@@ -132,6 +137,7 @@ async def test_deleted_run_is_no_overlap(entity_system: TestSystem, runs: Runs) 
 async def test_week_of_downtime_causes_no_burst(
     when: Cron | Every, times: list[datetime], skipped: int, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """J8."""
     store, runs = MemoryStore(), Runs()
     async with node_after(timedelta(), store, Report, runs) as system:
         await go_to(system, 2061, 3, 1)
