@@ -580,11 +580,6 @@ class StateStore(MemberStore):
         await checkpoint()
         return False
 
-    async def is_in_outbox(self, kind: str, entity_id: str) -> bool:
-        """Whether the outbox has a committed row for an actor."""
-        await checkpoint()
-        return False
-
     @abstractmethod
     async def current_time(self) -> float:
         """Return the time of the clock that counts the delays of timers, in seconds since any fixed moment."""
@@ -714,6 +709,14 @@ class StateStore(MemberStore):
         An actor may have millions, so the call must not read more than ``limit``. Only `StateCommit.items` and `delete`
         remove items. A key has at most 1 100 bytes.
         """
+
+    async def read_with_mail(self, kind: str, entity_id: str) -> tuple[StoredState | None, bool]:
+        """Like `read`. Also return whether `messages` has one that is no timer, or the outbox has a row for the actor.
+
+        If not, the row contains the effect of each message that was stored before this call and is not set aside or held.
+        """
+        has_mail = any(not message.name for message in await self.messages([(kind, entity_id)], 100))
+        return await self.read(kind, entity_id), has_mail  # in this order, a commit between the two calls hides nothing
 
     @abstractmethod
     async def find(self, query: StateQuery) -> StatePage | None:
@@ -1081,9 +1084,6 @@ class SqlStore(StateStore):
     async def _move(self, limit: int) -> bool:
         """`move_outbox`, when the outbox has rows."""
 
-    async def is_in_outbox(self, kind: str, entity_id: str) -> bool:
-        return bool(await self._execute("SELECT 1 FROM casty_outbox WHERE kind = ? AND id = ? LIMIT 1", kind, entity_id))
-
     async def current_time(self) -> float:
         [(now,)] = await self._execute(f"SELECT {self._NOW}")
         return float(now)
@@ -1176,6 +1176,15 @@ class SqlStore(StateStore):
     async def items(self, kind: str, entity_id: str, start: bytes, limit: int) -> list[tuple[bytes, bytes]]:
         query = "SELECT key, value FROM casty_item WHERE kind = ? AND id = ? AND key >= ? ORDER BY key LIMIT ?"
         return [(key, value) for key, value in await self._execute(query, kind, entity_id, start, limit)]
+
+    async def read_with_mail(self, kind: str, entity_id: str) -> tuple[StoredState | None, bool]:
+        query = f"""SELECT revision, last_commit, state, state_revision, coalesce(
+            (SELECT 1 FROM casty_outbox WHERE kind = ? AND id = ? LIMIT 1),
+            (SELECT 1 FROM casty_message m WHERE kind = ? AND id = ? AND name = '' AND set_aside = 0
+                AND NOT {is_held(self._DELAY)} LIMIT 1)
+        ) FROM (SELECT 1) AS one LEFT JOIN casty_entity ON kind = ? AND id = ? AND {WAS_CHANGED}"""
+        [(*row, has_mail)] = await self._execute(query, *(kind, entity_id) * 3)
+        return None if row[0] is None else StoredState(*row), bool(has_mail)
 
     async def find(self, query: StateQuery) -> StatePage | None:
         return await find_states(self._execute, query)

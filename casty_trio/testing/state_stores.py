@@ -241,12 +241,16 @@ async def _check_posts(one: StateStore, other: StateStore) -> None:
     _expect([(each.message, each.delay) for each in found], [(text, 0) for text in texts], "post() keeps the order")
     _require(found[0].position in [each.position for each in await other.waiting(None, 1_000)], "posted messages are due")
     await one.claim([claim])
+    _expect(await other.read_with_mail(*key), (None, True), "read_with_mail() finds messages")
+    expected = StoredState(1, 1, b"state", 1), True
+    _expect(await other.read_with_mail(*NEIGHBOURS[0]), expected, "read_with_mail() returns the row")
     for number in range(MAX_BLOCKING_FAILURES + 1):
         await _commit(one, StateCommit(claim, 0, number + 1, failed=(FailedMessage(found[0].position, 100.0),)))
     _expect(await other.messages([key], 100), [], "posted messages wait for a postponed one, as those of one sender do")
-    await _commit(one, StateCommit(claim, 0, 9, handled=tuple(each.position for each in found)))
+    await _commit(one, StateCommit(claim, 0, 8, messages=(StoredMessage(*key, b"timer", "soon", 1e6),)))
+    _expect(await other.read_with_mail(*key), (None, False), "read_with_mail() ignores timers and held messages")
+    await _commit(one, StateCommit(claim, 0, 9, cancels_timers=True, handled=tuple(each.position for each in found)))
     _require(not await one.move_outbox(10), "move_outbox() returns False if the outbox is empty")
-    _require(not await one.is_in_outbox(*key), "is_in_outbox() returns False if the outbox is empty")
 
 
 async def _check_erasure(one: StateStore, other: StateStore) -> None:

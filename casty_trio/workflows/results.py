@@ -89,11 +89,11 @@ class WorkflowResults:
     async def _wait(self, workflow_id: str, waiter: _Waiter, *, until_end: bool) -> WorkflowState | None:
         delay = FIRST_LOOK
         while waiter.state is None:
-            state = await self._read(workflow_id)
-            if state is None and not await self._has_messages(workflow_id):  # an entity may have told it to start
-                state = await self._read(workflow_id)  # the commit of the start deletes its message
-                if state is None:
-                    return None
+            state, has_mail = await self._read(workflow_id)
+            if state is None and not has_mail:
+                return None
+            if state is not None and state.has_ended and has_mail:  # the mail may be a start with reuse_id=True
+                state = None
             if state is not None and not (until_end and state.status in UNDER_WAY):
                 return state
             delay = min(2 * delay if state is None else max(2 * delay, SHORTEST_WAIT), LONGEST_WAIT)
@@ -101,17 +101,11 @@ class WorkflowResults:
                 await waiter.woken.wait()
         return waiter.state
 
-    async def _read(self, workflow_id: str) -> WorkflowState | None:
-        stored = await self._calls.retry(partial(self._calls.store.read, self._type_name, workflow_id))
+    async def _read(self, workflow_id: str) -> tuple[WorkflowState | None, bool]:
+        """The state, and whether a stored message or a row of the outbox waits. That may be the start."""
+        stored, has_mail = await self._calls.retry(partial(self._calls.store.read_with_mail, self._type_name, workflow_id))
         state = None if stored is None or stored.state is None else self._codec.decode(stored.state)
-        return state if isinstance(state, WorkflowState) and state.run_id else None
-
-    async def _has_messages(self, workflow_id: str) -> bool:
-        """Looks into the outbox first: its rows become messages, so in this order a move in between hides none."""
-        store, key = self._calls.store, (self._type_name, workflow_id)
-        if await self._calls.retry(partial(store.is_in_outbox, *key)):
-            return True
-        return bool(await self._calls.retry(partial(store.messages, [key], 1)))
+        return state if isinstance(state, WorkflowState) and state.run_id else None, has_mail
 
 
 def unknown_workflow(type_name: str, workflow_id: str) -> UnknownWorkflowError:

@@ -351,7 +351,7 @@ MUTANTS = [
         "J10-unknown",
         "a workflow whose start is in the outbox counts as unknown",
         "sql/test_moving_rows.py::test_workflow_in_the_outbox_is_not_unknown",
-        ("WorkflowResults._has_messages", "return True", "pass"),
+        ("WorkflowResults._wait", "state is None and not has_mail", "state is None"),
     ),
     _mutant(
         "J5",

@@ -29,7 +29,7 @@ from casty_trio.sql import Outbox
 from casty_trio.sql.outbox import take_rows
 from casty_trio.stores import MemoryStore, SqliteStore, StateStore, StoredMessage, sqlite_store
 from casty_trio.stores.locations import parse_store
-from casty_trio.stores.state_store import MAX_MOVED_BYTES, POSTED_COLUMNS, posted_row
+from casty_trio.stores.state_store import MAX_MOVED_BYTES, POSTED_COLUMNS, SqlStore, posted_row
 from casty_trio.testing import TestSystem
 from tests.sql.sessions import new_database, query
 from tests.sql.test_outbox import Approval, Lines, Note, Notebook, Review
@@ -72,6 +72,11 @@ def letters(*texts: bytes) -> list[StoredMessage]:
     return [StoredMessage("letters", "ann", text) for text in texts]
 
 
+async def has_rows(store: StateStore) -> bool:
+    assert isinstance(store, SqlStore)
+    return bool(await store._execute("SELECT 1 FROM casty_outbox LIMIT 1"))
+
+
 async def moved(store: StateStore) -> list[bytes]:
     return [each.message for each in await store.list_messages(None, 0, 100_000)]
 
@@ -84,11 +89,10 @@ async def test_order_holds_when_a_batch_ends_inside_a_transaction(database: str)
         for texts in ((b"e", b"d", b"c"), (b"b", b"a")):
             with session(database) as connection:
                 insert(connection, letters(*texts))
-        assert await store.is_in_outbox("letters", "ann")
-        assert not await store.is_in_outbox("letters", "bob")
+        assert [await store.read_with_mail("letters", name) for name in ("ann", "bob")] == [(None, True), (None, False)]
         assert [await store.move_outbox(2) for _ in range(4)] == [True, True, False, False]
         assert await moved(store) == [b"e", b"d", b"c", b"b", b"a"]
-        assert not await store.is_in_outbox("letters", "ann")
+        assert not await has_rows(store)
 
 
 async def test_large_rows_are_moved_in_smaller_batches(database: str) -> None:
@@ -119,7 +123,7 @@ async def test_nodes_that_move_concurrently_keep_the_order_and_double_nothing(da
     texts = [b"%d" % number for number in range(300)]
 
     async def move(store: StateStore, limit: int) -> None:
-        while await store.is_in_outbox("letters", "ann"):
+        while await has_rows(store):
             await store.move_outbox(limit)
 
     async with opened(database) as one, opened(database) as other:
@@ -173,9 +177,9 @@ class Producer:
         self._path = str(folder / "app.db")
         self.outbox = Outbox(self._path, **options)
 
-    def tell(self, store: MemoryStore, method: Any, *arguments: object) -> None:
+    def tell(self, store: MemoryStore, method: Any, *arguments: object, **keywords: object) -> None:
         with session(self._path) as connection:
-            self.outbox.tell_sync(connection, method, *arguments)
+            self.outbox.tell_sync(connection, method, *arguments, **keywords)
         insert(store._database.connection, take_rows(self.outbox))
 
 
@@ -212,10 +216,20 @@ async def test_workflow_in_the_outbox_is_not_unknown(autojump_clock: MockClock, 
     assert await node.workflow(Review, "3").status() == "cancelled"
 
 
+async def test_result_is_that_of_the_new_run_after_a_start_that_reuses_an_id(
+    autojump_clock: MockClock, node: TestSystem, tmp_path: Path
+) -> None:
+    """J10."""
+    producer = Producer(tmp_path)
+    for line in ("first", "second"):
+        producer.tell(node.store, producer.outbox.workflow(Note, "1").start, line, reuse_id=True)
+        assert await node.workflow(Note, "1").result() == line
+
+
 async def test_backlog_is_moved_without_pauses(autojump_clock: MockClock, node: TestSystem) -> None:
     insert(node.store._database.connection, letters(*[b""] * (5 * BATCH)))
     await anyio.sleep(1)
-    assert not await node.store.is_in_outbox("letters", "ann")
+    assert not await has_rows(node.store)
 
 
 async def test_searches_continue_during_an_endless_backlog(autojump_clock: MockClock, tmp_path: Path) -> None:
@@ -269,7 +283,7 @@ async def test_system_without_a_cluster_leaves_the_outbox_alone(autojump_clock: 
     async with ActorSystem("reader", store=(store := MemoryStore())):
         insert(store._database.connection, letters(b"1"))
         await anyio.sleep(5)
-    assert await store.is_in_outbox("letters", "ann")
+    assert await has_rows(store)
 
 
 async def test_method_continues_the_trace_of_the_request(autojump_clock: MockClock, tmp_path: Path) -> None:
