@@ -22,6 +22,7 @@ nav:
       - Background jobs:
           - Run background jobs: how-to/run-background-jobs.md
           - Start work from your transaction: how-to/start-from-a-transaction.md
+          - Use Django: how-to/use-django.md
       - Actors:
           - Write a behaviour: how-to/write-a-behaviour.md
           - Ask an actor: how-to/ask-an-actor.md

@@ -66,7 +66,7 @@ def first_time(session: object, call_id: str, /) -> Coroutine[Any, Any, bool]:
         ...         session.add(Invoice(order=order.id))
     """
     # No `async def`: in synchronous code, `if first_time(...)` would find a coroutine, which is always true.
-    return _record(async_driver(session), call_id)
+    return _record_call(async_driver(session), call_id)
 
 
 def first_time_sync(session: object, call_id: str, /) -> bool:
@@ -82,7 +82,7 @@ def first_time_sync(session: object, call_id: str, /) -> bool:
         ...     if first_time_sync(connection, self.ctx.call_id):
         ...         Invoice.objects.create(order=order.id)
     """
-    return run_to_end(_record(sync_driver(session), call_id))
+    return run_to_end(_record_call(sync_driver(session), call_id))
 
 
 def prune_calls(session: object, /, *, older_than: timedelta) -> Coroutine[Any, Any, int]:
@@ -108,7 +108,7 @@ def prune_calls_sync(session: object, /, *, older_than: timedelta) -> int:
     return run_to_end(_prune(sync_driver(session), older_than))
 
 
-async def _record(driver: Driver, call_id: str) -> bool:
+async def _record_call(driver: Driver, call_id: str) -> bool:
     if not call_id or not is_storable(call_id):
         refuse("call_id", call_id, f"self.ctx.call_id, or another string of 1 to {MOST_KEY_BYTES} bytes without NUL")
     if not await driver.in_transaction():

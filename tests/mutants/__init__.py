@@ -348,6 +348,24 @@ MUTANTS = [
         ("_move_outbox", "database.execute('DELETE FROM casty_outbox WHERE position <= ?', (last,))", "pass"),
     ),
     _mutant(
+        "J11",
+        "first_time commits its row without the changes of the user",
+        "sql/test_first_time.py::test_session_without_a_transaction_is_refused",
+        ("_record_call", "not await driver.in_transaction()", "False"),
+    ),
+    _mutant(
+        "J12",
+        "a start whose reply was lost is stored, although it runs the workflow again",
+        "client/test_without_nodes.py::test_start_whose_reply_is_lost_is_not_stored_if_it_could_run_twice",
+        ("StoringHandle.start", "not reuses_id and ...", "True"),
+    ),
+    _mutant(
+        "J12-store",
+        "a client without nodes accepts a store that its cluster has never used",
+        "client/test_without_nodes.py::test_wrong_name_or_store_is_refused_without_nodes",
+        ("StoreDirectory._read", "bool(table.version)", "True"),
+    ),
+    _mutant(
         "J10-unknown",
         "a workflow whose start is in the outbox counts as unknown",
         "sql/test_moving_rows.py::test_workflow_in_the_outbox_is_not_unknown",

@@ -44,6 +44,7 @@ async def wait_until_blocked(database: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 async def test_call_is_first_until_an_attempt_has_committed(kind: str, tmp_path: Path) -> None:
+    """J11."""
     database = new_database(kind, tmp_path)
     assert [await attempt(kind, database, commit=commit) for commit in (False, True, True)] == [True, True, False]
     assert [await attempt(kind, database, "b", commit=commit) for commit in (False, True)] == [True, True]
@@ -51,6 +52,7 @@ async def test_call_is_first_until_an_attempt_has_committed(kind: str, tmp_path:
 
 @pytest.mark.parametrize("kind", KINDS)
 async def test_session_without_a_transaction_is_refused(kind: str, tmp_path: Path) -> None:
+    """J11."""
     async with transaction(kind, new_database(kind, tmp_path), autocommit=True) as opened:
         with pytest.raises(UsageError, match="first_time needs an open transaction"):
             await is_first(opened)
@@ -70,6 +72,7 @@ async def test_pruning_deletes_only_old_calls(kind: str, tmp_path: Path) -> None
 @pytest.mark.parametrize("has_table", [True, False])
 @pytest.mark.parametrize("kind", ["django postgresql", "asyncpg postgresql"])
 async def test_concurrent_attempt_waits_for_the_open_one(kind: str, has_table: bool, commit: bool) -> None:
+    """J11."""
     database = postgres.new_database()
     await attempt(kind, database, "earlier", commit=has_table)
     async with transaction(kind, database, commit=commit) as opened:
