@@ -21,6 +21,7 @@ nav:
           - Change and repair: how-to/change-a-workflow.md
       - Background jobs:
           - Run background jobs: how-to/run-background-jobs.md
+          - Run on a schedule: how-to/run-on-a-schedule.md
           - Start work from your transaction: how-to/start-from-a-transaction.md
           - Use Django: how-to/use-django.md
       - Actors:

@@ -20,6 +20,7 @@ from casty_trio.stores.state_store import is_storable
 from casty_trio.validation import refuse
 from casty_trio.workflows.access import WorkflowAccess
 from casty_trio.workflows.handle import hosted_type
+from casty_trio.workflows.queue_place import start_options
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -80,6 +81,7 @@ class Schedules:
         check_recurrence("when", when)
         _check_name(name)
         workflow = hosted_type(self._gateway, cls).workflow
+        start_options(workflow.options, name if key is None and workflow.options.queue else key, priority, None)
         if argument is NO_ARGUMENT:
             workflow.check_scheduled_argument("pass argument=")
         encoded = b"" if argument is NO_ARGUMENT else workflow.encode_argument(argument)

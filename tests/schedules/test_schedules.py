@@ -3,9 +3,10 @@
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+import anyio
 import pytest
 
-from casty_trio import Cron, Every, MemoryStore, ScheduleInfo, Workflow
+from casty_trio import Cron, Every, MemoryStore, Queue, ScheduleInfo, Workflow
 from casty_trio.errors import InvalidCallError, SettingsError, UnknownActorError, UnknownScheduleError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.schedules.jobs import DAY, HOUR, MINUTE, Digest, Report, Runs, go_to, node_after, skipped_runs
@@ -115,6 +116,37 @@ async def test_paused_run_is_no_overlap_until_it_is_resumed(
     assert runs.times == [at(1), at(2)]
 
 
+class Queued(Report, queue=Queue(limit_per_key=1)):
+    pass
+
+
+async def test_queued_run_is_an_overlap(entity_system: TestSystem, runs: Runs) -> None:
+    """J7: the workflow keeps its planned time while it waits."""
+    entity_system.serve(Queued, runs)
+    await entity_system.queues.pause(Queued)
+    await entity_system.schedules.set("sales", Queued, HOURLY)
+    await entity_system.advance(3 * HOUR)
+    await entity_system.queues.resume(Queued)
+    await entity_system.advance(HOUR)
+    assert runs.times == [at(1), at(4)]
+
+
+async def test_default_key_is_the_name_of_the_schedule(entity_system: TestSystem, runs: Runs) -> None:
+    runs.duration = 10 * 3600
+    entity_system.serve(Queued, runs)
+    await entity_system.schedules.set("a", Queued, Cron("0 * * * *", overlap="allow"))
+    await entity_system.schedules.set("b", Queued, Cron("1 * * * *"))
+    await entity_system.schedules.set("c", Queued, Cron("30 1 * * *"), key="a")
+    await entity_system.advance(3 * HOUR)
+    assert runs.ids == ["b@2061-03-01T00:01:00Z", "a@2061-03-01T01:00:00Z"]
+
+
+async def test_schedule_that_waits_leaves_the_memory(entity_system: TestSystem, runs: Runs) -> None:
+    await entity_system.schedules.set("sales", Report, HOURLY)
+    await anyio.sleep(7)
+    assert entity_system._persistence.running_entities() == []
+
+
 async def test_deleted_run_is_no_overlap(entity_system: TestSystem, runs: Runs) -> None:
     """J7."""
     runs.duration = 10 * 3600
@@ -202,6 +234,8 @@ async def test_unknown_schedule_is_an_error(entity_system: TestSystem, runs: Run
         (("a", int, HOURLY), {}, SettingsError, "a subclass of Workflow"),
         (("a", Digest, HOURLY), {}, InvalidCallError, "pass argument="),
         (("a", Digest, HOURLY), {"argument": 5}, InvalidCallError, "wrong argument"),
+        (("a", Report, HOURLY), {"key": "acme"}, InvalidCallError, "need a queue"),
+        (("a", Report, HOURLY), {"priority": "high"}, SettingsError, "priority"),
         (("a", Report, HOURLY), {}, UnknownActorError, "a node that serves a workflow"),
     ],
 )
