@@ -11,7 +11,7 @@ import anyio
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.cluster.service import ClusterService
 from casty_trio.durable.store_calls import StoreCalls
-from casty_trio.entities.proxy import new_proxy
+from casty_trio.entities.proxy import new_proxy, stored_calls
 from casty_trio.entities.service import EntityService
 from casty_trio.errors import CastyError
 from casty_trio.model.member import MemberStatus
@@ -25,6 +25,9 @@ CHECK_INTERVAL: Final = 60.0
 """Seconds between two checks that each schedule has the report of this node. Another release may have created it since."""
 
 FIRST_RETRY: Final = 1.0
+
+MAX_WAIT: Final = 10.0
+"""Seconds for which ``system.schedules`` waits for the reports after ``serve``. The store may be unavailable."""
 
 
 class ScheduleService:
@@ -80,9 +83,10 @@ class ScheduleService:
             self._wakeup.set()
 
     async def wait_declared(self) -> None:
-        """Wait until the schedules have the reports for all served classes, or an attempt has failed."""
-        while self._is_declaring:
-            await self._declared.wait()
+        """Wait until the schedules have the reports for all classes, an attempt has failed, or `MAX_WAIT` is over."""
+        if self._is_declaring and stored_calls.get() is None:  # ``run`` of a workflow has another event loop
+            with anyio.move_on_after(MAX_WAIT):
+                await self._declared.wait()
 
     def _is_member(self, uid: int) -> bool:
         member = self._cluster.by_uid.get(uid)
