@@ -223,7 +223,8 @@ class TestSystem(ClusteredActorSystem):
         It raises `WaitTimeoutError` if the workflow has only waited for ten seconds of real time.
         """
         handle = _TestHandle[A, R](self._entities, cls, id, timeout)
-        handle.skip_backoff, handle.is_busy = self._skip_backoff, self._has_busy_workflows
+        handle.skip_backoff = self._skip_backoff
+        handle.is_busy = lambda: self._has_busy_workflows() or bool(self._rate_lines)  # a daily rate takes many skips
         handle.read_outboxes = self._read_outboxes
         return handle
 
