@@ -7,22 +7,26 @@ from typing import Literal, get_args
 
 from tests.bench.programs.measuring import (
     AGENT_TURNS,
+    BACKLOGS,
     BRANCHES,
     CLUSTERS,
     CROWD,
     FAN_OUTS,
     IDLE_NODES,
+    JOB_KEYS,
     LEAVES,
     MANY_ENTITIES,
     NODES,
 )
 
 __all__ = [
+    "BACKLOG_ROWS",
     "CALL_ROWS",
     "CLUSTER_ROWS",
     "COST_ROWS",
     "CROWD_ROWS",
     "DURABLE_ROWS",
+    "JOB_ROWS",
     "LOOPS",
     "LOOP_ROWS",
     "MONITORING_ROWS",
@@ -45,7 +49,7 @@ Source = Literal[
 ]
 """``casty_trio`` runs on Trio, and so does ``baseline``, which is another checkout. `LOOPS` run on those event loops."""
 
-Unit = Literal["/s", "KiB", "s", "ms", "B/s"]
+Unit = Literal["/s", "KiB", "MiB", "s", "ms", "B/s"]
 SOURCES: tuple[Source, ...] = get_args(Source)
 LOOPS: tuple[Source, ...] = ("asyncio", "uvloop")
 OPTIONAL_PACKAGES: dict[Source, str] = {
@@ -152,6 +156,8 @@ RESTATE_WORKFLOWS = Program("restate", "calls_restate", ("workflows",))
 DBOS_WORKFLOWS = Program("dbos", "calls_dbos", ("workflows",))
 TEMPORAL_WORKFLOWS = Program("temporal", "calls_temporal", ("workflows",))
 OURS_COSTS = {work: Program("casty_trio", "workflow_costs", (work,)) for work in ("steps", "children", "agent", "short")}
+BOTH_QUEUES = Program("dbos", "jobs")  # it also measures casty_trio, so that both have the same server
+OURS_BACKLOGS = {keys: Program("casty_trio", "backlog", (keys,)) for keys in ("one", "many")}
 
 # Programs that are compared run one after the other, so that a slow minute of the machine affects both.
 PROGRAMS = (
@@ -205,6 +211,8 @@ PROGRAMS = (
     RESTATE_WORKFLOWS,
     TEMPORAL_WORKFLOWS,
     *OURS_COSTS.values(),
+    BOTH_QUEUES,
+    *OURS_BACKLOGS.values(),
     OURS_MONITORED_CALLS,
 )
 
@@ -220,13 +228,14 @@ ENTITY_GOAL = 0.67
 """A tell to an entity takes at most one and a half times as long as one to an actor that is not sharded."""
 METHOD_GOAL = 0.8
 FAN_OUT_GOAL = 2.0
+BACKLOG_GOAL = 1.5
 
 
 def row(name: str, title: str, goal: float | None, **figures: tuple[Program, str]) -> Row:
     """Create a row. The keywords are sources, each with a program and the key of the figure in its output."""
     [(_, key), *_] = figures.values()
     endings: dict[str, Unit] = {"per_s": "/s", "kib_per_actor": "KiB", "_ms": "ms"}
-    endings |= {"kib_per_client": "KiB", "_kib": "KiB", "_bytes": "B/s", "_s": "s"}
+    endings |= {"kib_per_client": "KiB", "_kib": "KiB", "_mib": "MiB", "_bytes": "B/s", "_s": "s"}
     unit = next(unit for ending, unit in endings.items() if key.endswith(ending))
     return Row(name, title, unit, goal, {source: Figure(*figures[source]) for source in SOURCES if source in figures})
 
@@ -470,6 +479,40 @@ COST_ROWS = (
 )
 """The costs of workflows on one node with SQLite. The limit of a large fan-out is an operation in a small one."""
 
+JOB_ROWS = tuple(
+    row(
+        f"peers_queue_{name}_{settings}",
+        f"{title}; DBOS {described}",
+        None,
+        casty_trio=(BOTH_QUEUES, f"casty_trio_{key}"),
+        dbos=(BOTH_QUEUES, f"dbos_{settings}_{key}"),
+    )
+    for name, key, title in (
+        ("jobs", "jobs_per_s", "jobs"),
+        ("keyed_jobs", "keyed_jobs_per_s", f"jobs with {JOB_KEYS} keys"),
+        ("first_step", "first_step_ms", "from a start to its step"),
+    )
+    for settings, described in (("default", "with its defaults"), ("tuned", "tuned"))
+)
+"""Jobs of one step in a queue, on PostgreSQL."""
+
+BACKLOG_ROWS = tuple(
+    row(
+        f"backlog_{keys}_{name}",
+        f"{BACKLOGS[1]:_} queued, {described}: {title}".replace("_", " "),
+        goal,
+        casty_trio=(OURS_BACKLOGS[keys], f"long_{key}"),
+        limit=(OURS_BACKLOGS[keys], f"short_{key}"),
+    )
+    for keys, described in (("one", "one key"), ("many", "a key for each"))
+    for name, key, title, goal in (
+        ("time", "job_ms", "time for each job", BACKLOG_GOAL),
+        ("cpu", "cpu_ms", "CPU time of the node for each job", BACKLOG_GOAL),
+        ("memory", "node_mib", "memory of the node", None),
+    )
+)
+"""The costs of a job behind a long backlog, on PostgreSQL. The limit is the same work with a short one."""
+
 MONITORING_ROWS = tuple(
     row(
         f"monitoring_{variant}_{load}",
@@ -580,6 +623,8 @@ ROWS = (
     *CALL_ROWS,
     *WORKFLOW_ROWS,
     *COST_ROWS,
+    *JOB_ROWS,
+    *BACKLOG_ROWS,
     *MONITORING_ROWS,
 )
 

@@ -43,6 +43,10 @@ WORKFLOWS_BEGIN = "<!-- figures of workflows: written by python -m tests.bench -
 WORKFLOWS_END = "<!-- end of figures of workflows -->"
 COSTS_BEGIN = "<!-- costs of workflows: written by python -m tests.bench --update-docs, not by hand -->"
 COSTS_END = "<!-- end of costs of workflows -->"
+JOBS_BEGIN = "<!-- figures of queues: written by python -m tests.bench --update-docs, not by hand -->"
+JOBS_END = "<!-- end of figures of queues -->"
+BACKLOG_BEGIN = "<!-- costs of a backlog: written by python -m tests.bench --update-docs, not by hand -->"
+BACKLOG_END = "<!-- end of costs of a backlog -->"
 MONITORING_BEGIN = "<!-- figures of monitoring: written by python -m tests.bench --update-docs, not by hand -->"
 MONITORING_END = "<!-- end of figures of monitoring -->"
 PEERS: dict[Source, str] = {
@@ -69,6 +73,8 @@ COLUMNS: dict[Part, tuple[int, ...]] = {
     "calls": (0, 1, 2, 3, 4, 14, 15, 16, 17, 18),
     "workflows": (0, 1, 15, 19, 16, 20, 17, 21),
     "costs": (0, 1, 2, 3, 4),
+    "jobs": (0, 1, 16, 20),
+    "backlog": (0, 1, 2, 3, 4),
     "monitoring": (0, 1, 2, 3, 4),
 }
 """The columns of the table of each part."""
@@ -82,6 +88,8 @@ COMMENTS: dict[Part, tuple[str, str]] = {
     "calls": (CALLS_BEGIN, CALLS_END),
     "workflows": (WORKFLOWS_BEGIN, WORKFLOWS_END),
     "costs": (COSTS_BEGIN, COSTS_END),
+    "jobs": (JOBS_BEGIN, JOBS_END),
+    "backlog": (BACKLOG_BEGIN, BACKLOG_END),
     "monitoring": (MONITORING_BEGIN, MONITORING_END),
 }
 """The comments before and after the tables of each part."""

@@ -7,11 +7,13 @@ from pathlib import Path
 from typing import Any, Literal, get_args
 
 from tests.bench.catalog import (
+    BACKLOG_ROWS,
     CALL_ROWS,
     CLUSTER_ROWS,
     COST_ROWS,
     CROWD_ROWS,
     DURABLE_ROWS,
+    JOB_ROWS,
     LOOP_ROWS,
     MONITORING_ROWS,
     WORKFLOW_ROWS,
@@ -26,7 +28,9 @@ __all__ = ["RUNS", "Part", "Results", "RowResult", "collect", "load", "save", "s
 RUNS = Path(__file__).parent / "runs"
 """The runs in docs/reference/performance.md: a file for each part of the page and Python version."""
 
-Part = Literal["python", "loops", "cluster", "crowd", "durable", "calls", "workflows", "costs", "monitoring"]
+Part = Literal[
+    "python", "loops", "cluster", "crowd", "durable", "calls", "workflows", "costs", "jobs", "backlog", "monitoring"
+]
 """A part of docs/reference/performance.md. "python" has a table for each version."""
 
 
@@ -121,6 +125,8 @@ def store_run(run: Results) -> list[Part]:
     parts.update(dict.fromkeys((row.name for row in CALL_ROWS), "calls"))
     parts.update(dict.fromkeys((row.name for row in WORKFLOW_ROWS), "workflows"))
     parts.update(dict.fromkeys((row.name for row in COST_ROWS), "costs"))
+    parts.update(dict.fromkeys((row.name for row in JOB_ROWS), "jobs"))
+    parts.update(dict.fromkeys((row.name for row in BACKLOG_ROWS), "backlog"))
     parts.update(dict.fromkeys((row.name for row in MONITORING_ROWS), "monitoring"))
     rows: dict[Part, list[RowResult]] = {part: [] for part in get_args(Part)}
     for row in run.rows:

@@ -20,8 +20,8 @@ from tests.bench.programs.measuring import LOOP_VARIABLE
 __all__ = ["ROOT", "Measured", "ProgramError", "Runner"]
 
 ROOT = Path(__file__).parents[2]
-TIMEOUT = 180.0
-"""Seconds for one program. The longest one takes twenty on a busy machine."""
+TIMEOUT = 360.0
+"""Seconds for one program. The longest ones write a million workflows, which takes minutes on a busy machine."""
 
 
 class ProgramError(Exception):

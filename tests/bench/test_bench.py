@@ -2,6 +2,7 @@
 
 import dataclasses
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
@@ -185,7 +186,6 @@ def test_rows_of_many_clients_have_their_own_file_and_table(
 def test_page_contains_the_tables_of_the_stored_runs() -> None:
     assert stored_runs()
     assert between(stored_runs()) in PAGE.read_text(encoding="utf-8")
-    parts: tuple[Part, ...] = ("loops", "cluster", "crowd", "durable", "calls", "workflows", "costs", "monitoring")
-    for part in parts:
+    for part in get_args(Part):
         for run in stored_runs(part):
             assert as_markdown(run, part) in PAGE.read_text(encoding="utf-8")
