@@ -102,6 +102,7 @@ nav:
           - Stored classes: reference/stored-classes.md
           - Compatible changes: reference/compatible-changes.md
           - Testing: reference/testing.md
+          - Coming from Celery: reference/coming-from-celery.md
           - Coming from casty or Akka: reference/coming-from.md
       - Operations:
           - Settings: reference/settings.md
@@ -159,6 +160,7 @@ extra_css: [extra.css]
 markdown_extensions:
   - admonition
   - attr_list
+  - md_in_html
   - pymdownx.details
   - pymdownx.highlight
   - pymdownx.snippets: { base_path: [.], check_paths: true }
