@@ -20,7 +20,7 @@ from tests.run_program import run_program
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SIMULATIONS = {"shipping_under_faults.py"}
-ENDLESS = {EXAMPLES / "chat", EXAMPLES / "dashboard"}  # they have tests of their own
+ENDLESS = {EXAMPLES / "chat", EXAMPLES / "dashboard", EXAMPLES / "imports"}  # they have tests of their own
 
 
 def programs() -> Iterator[Path]:
