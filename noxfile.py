@@ -176,6 +176,15 @@ def examples(session: nox.Session) -> None:
     pytest(session, "-m", "not servers", "tests/examples", "--ignore=tests/examples/test_chat_cluster.py", *session.posargs)
 
 
+@nox.session(default=False)
+def imports(session: nox.Session) -> None:
+    """Let the import example process 2 000 documents on PostgreSQL while a worker is killed. It takes some minutes."""
+    install(session, "test")
+    session.env["CASTY_DOCUMENTS"] = "2000"
+    test = ["tests/examples/test_imports_processes.py", "-k", "postgresql"]
+    session.run("pytest", "-rP", "-o", "faulthandler_timeout=600", *test, *session.posargs)
+
+
 @nox.session(python=newest())
 def coverage(session: nox.Session) -> None:
     """Measure the coverage of lines and branches. The pure modules must have 100 %."""

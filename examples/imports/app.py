@@ -1,4 +1,4 @@
-"""The web API of the import service. See README.md."""
+# The web API of the import service. README.md says how to start it.
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

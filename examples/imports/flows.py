@@ -1,4 +1,4 @@
-"""The background work of the service: imports and tenants are entities, and each document is a workflow in a queue."""
+# The background work of the service: imports and tenants are entities, and each document is a workflow in a queue.
 
 from typing import Literal, NamedTuple
 
