@@ -11,6 +11,7 @@ import pytest
 from sqlalchemy import select
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
+from casty_trio.sql import Outbox
 from casty_trio.testing import TestSystem
 from examples.imports import fake, flows, team
 from examples.imports.flows import Document, Import, Progress
@@ -62,6 +63,8 @@ async def service(entity_system: TestSystem, tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(team, "engine", create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/team.db"))
     monkeypatch.setattr(team, "sessions", async_sessionmaker(team.engine))
     monkeypatch.setattr(team, "IS_SQLITE", True)
+    monkeypatch.setattr(flows, "outbox", Outbox(tmp_path / "team.db"))
+    entity_system.attach_outbox(flows.outbox)
     async with team.lifespan():
         flows.serve(entity_system)
         yield Service(entity_system)
