@@ -180,7 +180,7 @@ def examples(session: nox.Session) -> None:
 def imports(session: nox.Session) -> None:
     """Let the import example process 2 000 documents on PostgreSQL while a worker is killed. It takes some minutes."""
     install(session, "test")
-    session.env["CASTY_DOCUMENTS"] = "2000"
+    session.env.update(CASTY_DOCUMENTS="2000", API_RATE="20")
     test = ["tests/examples/test_imports_processes.py", "-k", "postgresql"]
     session.run("pytest", "-rP", "-o", "faulthandler_timeout=600", *test, *session.posargs)
 

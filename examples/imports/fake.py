@@ -3,6 +3,7 @@
 `GET /calls` lists the requests, so that a test can check the limits from outside the workers.
 """
 
+import os
 import time
 from collections import deque
 from collections.abc import Callable
@@ -11,13 +12,14 @@ from typing import NamedTuple
 from fastapi import FastAPI, Request, Response
 from fastapi.responses import PlainTextResponse
 
-RATE = 20  # requests for labels in any second
+RATE = int(os.environ.get("API_RATE", "20"))  # requests for labels in any second
 
 
 class Call(NamedTuple):
     time: float
     kind: str  # download, label, refusal, reindex or report
     subject: str  # a document is named `tenant/name`
+    agent: str = ""  # the User-Agent of a download
 
 
 def create_app(clock: Callable[[], float] = time.monotonic) -> FastAPI:
@@ -26,8 +28,8 @@ def create_app(clock: Callable[[], float] = time.monotonic) -> FastAPI:
     accepted: deque[float] = deque(maxlen=RATE)
 
     @app.get("/documents/{tenant}")
-    async def download(tenant: str, name: str) -> Response:
-        calls.append(Call(clock(), "download", f"{tenant}/{name}"))
+    async def download(request: Request, tenant: str, name: str) -> Response:
+        calls.append(Call(clock(), "download", f"{tenant}/{name}", request.headers.get("User-Agent", "")))
         return PlainTextResponse(f"{tenant}/{name}\nThe first line is the title.", 404 if "missing" in name else 200)
 
     @app.post("/labels")

@@ -32,9 +32,9 @@ class Document(Workflow[Job, None], queue=Queue(limit=12, limit_per_key=3)):
     async def download(self, job: Job) -> str:
         return (await team.http.get(f"/documents/{job.tenant}", params={"name": job.name})).raise_for_status().text
 
-    # The API allows 20 requests a second. The margin is for requests that the network delays.
+    # The rate holds for all workers together. Its margin is for requests that the network delays.
     # An outage of the API is no fault of the document, so this step is repeated, and then pauses its workflow.
-    @step(rate=Rate(18, per=1, name="enrich-api"))
+    @step(rate=Rate(team.API_RATE - 2, per=1, name="enrich-api"))
     async def enrich(self, title: str) -> str:
         response = await team.http.post("/labels", content=title)
         if response.status_code == 429:

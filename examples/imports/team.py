@@ -13,6 +13,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_co
 
 DATABASE_URL = os.environ.get("DATABASE_URL", "imports.db")
 IS_SQLITE = "://" not in DATABASE_URL
+API_RATE = int(os.environ.get("API_RATE", "20"))  # requests for labels in a second
 MONTHLY_QUOTA = 5000  # documents for each tenant
 
 
@@ -42,7 +43,7 @@ class DocumentRow(Base):
 def services_client() -> httpx2.AsyncClient:
     """A client for the services at SERVICES_URL. Without this variable, their fakes run in this process."""
     if url := os.environ.get("SERVICES_URL"):
-        return httpx2.AsyncClient(base_url=url, timeout=30)
+        return httpx2.AsyncClient(base_url=url, timeout=30, headers={"User-Agent": f"imports/{os.getpid()}"})
     from examples.imports import fake
 
     return httpx2.AsyncClient(base_url="http://fake", transport=httpx2.ASGITransport(fake.app))

@@ -1,6 +1,7 @@
 """The background work of the import example, with its fake services, the team's tables in SQLite, and movable time."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -9,7 +10,7 @@ from zoneinfo import ZoneInfo
 import httpx2
 import pytest
 from sqlalchemy import select
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
 from casty_trio.sql import Outbox
 from casty_trio.testing import TestSystem
@@ -35,7 +36,7 @@ class Service:
     async def progress(self, import_id: str) -> Progress:
         """The last event of an import, when nothing runs any more."""
         await self.system.settle()
-        return [event async for _, event in self.system.history(self.system.entity(Import, import_id), Progress)][-1]
+        return [each async for _, each in self.system.history(self.system.entity(Import, import_id), Progress)][-1]
 
     async def rows(self) -> list[str]:
         async with team.sessions() as session:
@@ -73,8 +74,26 @@ async def service(entity_system: TestSystem, tmp_path: Path, monkeypatch: pytest
 async def test_each_document_gets_a_row_and_an_event(service: Service) -> None:
     await service.begin("1", "acme", ["a.txt", "b.txt"])
     events = service.system.history(service.system.entity(Import, "1"), Progress)
-    assert [(event.status, event.done) async for _, event in events] == [("running", 0), ("running", 1), ("done", 2)]
+    assert [(each.status, each.done) async for _, each in events] == [("running", 0), ("running", 1), ("done", 2)]
     assert await service.rows() == ["a.txt", "b.txt"]
+
+
+async def test_save_that_is_repeated_after_its_commit_counts_once(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+    begin, commits = team.sessions.begin, list[AsyncSession]()
+
+    @asynccontextmanager
+    async def lose_first_reply() -> AsyncGenerator[AsyncSession]:
+        async with begin() as session:
+            yield session
+        commits.append(session)
+        if len(commits) == 1:
+            raise ConnectionResetError
+
+    monkeypatch.setattr(team.sessions, "begin", lose_first_reply)
+    await service.begin("1", "acme", ["a.txt"])
+    await service.system.advance(2)
+    assert len(commits) == 2
+    assert (await service.rows(), (await service.progress("1")).done) == (["a.txt"], 1)
 
 
 async def test_empty_import_is_done(service: Service) -> None:

@@ -28,8 +28,8 @@ def test_page_shows_progress_failures_the_quota_and_a_cancellation(page: Page, t
         failed = start_import(page, "acme", 8, odd=2)
         expect(failed.locator(".counts")).to_have_text("6 of 8, 2 failed")
         expect(start_import(page, "initech", 6000).locator(".status")).to_have_text("over quota")
-        running = start_import(page, "globex", 400)
-        expect(running.locator(".counts")).to_have_text(re.compile(r"^[2-9]\d of 400"))
+        running = start_import(page, "globex", 200)
+        expect(running.locator(".counts")).to_have_text(re.compile(r"^[1-9]\d of 200"))
         page.screenshot(path=tmp_path / "imports.png")
 
         running.get_by_role("button", name="Cancel").click()

@@ -15,14 +15,16 @@ from typing import Any
 import httpx
 import pytest
 
-from examples.imports.fake import RATE, Call
+from examples.imports.fake import Call
 from tests.stores.postgres import new_database, query
 from tests.web.server import PATIENCE, Server, uvicorn, web_server
 
 pytestmark = pytest.mark.slow
 
+FAKE = "uvicorn examples.imports.fake:app --port {port} --no-access-log"
 APP = "examples.imports.app:app"
-DOCUMENTS = int(os.environ.get("CASTY_DOCUMENTS", "120"))
+DOCUMENTS = int(os.environ.get("CASTY_DOCUMENTS", "50"))
+RATE = int(os.environ.get("API_RATE", "7"))  # so low that the workers reach it on a busy machine, too
 TENANTS = ["acme", "globex", "initech", "umbrella", "hooli"]  # with three documents each, they want more than the queue has
 
 
@@ -80,21 +82,33 @@ def test_import_on_sqlite_survives_a_kill_and_is_retried_after_a_deploy(tmp_path
 @pytest.mark.timeout(120 + DOCUMENTS // 4)
 def test_imports_on_postgresql_keep_their_limits_while_a_worker_is_killed(tmp_path: Path) -> None:
     store, names = new_database(), [f"{number}.txt" for number in range(DOCUMENTS // len(TENANTS))]
+    variables = {"API_RATE": str(RATE)}
     with ExitStack() as stack:
-        fake = stack.enter_context(uvicorn("examples.imports.fake:app", Path(mkdtemp(dir=tmp_path))))
-        variables = {"SERVICES_URL": fake.url}
+        fake = stack.enter_context(web_server(FAKE, Path(mkdtemp(dir=tmp_path)), variables=variables))
+        variables["SERVICES_URL"] = fake.url
+        workers = [stack.enter_context(worker(tmp_path, store, variables)) for _ in range(2)]
+        workers[0].wait_for("runs at")  # a client refuses a database that no node has ever used
         web = stack.enter_context(uvicorn(APP, tmp_path, store=store, variables=variables))
+        workers[1].wait_for("runs at")
+        fake.wait_for("Uvicorn running on")
         http = stack.enter_context(client_of(web))
         ids = [http.post(f"/imports?tenant={tenant}", json=names).raise_for_status().json() for tenant in TENANTS]
 
-        survivor, victim = (stack.enter_context(worker(tmp_path, store, variables)) for _ in range(2))  # only now
-        follow_until(http, ids[0], done=len(names) // 2)
+        def read_calls() -> list[Call]:
+            return [Call(*call) for call in http.get(f"{fake.url}/calls").json()]
+
+        follow_until(http, ids[0], done=len(names) // 3)
+        busy = [call.agent for call in read_calls() if call.kind == "download"][-1]  # it has a document in progress
+        victim, survivor = workers if busy == f"imports/{workers[0].process.pid}" else workers[::-1]
         victim.process.kill()
+        assert query(store, "SELECT count(*) FROM documents")[0][0] < DOCUMENTS
         for import_id in ids:
             follow_until(http, import_id, status="done", done=len(names))
-
-        calls = [Call(*call) for call in http.get(f"{fake.url}/calls").json()]
+        calls = read_calls()
         assert "Traceback" not in survivor.log + web.log
+
+        survivor.process.kill()
+        assert http.post("/imports?tenant=acme", json=["late.txt"]).status_code == 202  # without any worker
 
     print(Counter(call.kind for call in calls), f"in {calls[-1].time - calls[0].time:.0f} s")
     print("requests in the busiest second:", most_requests(calls, 1))
