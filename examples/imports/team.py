@@ -28,8 +28,8 @@ def new_id() -> str:
 
 class ImportRow(Base):
     __tablename__ = "imports"
-    id: Mapped[str] = mapped_column(primary_key=True, default_factory=new_id)
     tenant: Mapped[str]
+    id: Mapped[str] = mapped_column(primary_key=True, default_factory=new_id)
 
 
 class DocumentRow(Base):
