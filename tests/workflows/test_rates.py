@@ -177,7 +177,7 @@ def test_check_workflow_does_not_wait_for_rates() -> None:
         assert (system.now(), service.most_running) == (began, 1)
         return None
 
-    check_workflow(scenario, orders=1)
+    check_workflow(scenario, orders=1, cancel=False)
 
 
 class Blocking(Workflow[None, None], num_shards=1):

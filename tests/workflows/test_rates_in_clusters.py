@@ -130,6 +130,7 @@ def test_next_limiter_knows_the_uses_of_a_long_period(fault: str) -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_permits_that_arrive_late_are_not_used_together_with_later_ones() -> None:
     """J5: each node is paused at all moments of its exchange with the limiter."""
 
