@@ -10,7 +10,7 @@ import pytest
 from casty_trio import ClusteredActorSystem, Cron, Every, MemoryStore, Workflow
 from casty_trio.errors import DeclaredScheduleError, InvalidCallError, SettingsError
 from casty_trio.schedules.declarations import ROLLBACK_DELAY, Declarations, Report as NodeReport
-from casty_trio.testing import Simulation, TestSystem
+from casty_trio.testing import ScenarioSystem, Simulation, TestSystem, check_workflow
 from tests.cluster.simulated_clusters import Cluster, cluster, run
 from tests.schedules.jobs import DAY, HOUR, MINUTE, Digest, Report, Runs, go_to, node_after, release
 
@@ -19,12 +19,6 @@ pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 OLD, NEW = Cron("0 2 * * *"), Cron("0 5 * * *")
 
 NO_TIME = timedelta()
-
-
-@pytest.fixture(scope="module")
-def loop_name() -> str:
-    """The other tests of schedules also run on asyncio."""
-    return "trio"
 
 
 async def rules(system: ClusteredActorSystem) -> list[Cron | Every]:
@@ -41,6 +35,7 @@ async def deployed(when: Cron | None, runs: Runs) -> MemoryStore:
     return store
 
 
+@pytest.mark.parametrize("loop_name", ["trio", "asyncio"])
 async def test_serving_a_class_creates_its_schedule(entity_system: TestSystem) -> None:
     entity_system.serve(release(OLD), runs := Runs())
     assert (await entity_system.schedules.info("Report")).is_declared
@@ -146,6 +141,17 @@ async def test_class_whose_run_needs_an_argument_cannot_declare_a_schedule(entit
 
     with pytest.raises(InvalidCallError, match="let it take a datetime or None"):
         entity_system.serve(Daily)
+
+
+def test_check_of_a_workflow_ignores_its_schedule() -> None:
+    async def scenario(system: ScenarioSystem) -> None:
+        system.serve(report, runs := Runs())
+        await system.workflow(report, "by hand").start(system.now())
+        await system.advance(DAY)
+        assert set(runs.ids) == {"by hand"}
+
+    report = release(OLD)
+    check_workflow(scenario)
 
 
 def test_schedule_keyword_takes_no_string() -> None:

@@ -29,6 +29,7 @@ async def runs(entity_system: TestSystem) -> Runs:
     return runs
 
 
+@pytest.mark.parametrize("loop_name", ["trio", "asyncio"])
 async def test_each_planned_time_starts_one_workflow_whose_id_has_the_name_and_the_time(
     entity_system: TestSystem, runs: Runs
 ) -> None:

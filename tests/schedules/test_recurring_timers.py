@@ -77,6 +77,7 @@ def failing(error: Exception) -> Callable[[Sweeper], Awaitable[None]]:
     return fail
 
 
+@pytest.mark.parametrize("loop_name", ["trio", "asyncio"])
 async def test_timer_recurs_with_a_new_call_id_also_after_its_entity_has_stopped(entity_system: TestSystem) -> None:
     """J6."""
     sweeper, calls = serve(entity_system)
