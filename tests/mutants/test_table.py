@@ -22,7 +22,7 @@ def test_every_guarantee_has_a_mutant() -> None:
     distributed |= {"E1", "E2", "E3", "E4", "E5", "E6", "E7", "E8", "E9"}
     distributed |= {f"F{number}" for number in range(1, 12)}
     distributed |= {"M1", "M2", "M3", "M4", "M5"}
-    distributed |= {"K8", "J5", "J10"}
+    distributed |= {"K8", "J5", "J10", "J11", "J12"}
     assert {mutant.guarantee for mutant in MUTANTS} == local | distributed
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)
 
