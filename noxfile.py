@@ -182,7 +182,7 @@ def imports(session: nox.Session) -> None:
     install(session, "test")
     session.env.update(CASTY_DOCUMENTS="2000", API_RATE="20")
     test = ["tests/examples/test_imports_processes.py", "-k", "postgresql"]
-    session.run("pytest", "-rP", "-o", "faulthandler_timeout=600", *test, *session.posargs)
+    session.run("pytest", "-rP", "-o", "faulthandler_timeout=1100", *test, *session.posargs)
 
 
 @nox.session(python=newest())

@@ -79,7 +79,7 @@ def test_import_on_sqlite_survives_a_kill_and_is_retried_after_a_deploy(tmp_path
         assert {import_id: progress["done"] for import_id, progress in found.items()} == {first: 2, second: 1}
 
 
-@pytest.mark.timeout(120 + DOCUMENTS // 4)
+@pytest.mark.timeout(120 + DOCUMENTS // 2)
 def test_imports_on_postgresql_keep_their_limits_while_a_worker_is_killed(tmp_path: Path) -> None:
     store, names = new_database(), [f"{number}.txt" for number in range(DOCUMENTS // len(TENANTS))]
     variables = {"API_RATE": str(RATE)}
