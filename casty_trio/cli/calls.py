@@ -32,7 +32,8 @@ async def call_method(client: ClusterClient, type_name: str, entity_id: str, opt
     """Call a method, and print its result or its `ApplicationError` as JSON. Returns the exit code."""
     types = dict(client.topology.shard_homes)
     if type_name not in types:
-        raise SettingsError(f"no node serves the type {type_name!r}: the cluster has {', '.join(types) or 'no types'}")
+        own = ", ".join(name for name in types if not name.startswith("casty_trio."))
+        raise SettingsError(f"no node serves the type {type_name!r}: the cluster has {own or 'no types'}")
     if options.idempotency_key is not None:
         check_text("--idempotency-key", options.idempotency_key)
     ask = partial(client.ask, client.entity_ref(type_name, entity_id), timeout=options.timeout)
