@@ -24,7 +24,8 @@ class Job(NamedTuple):
 class Document(Workflow[Job, None], queue=Queue(limit=12, limit_per_key=3)):
     async def run(self, job: Job) -> None:
         try:
-            await self.save(job, await self.enrich(await parse(await self.download(job))))
+            title = await parse(await self.download(job))
+            await self.save(job, await self.enrich(title))
         except StepFailedError:
             await self.ctx.entity(Import, job.import_id).add_failed(job.name)
 
@@ -52,9 +53,8 @@ class Document(Workflow[Job, None], queue=Queue(limit=12, limit_per_key=3)):
 # The parent of some documents. Its cancellation reaches all of them, whether they run or wait in the queue.
 class Batch(Workflow[list[Job], None]):
     async def run(self, jobs: list[Job]) -> None:
-        await self.ctx.gather(
-            *(self.ctx.child(Document, job, key=job.tenant, priority=team.priority(job.tenant)) for job in jobs)
-        )
+        children = [self.ctx.child(Document, job, key=job.tenant, priority=team.priority(job.tenant)) for job in jobs]
+        await self.ctx.gather(*children)
 
 
 class Progress(BaseModel):
