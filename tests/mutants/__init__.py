@@ -1292,3 +1292,109 @@ MUTANTS += [
         ("Ledger._cancel", "self._effects.cancel_child(...)", "self.end_operation(number, None)"),
     ),
 ]
+
+QUEUE_MUTANTS = [
+    _mutant(
+        "J1",
+        "a queue admits one workflow too many",
+        "queues/test_limits.py::test_workflows_over_the_limit_are_queued",
+        ("Line.admit", "state.running >= limit", "state.running > limit"),
+    ),
+    _mutant(
+        "J1-key",
+        "a key gets one place too many",
+        "queues/test_limits.py::test_full_key_holds_up_no_other_key",
+        ("Line._next_of", "lane.holding >= limit", "lane.holding > limit"),
+    ),
+    _mutant(
+        "J1-paused",
+        "a paused queue admits workflows",
+        "queues/test_limits.py::test_paused_queue_accepts_starts_and_admits_nobody",
+        ("Line.admit", "state.is_paused", "False"),
+    ),
+    _mutant(
+        "J1-resumed",
+        "a resumed workflow does not wait for its place",
+        "queues/test_places.py::test_resumed_workflow_waits_for_a_place_and_goes_first",
+        ("QueuePlaces.come_back", "PlaceStatus.REQUESTED", "PlaceStatus.HELD"),
+    ),
+    _mutant(
+        "J1-beside",
+        "a paused workflow gives up its place while another step runs",
+        "queues/test_places.py::test_steps_beside_a_paused_step_need_a_place",
+        ("QueuePlaces.update", "is_idle", "True"),
+    ),
+    _mutant(
+        "J2",
+        "the last start of a key goes first",
+        "queues/test_limits.py::test_priority_overtakes_nothing_within_a_key",
+        ("Line.enqueue", "self._next_number()", "2**40 - self._next_number()"),
+    ),
+    _mutant(
+        "J2-told",
+        "told starts enter the queue in the order in which they reach their workflows",
+        "queues/test_limits.py::test_starts_that_one_method_tells_keep_their_order",
+        ("ProxyHandle._stored_start", "queue is None", "True"),
+    ),
+    _mutant(
+        "J2-priority",
+        "the lowest priority goes first",
+        "queues/test_limits.py::test_workflows_without_a_key_go_by_priority",
+        ("Line._store_lane", "MAX_PRIORITY - first.priority", "MAX_PRIORITY + first.priority"),
+    ),
+    _mutant(
+        "J3",
+        "a cancelled workflow keeps its place",
+        "queues/test_places.py::test_each_end_gives_the_place_back",
+        ("QueuePlaces.update", "self.send('leave', place.ticket)", "state.cancels or self.send('leave', place.ticket)"),
+    ),
+    _mutant(
+        "J3-deleted",
+        "a queue does not find the place of a deleted workflow",
+        "queues/test_places.py::test_place_of_a_deleted_workflow_is_found",
+        ("QueueHost.review", "self._admit(entry.ticket)", "None"),
+    ),
+    _mutant(
+        "J4",
+        "a paused workflow gives up the place of its key",
+        "queues/test_places.py::test_paused_workflow_keeps_only_the_place_of_its_key",
+        ("Line._count", "lane.holding += change", "lane.holding += change * (standing is not Standing.PAUSED)"),
+        ("Line._store_lane", "lane.waiting or lane.holding", "lane.waiting or lane.holding or self._state.paused"),
+    ),
+    _mutant(
+        "J4-outage",
+        "a queue admits new workflows however many are paused",
+        "queues/test_places.py::test_outage_does_not_use_up_the_backlog",
+        ("Line.admit", "state.has_too_many_paused", "False"),
+    ),
+]
+
+SIMULATED_JOBS = "sim/test_jobs.py::test_queues_and_schedules_keep_their_guarantees_under_faults"
+
+MUTANTS += QUEUE_MUTANTS
+MUTANTS += [each._replace(name=f"{each.name}-simulated", test=f"tests/{SIMULATED_JOBS}") for each in QUEUE_MUTANTS]
+MUTANTS += [
+    _mutant(
+        "J7-twice-simulated",
+        "a node that joins makes a schedule start its last planned time again",
+        SIMULATED_JOBS,
+        (
+            "Schedule.declare",
+            "self._follow(state.declarations)",
+            "self._follow(state.declarations) or [self._start(state.definition, f'{run.id} {uid}', run.planned) "
+            "for run in state.runs[-1:] if run.id.endswith('Z')]",
+        ),
+    ),
+    _mutant(
+        "J7-never-simulated",
+        "a planned time is skipped if its timer is a second late",
+        SIMULATED_JOBS,
+        ("Schedule.fire", "is_skipped(when, due.latest, now)", "now > due.latest + 1"),
+    ),
+    _mutant(
+        "J7-overlap-simulated",
+        "a schedule starts a workflow beside the previous one",
+        SIMULATED_JOBS,
+        ("Schedule._find_obstacle", "'overlap' if has_overlap else None", "None"),
+    ),
+]

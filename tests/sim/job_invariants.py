@@ -318,9 +318,11 @@ class Pauses(Invariant):
                 self._known[run] = run.gave_way
 
     def on_event(self, life: Life, event: Event) -> None:
-        expected = PlannedBugError | AskError | HandlerTimeoutError | StaleOwnerError
-        if isinstance(event, ActorFailed) and not isinstance(event.failure, expected):
-            self.fail(f"{event.ref.path} has failed: {event.failure!r}", life.node)
+        if isinstance(event, ActorFailed):
+            is_expected = isinstance(event.failure, PlannedBugError | AskError | HandlerTimeoutError | StaleOwnerError)
+            was_deleted = "the journal has 0 entries" in str(event.failure)  # while its node was loading it
+            if not (is_expected or was_deleted):
+                self.fail(f"{event.ref.path} has failed: {event.failure!r}", life.node)
 
     def report(self) -> Mapping[str, float]:
         return {"paused": len(self._known), "returns": sum(number > 0 for _, number in self._tables.admissions)}

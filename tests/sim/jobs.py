@@ -139,7 +139,7 @@ class Traffic(Invariant):
             kind,
             rng.choice(earlier) if is_duplicate else f"{'child' if is_child else 'job'} {len(jobs)}",
             key,
-            priority=rng.choice((0, 0, 0, 1, -1)),
+            priority=rng.choice((0, 0, 1, -1)),
             delay=rng.uniform(0.1, 4.0) if not is_child and rng.random() < 0.15 else None,
             reuse_id=is_duplicate and rng.random() < 0.5,
             script="children" if has_children else rng.choice(SCRIPTS),
@@ -151,7 +151,7 @@ class Traffic(Invariant):
         return job
 
     def _new_jobs(self, count: int) -> Iterator[Job]:
-        kinds = self._rng.choice((("Letter", "Parcel"), ("Letter", "Parcel"), ("Chore",)))
+        kinds = self._rng.choice((("Letter", "Parcel"), ("Chore",)))
         keys = self._rng.sample(KEYS if "Letter" in kinds else (None, None, None, "ann"), 2)
         return (self._new_job(self._rng.choice(kinds), self._rng.choice(keys)) for _ in range(count))
 
@@ -340,7 +340,7 @@ async def _pause_schedule(name: str, access: Access) -> None:
     await access.schedules.pause(name)
 
 
-def jobs(bench: Bench, *, rate: float = 0.22) -> NodeProgram:
+def jobs(bench: Bench, *, rate: float = 0.3) -> NodeProgram:
     """Setup of the simulated runs. Each host starts jobs ``rate`` times per second, and disturbs them as often.
 
     Examples:
