@@ -1358,8 +1358,7 @@ QUEUE_MUTANTS = [
         "J4",
         "a paused workflow gives up the place of its key",
         "queues/test_places.py::test_paused_workflow_keeps_only_the_place_of_its_key",
-        ("Line._count", "lane.holding += change", "lane.holding += change * (standing is not Standing.PAUSED)"),
-        ("Line._store_lane", "lane.waiting or lane.holding", "lane.waiting or lane.holding or self._state.paused"),
+        ("Line._next_of", "lane.holding >= limit", "lane.holding - self._state.paused >= limit"),
     ),
     _mutant(
         "J4-outage",

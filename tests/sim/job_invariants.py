@@ -103,6 +103,7 @@ class Tables:
         latest: the last run of each type and id.
         states: the states of queues and schedules, by type and id.
         admissions: by the id and the round of the ticket.
+        returned: the ids of the tickets for which a message ``leave`` was stored.
         told: for each job that a clerk has told, the clerk, its number among the jobs of the clerk, and the time.
     """
 
@@ -112,6 +113,7 @@ class Tables:
     latest: dict[tuple[str, str], Run] = field(default_factory=dict)
     states: defaultdict[tuple[str, str], dict[str, Any]] = field(default_factory=lambda: defaultdict(dict))
     admissions: dict[tuple[str, int], Admission] = field(default_factory=dict)
+    returned: set[str] = field(default_factory=set)
     told: dict[int, tuple[str, int, float]] = field(default_factory=dict)
     _revisions: set[tuple[Any, ...]] = field(default_factory=set)
     _position: int = 0
@@ -131,13 +133,14 @@ class Tables:
             self._read_state(kind, entity_id, state)
         new: list[Admission] = []
         for position, kind, encoded in messages:
-            if kind in QUEUES and (call := decode(encoded, dict))["method"] == "admit":
+            if (kind in QUEUES or kind == QUEUE_TYPE) and (call := decode(encoded, dict))["method"] in ("admit", "leave"):
                 ticket = msgspec.msgpack.decode(call["arguments"]["ticket"])
-                queue, number = QUEUES[kind], ticket.get("round", 0)
-                if (ticket["id"], number) not in self.admissions:  # a review repeats the message
-                    new.append(
-                        Admission(position, trio.current_time(), queue, number, before[queue].or_else(self.rules(queue)))
-                    )
+                number, queue = ticket.get("round", 0), ticket["queue"]
+                if call["method"] == "leave":
+                    self.returned.add(ticket["id"])
+                elif (ticket["id"], number) not in self.admissions:  # a review repeats the message
+                    rules = before[queue].or_else(self.rules(queue))
+                    new.append(Admission(position, trio.current_time(), queue, number, rules))
                     self.admissions[ticket["id"], number] = new[-1]
         return new
 
@@ -218,7 +221,7 @@ class Limits(Invariant):
         for run in self._tables.unfinished_in(queue):
             admission = self._tables.admissions.get(run.ticket)
             is_active = run.status == "running" or (self._is_planned and self.steps[run.job] > 0)
-            if admission is None and is_active:
+            if is_active and (admission is None or run.gave_way < inf):
                 self.fail(f"{run} runs without a place")
             elif admission is not None and (is_active or run.status == "queued" or run.phase == "working"):
                 in_total[run] = admission
@@ -293,6 +296,20 @@ def _outranks(one: Job, other: Job) -> bool:
     if one.key is not None:
         return one.key == other.key
     return one.priority > other.priority or (one.priority == other.priority and other.key is None)
+
+
+class Endings(Invariant):
+    """The commit that ends a workflow gives its place back. A review would hide a leak, but only after a long wait."""
+
+    name = "J3 an end gives the place back"
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables = tables
+
+    def on_store_changed(self) -> None:
+        for run in self._tables.runs:
+            if run.status in ENDED and run.ticket[0] and run.ticket[0] not in self._tables.returned:
+                self.fail(f"{run} has kept its ticket")
 
 
 class Pauses(Invariant):

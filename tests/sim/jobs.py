@@ -23,7 +23,7 @@ from casty_trio.errors import UnknownScheduleError, UnknownWorkflowError
 from casty_trio.queues.records import QUEUE_TYPE
 from casty_trio.schedules.records import SCHEDULE_TYPE
 from casty_trio.testing import Bench, Invariant, NodeProgram
-from tests.sim.job_invariants import DECLARED, SCHEDULED, Limits, Order, Pauses, PlannedTimes, Run, Tables
+from tests.sim.job_invariants import DECLARED, SCHEDULED, Endings, Limits, Order, Pauses, PlannedTimes, Run, Tables
 from tests.sim.methods import KINDS, Access, nodes_and_client
 from tests.sim.post_office import CLASSES, INTERVAL, QUEUES, Clerk, Collection, Job, Round, Script
 from tests.sim.store_server import Caller, StoreServer
@@ -55,7 +55,7 @@ class Oracles:
         add, self.tables = bench.observer.add, Tables(server, self.jobs)
         self.limits = add(Limits(self.tables, is_planned=not bench.plan.seed % PLANNED_EVERY))
         self.order, self.pauses = add(Order(self.tables)), add(Pauses(self.tables))
-        self.times = add(PlannedTimes(self.tables))
+        self.endings, self.times = add(Endings(self.tables)), add(PlannedTimes(self.tables))
         server.on_change = self.on_store_changed
 
     def on_store_changed(self, caller: Caller | None = None) -> None:
@@ -63,6 +63,7 @@ class Oracles:
         self.limits.on_store_changed(admissions)
         self.order.on_store_changed()
         self.pauses.on_store_changed(admissions)
+        self.endings.on_store_changed()
         self.times.on_store_changed()
 
     @contextmanager
