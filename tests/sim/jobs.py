@@ -130,7 +130,7 @@ class Traffic(Invariant):
 
     def _new_job(self, kind: str, key: str | None, *, is_child: bool = False) -> Job:
         rng, jobs = self._rng, self._oracles.jobs
-        has_children = kind != "Chore" and rng.random() < 0.15
+        has_children = kind != "Chore" and rng.random() < 0.25
         child_key = rng.choice((None, *KEYS))
         children = tuple(self._new_job("Chore", child_key, is_child=True).number for _ in range(2 * has_children))
         earlier = [job.id for job in jobs[-8:] if job.kind == kind and job.id.startswith("job")]
