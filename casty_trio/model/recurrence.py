@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
@@ -61,7 +62,7 @@ class Cron(msgspec.Struct, frozen=True, omit_defaults=True, tag="cron"):
             more than a minute late.
 
     Raises:
-        SettingsError: the expression or the zone is wrong, or the expression matches no date.
+        SettingsError: the expression or the zone is wrong, or the expression is ambiguous or matches no date.
 
     Examples:
         >>> print(Cron("0 9 * * MON-FRI", zone="Europe/Berlin"))
@@ -237,11 +238,30 @@ def _check_expression(expression: str) -> None:
         for parts in ((minute, hour, day, "*", weekday), ("*", "*", "*", month, "*")):  # each part is right by itself
             CronSim(" ".join(parts), datetime.min)
     except (CronSimError, ValueError) as error:
-        raise SettingsError(f"the cron expression {expression!r} is wrong ({str(error).lower()}): {form}") from None
+        ranges = ". A range cannot wrap around: write 22-23,0-2 or SAT,SUN" if "-" in expression else ""
+        raise SettingsError(f"the cron expression {expression!r} is wrong ({str(error).lower()}): {form}{ranges}") from None
     try:
         next(CronSim(expression, datetime(2000, 1, 1)))
     except (CronSimError, StopIteration):
         raise SettingsError(f"the cron expression {expression!r} never fires: none of its months has such a day") from None
+    _check_steps(expression)
+
+
+def _check_steps(expression: str) -> None:
+    """Refuse the steps that the cron of Unix accepts, but gives a meaning that nobody expects."""
+    fields = expression.split()
+    for field, size in zip(fields, (60, 24, 31, 12, 7), strict=True):
+        if any(int(step) > size for step in re.findall(r"/(\d+)", field)):
+            raise SettingsError(
+                f"the step of {field!r} in the cron expression {expression!r} is larger than its field, which has {size} "
+                "values and then starts again: for such an interval, use Every"
+            )
+    days = (fields[2], fields[4])
+    if not {"*", "*/1"} & set(days) and any(field.startswith("*") for field in days):
+        raise SettingsError(
+            f"the cron expression {expression!r} is ambiguous, because it restricts both kinds of days, and one starts "
+            "with *. If either day is enough, write a range, as in 1-31/2. For the first Monday of a month, write MON#1"
+        )
 
 
 def _check_zone(zone: str) -> None:

@@ -138,7 +138,7 @@ class Schedule(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Passivatio
         when = state.definition.when
         due = due_times(when, state.next_run, now)
         self._skip(state.definition, "missed", due.number - 1, state.next_run)
-        reason = "missed" if is_skipped(when, due.latest, now) else await self._find_obstacle(when, now)
+        reason = "missed" if is_skipped(when, due.latest, now) else await self._find_obstacle(state.definition, now)
         if reason is None:
             self._start(state.definition, workflow_id(self.ctx.id, due.latest), due.latest)
         else:
@@ -214,12 +214,14 @@ class Schedule(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Passivatio
             skipped = SkippedRuns(definition.workflow, f"the schedule {self.ctx.id!r}", reason, number, since)
             hold(skipped.report, self._node.runtime)
 
-    async def _find_obstacle(self, when: Cron | Every, now: float) -> Literal["missed", "overlap"] | None:
+    async def _find_obstacle(self, definition: Definition, now: float) -> Literal["missed", "overlap"] | None:
         """The reason why no workflow may start now. This also forgets the workflows that have ended."""
-        state = self.state
+        state, when = self.state, definition.when
         found = [(run, await self._status_of(run)) for run in state.runs]
+        # The start for a previous class of the schedule may wait for ever, because that class was renamed or removed.
+        found = [(run, status) for run, status in found if status != "sent" or run.workflow == definition.workflow]
         kept = ("sent",) if when.overlap == "allow" else ("sent", "active", "paused")
-        state.runs = [run for run, status in found if status in kept or run == state.runs[-1]]
+        state.runs = [run for run, status in found if status in kept and run != state.runs[-1]] + state.runs[-1:]
         if any(status == "sent" and now - run.at >= MAX_LATENESS for run, status in found):
             return "missed"  # no node serves the class, and further starts would be a burst when one does
         has_overlap = when.overlap == "skip" and any(status in ("sent", "active") for _, status in found)
