@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from casty_trio.model.services import Listing, ReceptionistMessage, ServiceKey
     from casty_trio.model.shared_data import SharedData
     from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
+    from casty_trio.queues.access import Queues
+    from casty_trio.schedules.access import Schedules
 
 
 E = TypeVar("E", bound="EntityShape")
@@ -358,6 +360,16 @@ class System(Asker):
             UsageError: the system is not a `ClusteredActorSystem`.
         """
         raise UsageError(f"{self.name} has no workflows: only a ClusteredActorSystem has any")
+
+    @property
+    def queues(self) -> Queues:
+        """See `ClusteredActorSystem.queues`. Any other system raises a `UsageError`."""
+        raise UsageError(f"{self.name} has no queues: only a ClusteredActorSystem has any")
+
+    @property
+    def schedules(self) -> Schedules:
+        """See `ClusteredActorSystem.schedules`. Any other system raises a `UsageError`."""
+        raise UsageError(f"{self.name} has no schedules: only a ClusteredActorSystem has any")
 
     @property
     @abstractmethod

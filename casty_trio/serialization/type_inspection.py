@@ -14,7 +14,7 @@ import inspect
 import sys
 import typing
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Literal, Optional, TypeVar, get_args, get_origin
+from typing import Any, Final, Literal, Optional, TypeVar, get_args, get_origin
 
 import attrs
 import msgspec
@@ -284,6 +284,10 @@ class TypeInfo(msgspec.Struct, frozen=True, eq=False):
     wrapper: ValueConversion | None = None
 
 
+MAX_REMEMBERED: Final = 2_000
+"""The annotations whose structure is found by their identity."""
+
+
 class TypeInspector:
     """Inspects types, and caches the results.
 
@@ -294,6 +298,7 @@ class TypeInspector:
     def __init__(self, is_custom: Callable[[Any], bool]) -> None:
         self._is_custom = is_custom
         self._infos: dict[Any, TypeInfo] = {}
+        self._by_identity: dict[int, tuple[Any, TypeInfo]] = {}
         self._reach: dict[Any, dict[int, TypeInfo]] = {}
         self._refused: set[Any] = set()
 
@@ -307,6 +312,8 @@ class TypeInspector:
         Raises:
             UnsupportedTypeError: values of the type cannot be sent.
         """
+        if (seen := self._by_identity.get(id(annotation))) is not None:  # `serve` asks for the same objects very often
+            return seen[1]
         try:
             key = strip_annotation(annotation)
             # Literal[1] equals Literal[True], but their texts differ.
@@ -317,6 +324,9 @@ class TypeInspector:
             if isinstance(problem, UnsupportedTypeError):
                 raise
             raise unsupported_type(context, annotation, f"it cannot be resolved here ({problem})") from problem
+        if len(self._by_identity) >= MAX_REMEMBERED:  # each evaluation of ``list[int]`` is a new object
+            self._by_identity.clear()
+        self._by_identity[id(annotation)] = annotation, known  # the reference keeps its id from being used again
         return known
 
     def reach(self, annotation: Any) -> list[TypeInfo]:

@@ -118,7 +118,7 @@ class _ObjectFinder:
         self.missing: set[tuple[Any, str]] = set()
         self._codec = codec.codec
         self._ignored = ignored
-        self._infos: dict[int, tuple[Any, TypeInfo]] = {}  # by the id of the annotation; the inspector takes longer
+        self._info = codec.codec.inspector.info
         self._objects: list[_Object] = []
 
     def find(self, name: str, plain: Any) -> list[_Object]:
@@ -134,11 +134,6 @@ class _ObjectFinder:
         content = self._content(self._info(annotation), plain)
         self._add_step(self._objects[first:], step)
         return content
-
-    def _info(self, annotation: Any) -> TypeInfo:
-        if id(annotation) not in self._infos:
-            self._infos[id(annotation)] = annotation, self._codec.inspector.info(annotation)
-        return self._infos[id(annotation)][1]
 
     def _add_step(self, objects: list[_Object], step: Hashable) -> None:
         for each in objects if step is not None else ():
