@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from casty_trio.model.services import Listing, ReceptionistMessage, ServiceKey
     from casty_trio.model.shared_data import SharedData
     from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
-    from casty_trio.queues.access import Queues
-    from casty_trio.schedules.access import Schedules
 
 
 E = TypeVar("E", bound="EntityShape")
@@ -362,12 +360,12 @@ class System(Asker):
         raise UsageError(f"{self.name} has no workflows: only a ClusteredActorSystem has any")
 
     @property
-    def queues(self) -> Queues:
+    def queues(self) -> Any:  # its class belongs to a higher layer
         """See `ClusteredActorSystem.queues`. Any other system raises a `UsageError`."""
         raise UsageError(f"{self.name} has no queues: only a ClusteredActorSystem has any")
 
     @property
-    def schedules(self) -> Schedules:
+    def schedules(self) -> Any:
         """See `ClusteredActorSystem.schedules`. Any other system raises a `UsageError`."""
         raise UsageError(f"{self.name} has no schedules: only a ClusteredActorSystem has any")
 

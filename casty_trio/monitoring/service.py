@@ -50,6 +50,7 @@ class InspectionService:
         self._jobs = JobActions(cluster)
         self._workflows = cluster.workflows
         self.queues: tuple[QueueReport, ...] = ()
+        self._may_have_queues = True  # a deploy may have removed the class of a queue that is not empty
         self._open = {True: 0, False: 0}  # by `Inspect.is_part`
         node.codec.register(Inspect)
         node.endpoints[requests.PATH] = self._receive
@@ -69,10 +70,11 @@ class InspectionService:
         async def read_queues(store: StoreView) -> None:
             found = await store.queues(self._workflows.queues)
             if found.store_error is None:
-                self.queues = found.queues
+                self.queues, self._may_have_queues = found.queues, bool(found.queues)
 
         if self._store is not None and self._workflows.served:
-            self._node.nursery.start_soon(partial(read_queues, self._store), "reads the queues")
+            if self._may_have_queues or self._workflows.queues:
+                self._node.nursery.start_soon(partial(read_queues, self._store), "reads the queues")
             for name, served in self._workflows.served.items():
                 self._node.nursery.start_soon(partial(count, self._store, name, served.meter), "counts paused workflows")
 
