@@ -120,6 +120,7 @@ class Outbox:
             SettingsError: the session is synchronous, or is connected to another database than the store.
             UsageError: the session is in autocommit mode, and has no open transaction.
             StoreLayoutError: the tables of the store are missing, and cannot be created.
+            StoreUnavailableError: for its first row, the outbox has got no connection of its own within 10 seconds.
 
         Examples:
             >>> await outbox.start(session, Document, "17", job, key="acme")

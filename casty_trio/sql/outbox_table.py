@@ -10,12 +10,13 @@ import os
 import threading  # noqa: TID251 - the threads of a web server share an outbox
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future, wait  # noqa: TID251 - a synchronous caller has no event loop
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
-from casty_trio.errors import SettingsError, StoreLayoutError
+from casty_trio.errors import SettingsError, StoreLayoutError, StoreUnavailableError
 from casty_trio.logs import library_logger
 from casty_trio.sql.drivers import Driver, Row
 from casty_trio.stores.layout import MIGRATE
@@ -36,6 +37,14 @@ CREATED: Final = (
 
 DATABASE: Final = "CAST(current_database() AS text), CAST(extract(epoch FROM pg_postmaster_start_time()) * 1e6 AS bigint)"
 """Identifies a database of a running server. An id in the database would be the same in a clone, such as one for staging."""
+
+MAX_WAIT: Final = 10.0
+"""Seconds for which a transaction waits for the connection of the outbox."""
+
+NO_CONNECTION: Final = (
+    "the outbox has waited %g s for its own connection to %r, and continues in the background: roll back, and try again. "
+    "If open transactions fill the pool of PgBouncer, give the outbox a connection string that bypasses this pool"
+)
 
 _log = library_logger("store")
 
@@ -60,6 +69,7 @@ class OutboxTable(ABC):
         Raises:
             SettingsError: the session is connected to another database.
             StoreLayoutError: the table is missing, and cannot be created.
+            StoreUnavailableError: the outbox has got no connection of its own in time.
         """
 
     @abstractmethod
@@ -122,25 +132,44 @@ class PostgresOutbox(OutboxTable):
         [(*values, has_table)] = await driver.fetch(query, name=None if known is None else known.table)
         database = tuple(values)
         if known is None or known.database != database or not has_table:
-            await run_blocking(partial(self._find_place, database, known))
+            await run_blocking(partial(self._wait_for_place, database, known))
         assert self._place is not None
         await _insert(driver, self._place.table, messages)
 
+    def _wait_for_place(self, database: Row, outdated: _Place | None) -> None:
+        """Run `_find_place` in a thread. Behind a full pooler, it cannot end before the transaction of the caller does."""
+        outcome: Future[None] = Future()
+
+        def find() -> None:
+            if not self._lock().acquire(timeout=MAX_WAIT):
+                return  # so only one thread outlasts its caller for long
+            try:
+                self._find_place(database, outdated)
+                outcome.set_result(None)
+            except Exception as error:  # noqa: BLE001 - the caller raises it
+                outcome.set_exception(error)
+            finally:
+                self._lock().release()
+
+        threading.Thread(target=find, name="casty_trio outbox", daemon=True).start()
+        if not wait([outcome], MAX_WAIT).done:
+            raise StoreUnavailableError(NO_CONNECTION % (MAX_WAIT, self._store))
+        outcome.result()
+
     def _find_place(self, database: Row, outdated: _Place | None) -> None:
-        """Check that the store is in the database of the session, and has the table."""
+        """Check that the store is in the database of the session, and has the table. The caller has the lock."""
         from casty_trio.stores.postgres_connection import qualify
 
-        with self._lock():
-            if self._place is not None and self._place is not outdated and self._place.database == database:
-                return  # another request has just done it, so a burst of them needs only one connection
-            with closing(self._store.connect(read_only=False)) as connection:
-                [own] = connection.execute(f"SELECT {DATABASE}")
-                if own != database:
-                    server = " of another server" if own[1] != database[1] else ""
-                    raise _other_database(f"the database {database[0]!r}{server}", self._store)
-                if not _has_table(connection):
-                    self._create_tables(connection)
-                self._place = _Place(database, qualify("casty_outbox", connection.schema))
+        if self._place is not None and self._place is not outdated and self._place.database == database:
+            return  # another request has just done it, so a burst of them needs only one connection
+        with closing(self._store.connect(read_only=False)) as connection:
+            [own] = connection.execute(f"SELECT {DATABASE}")
+            if own != database:
+                server = " of another server" if own[1] != database[1] else ""
+                raise _other_database(f"the database {database[0]!r}{server}", self._store)
+            if not _has_table(connection):
+                self._create_tables(connection)
+            self._place = _Place(database, qualify("casty_outbox", connection.schema))
 
     def _create_tables(self, connection: PostgresConnection) -> None:
         from casty_trio.stores.postgres_layout import STORES, migrate
