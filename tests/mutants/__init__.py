@@ -1293,6 +1293,33 @@ MUTANTS += [
     ),
 ]
 
+MUTANTS += [
+    _mutant(
+        "J6",
+        "a recurring timer fires only once",
+        "schedules/test_recurring_timers.py::test_timer_recurs_with_a_new_call_id_also_after_its_entity_has_stopped",
+        ("RecurringTimers.on_tick", "self._set_tick(...)", "None"),
+    ),
+    _mutant(
+        "J8",
+        "a daily job runs twice if its local time occurs twice",
+        "schedules/test_times.py::test_daily_job_runs_once_a_day",
+        ("_times_after", "len(matches.hours) == 24", "True"),
+    ),
+    _mutant(
+        "J8-hourly",
+        "an hourly job leaves out the hour that occurs twice",
+        "schedules/test_times.py::test_hourly_job_runs_once_in_each_real_hour",
+        ("_times_after", "len(matches.hours) == 24", "False"),
+    ),
+    _mutant(
+        "J9",
+        "an old node that restarts undoes a deploy",
+        "schedules/test_declared_schedules.py::test_old_nodes_do_not_undo_a_deploy",
+        ("Declarations.add", "report.when not in self.earlier", "True"),
+    ),
+]
+
 QUEUE_MUTANTS = [
     _mutant(
         "J1",

@@ -21,9 +21,9 @@ def test_every_guarantee_has_a_mutant() -> None:
     distributed |= {"W11", "W12", "D1", "D14", "D15", "D16"}
     distributed |= {"E1", "E2", "E3", "E4", "E5", "E6", "E7", "E8", "E9"}
     distributed |= {f"F{number}" for number in range(1, 12)}
-    distributed |= {"J1", "J2", "J3", "J4", "J7"}
+    distributed |= {f"J{number}" for number in range(1, 13)}
     distributed |= {"M1", "M2", "M3", "M4", "M5"}
-    distributed |= {"K8", "J5", "J10", "J11", "J12"}
+    distributed |= {"K8"}
     assert {mutant.guarantee for mutant in MUTANTS} == local | distributed
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)
 
