@@ -207,12 +207,12 @@ class Inspector:
     async def pause_queue(self, name: str) -> None:
         """Let a queue admit no further workflows, as `Queues.pause` does. An unknown queue is refused."""
         check_text("name", name)
-        await self._send(requests.ChangeQueue(name, "pause"))
+        await self._send(requests.ControlQueue(name, "pause"))
 
     async def resume_queue(self, name: str) -> None:
         """Let a paused queue admit workflows again, as `Queues.resume` does."""
         check_text("name", name)
-        await self._send(requests.ChangeQueue(name, "resume"))
+        await self._send(requests.ControlQueue(name, "resume"))
 
     async def set_queue_limits(
         self, name: str, *, limit: int | UnsetType | None = UNSET, limit_per_key: int | UnsetType | None = UNSET
@@ -224,12 +224,12 @@ class Inspector:
         for parameter, value in (("limit", limit), ("limit_per_key", limit_per_key)):
             if value is not UNSET:
                 check_limit(parameter, value)
-        await self._send(requests.ChangeQueue(name, "set_limits", limit, limit_per_key))
+        await self._send(requests.ControlQueue(name, "set_limits", limit, limit_per_key))
 
     async def reset_queue_limits(self, name: str) -> None:
         """Give a queue its declared limits again, as `Queues.reset_limits` does."""
         check_text("name", name)
-        await self._send(requests.ChangeQueue(name, "reset_limits"))
+        await self._send(requests.ControlQueue(name, "reset_limits"))
 
     async def schedules(self, *, prefix: str = "", after: str = "", limit: int = 100) -> ScheduleList:
         """Return a page of the schedules, in the order of their names.
@@ -248,12 +248,12 @@ class Inspector:
     async def pause_schedule(self, name: str) -> None:
         """Let a schedule start no further workflows, as `Schedules.pause` does. An unknown schedule is refused."""
         _check_id("name", name)
-        await self._send(requests.ChangeSchedule(name, "pause"))
+        await self._send(requests.ControlSchedule(name, "pause"))
 
     async def resume_schedule(self, name: str) -> None:
         """Continue a paused schedule, as `Schedules.resume` does."""
         _check_id("name", name)
-        await self._send(requests.ChangeSchedule(name, "resume"))
+        await self._send(requests.ControlSchedule(name, "resume"))
 
     async def trigger_schedule(self, name: str) -> Triggered:
         """Start a workflow of a schedule now, as `Schedules.trigger` does."""
@@ -263,7 +263,7 @@ class Inspector:
     async def delete_schedule(self, name: str) -> None:
         """Delete a schedule, as `Schedules.delete` does. One that a class declares is refused."""
         _check_id("name", name)
-        await self._send(requests.ChangeSchedule(name, "delete"))
+        await self._send(requests.ControlSchedule(name, "delete"))
 
     async def retry(self, number: int) -> None:
         """Try a message again now that has failed or was set aside. ``number`` is that of its `MessageDetail`."""

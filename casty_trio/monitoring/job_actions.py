@@ -18,7 +18,7 @@ from casty_trio.errors import (
 )
 from casty_trio.model.failures import escaped
 from casty_trio.monitoring.details import Triggered
-from casty_trio.monitoring.requests import ChangeQueue, ChangeSchedule, JobAction, TriggerSchedule
+from casty_trio.monitoring.requests import ControlQueue, ControlSchedule, JobAction, TriggerSchedule
 from casty_trio.queues.access import Queues
 from casty_trio.schedules.access import Schedules
 
@@ -54,15 +54,15 @@ class JobActions:
 
     async def _carry_out(self, request: JobAction) -> tuple[Triggered | None, str]:
         match request:
-            case ChangeQueue():
+            case ControlQueue():
                 return None, await self._change_queue(request)
-            case ChangeSchedule():
+            case ControlSchedule():
                 return None, await self._change_schedule(request)
             case TriggerSchedule(name):
                 workflow = (await self._schedules.info(name)).workflow
                 return Triggered(workflow, await self._schedules.trigger(name)), f"triggers the schedule {name}"
 
-    async def _change_queue(self, request: ChangeQueue) -> str:
+    async def _change_queue(self, request: ControlQueue) -> str:
         name = request.name
         match request.method:
             case "pause":
@@ -80,7 +80,7 @@ class JobActions:
                 await self._queues.set_limits(name, **limits)
                 return f"gives the queue {name} " + " and ".join(f"{key}={value}" for key, value in limits.items())
 
-    async def _change_schedule(self, request: ChangeSchedule) -> str:
+    async def _change_schedule(self, request: ControlSchedule) -> str:
         if request.method == "pause":
             await self._schedules.pause(request.name)
         elif request.method == "resume":

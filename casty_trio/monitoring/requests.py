@@ -97,7 +97,7 @@ class GetSchedules(_Request, frozen=True):
     limit: Limit
 
 
-class ChangeQueue(_Request, frozen=True):
+class ControlQueue(_Request, frozen=True):
     """Calls a method of `Queues`. The limits are the arguments of ``set_limits``."""
 
     name: str
@@ -106,7 +106,7 @@ class ChangeQueue(_Request, frozen=True):
     limit_per_key: int | UnsetType | None = UNSET
 
 
-class ChangeSchedule(_Request, frozen=True):
+class ControlSchedule(_Request, frozen=True):
     name: str
     method: Literal["pause", "resume", "delete"]
 
@@ -166,7 +166,7 @@ Question: TypeAlias = (
     | GetSchedules
 )
 SingleAction: TypeAlias = Resume | Cancel | Resolve | Drain | Down
-JobAction: TypeAlias = ChangeQueue | ChangeSchedule | TriggerSchedule
+JobAction: TypeAlias = ControlQueue | ControlSchedule | TriggerSchedule
 Action: TypeAlias = SingleAction | ResumePage | JobAction
 Request: TypeAlias = Question | Action
 

@@ -6,8 +6,8 @@ priority: this is round robin.
 
 | Key of an item | Value |
 | --- | --- |
-| `WAITING` + id of a ticket | the `Entry` of a ticket that has never had a place |
-| `HOLDING` + id of a ticket | the `Entry` of any other ticket |
+| `WAITING` + id of a ticket | the `TicketRow` of a ticket that has never had a place |
+| `HOLDING` + id of a ticket | the `TicketRow` of any other ticket |
 | `LANES` + lane | its `_Lane` |
 | `LANES` + lane + sequence number | the `_InLane` of a waiting ticket |
 | `TURNS` + priority + sequence number | the key of a `_Lane` |
@@ -44,7 +44,7 @@ class Standing(Enum):
     RETURNING = 3
 
 
-class Entry(msgspec.Struct, array_like=True):
+class TicketRow(msgspec.Struct, array_like=True):
     """A ticket in its queue.
 
     Attributes:
@@ -84,7 +84,7 @@ class Line:
         """Add a ticket at the end of its lane, unless the queue has it."""
         if await self._find(ticket.id) is not None:
             return
-        entry, name = Entry(ticket, Standing.WAITING, self._now, self._next_number()), _lane_key(ticket)
+        entry, name = TicketRow(ticket, Standing.WAITING, self._now, self._next_number()), _lane_key(ticket)
         lane = await self._get(name, _Lane) or _Lane(bool(ticket.key))
         self._items.put(name + _sortable(entry.sequence), encode(_InLane(ticket.id, ticket.priority)))
         self._add(entry, lane)
@@ -117,7 +117,7 @@ class Line:
             if state.is_paused or state.declared is None or not state.queued or (limit and state.running >= limit):
                 return admitted, False
             if (returning := await self._items.first(RETURNS)) is not None:
-                entry = await self._require(HOLDING + returning[1], Entry)
+                entry = await self._require(HOLDING + returning[1], TicketRow)
             elif state.has_too_many_paused or (turn := await self._items.first(TURNS)) is None:
                 return admitted, False
             elif (first := await self._take_turn(turn[1])) is not None:
@@ -129,12 +129,12 @@ class Line:
             admitted.append(entry.ticket)
         return admitted, True
 
-    async def holders(self, after: str, most: int) -> list[Entry]:
+    async def holders(self, after: str, most: int) -> list[TicketRow]:
         """Return the next tickets after an id that hold the place of their key."""
-        found, key = list[Entry](), HOLDING + after.encode()
+        found, key = list[TicketRow](), HOLDING + after.encode()
         while len(found) < most and (item := await self._items.first(HOLDING, key)) is not None:
             key = item[0]
-            found.append(decode(item[1], type=Entry))
+            found.append(decode(item[1], type=TicketRow))
         return found
 
     async def refresh_lane(self, ticket: Ticket) -> None:
@@ -149,21 +149,21 @@ class Line:
             return None
         times: list[float] = []
         if (waiting := await self._items.first(WAITING)) is not None:
-            times.append(decode(waiting[1], type=Entry).since)
+            times.append(decode(waiting[1], type=TicketRow).since)
         if (returning := await self._items.first(RETURNS)) is not None:
-            times.append((await self._require(HOLDING + returning[1], Entry)).since)
+            times.append((await self._require(HOLDING + returning[1], TicketRow)).since)
         return min(times, default=None)
 
     # --- Lanes --------------------------------------------------------------------------------------------------------
 
-    async def _take_turn(self, name: bytes) -> Entry | None:
+    async def _take_turn(self, name: bytes) -> TicketRow | None:
         """End the turn of a lane, and return its first ticket. None if the limit was lowered since it got the turn."""
         lane = await self._require(name, _Lane)
         self._items.delete(lane.turn)
         lane.turn = b""
         self._items.put(name, encode(lane))
         first = await self._next_of(name, lane)
-        return None if first is None else await self._require(WAITING + first.ticket_id.encode(), Entry)
+        return None if first is None else await self._require(WAITING + first.ticket_id.encode(), TicketRow)
 
     async def _next_of(self, name: bytes, lane: _Lane) -> _InLane | None:
         """The first waiting ticket of a lane, if its key has a free place."""
@@ -192,20 +192,20 @@ class Line:
 
     # --- Entries ------------------------------------------------------------------------------------------------------
 
-    async def _change(self, entry: Entry, standing: Standing, ticket: Ticket) -> None:
+    async def _change(self, entry: TicketRow, standing: Standing, ticket: Ticket) -> None:
         name = _lane_key(entry.ticket)
         lane = await self._require(name, _Lane)
         self._remove(entry, lane)
-        self._add(Entry(ticket, standing, self._now, self._next_number()), lane)
+        self._add(TicketRow(ticket, standing, self._now, self._next_number()), lane)
         await self._store_lane(name, lane)
 
-    def _add(self, entry: Entry, lane: _Lane) -> None:
+    def _add(self, entry: TicketRow, lane: _Lane) -> None:
         self._count(entry.standing, lane, 1)
         self._items.put(_entry_key(entry), encode(entry))
         if entry.standing is Standing.RETURNING:
             self._items.put(RETURNS + _sortable(entry.sequence), entry.ticket.id.encode())
 
-    def _remove(self, entry: Entry, lane: _Lane) -> None:
+    def _remove(self, entry: TicketRow, lane: _Lane) -> None:
         self._count(entry.standing, lane, -1)
         self._items.delete(_entry_key(entry))
         if entry.standing is Standing.RETURNING:
@@ -229,8 +229,10 @@ class Line:
         self._state.sequence += 1
         return self._state.sequence
 
-    async def _find(self, ticket_id: str) -> Entry | None:
-        return await self._get(HOLDING + ticket_id.encode(), Entry) or await self._get(WAITING + ticket_id.encode(), Entry)
+    async def _find(self, ticket_id: str) -> TicketRow | None:
+        return await self._get(HOLDING + ticket_id.encode(), TicketRow) or await self._get(
+            WAITING + ticket_id.encode(), TicketRow
+        )
 
     async def _get(self, key: bytes, cls: type[T]) -> T | None:
         value = await self._items.get(key)
@@ -242,7 +244,7 @@ class Line:
         return value
 
 
-def _entry_key(entry: Entry) -> bytes:
+def _entry_key(entry: TicketRow) -> bytes:
     return (WAITING if entry.standing is Standing.WAITING else HOLDING) + entry.ticket.id.encode()
 
 

@@ -25,7 +25,7 @@ import msgspec
 
 from casty_trio.cluster.service import ClusterService
 from casty_trio.model.deadlines import ScheduledCall
-from casty_trio.registry.followers import Outbox
+from casty_trio.registry.followers import FrameWriter
 from casty_trio.remote.connection import PeerConnection
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import Follow, Unfollow
@@ -43,7 +43,7 @@ class Source(msgspec.Struct, eq=False):
         has_stopped: whether it publishes nothing more, and all its messages have arrived.
     """
 
-    outbox: Outbox[Follow | Unfollow] | None = None
+    outbox: FrameWriter[Follow | Unfollow] | None = None
     is_lost: bool = False
     has_stopped: bool = False
 
@@ -198,7 +198,7 @@ class Feeds:
 
     def _attach(self, source: Source, connection: PeerConnection) -> None:
         """Request all feeds on a new connection."""
-        source.outbox, source.is_lost = Outbox(connection, FrameKind.FOLLOW), False
+        source.outbox, source.is_lost = FrameWriter(connection, FrameKind.FOLLOW), False
         for feed in self._by_number.values():
             if not feed.is_ready and source not in feed.unconfirmed:
                 feed.unconfirmed.append(source)

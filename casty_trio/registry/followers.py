@@ -31,7 +31,7 @@ RETRY_INTERVAL: Final = 0.05
 """Seconds between two attempts to write to a full connection."""
 
 
-class Outbox(Generic[F]):
+class FrameWriter(Generic[F]):
     """Writes frames about subscriptions to one connection, and keeps them while the connection is full.
 
     At most one frame waits for each subscription, so the limit of the subscriptions is also the limit of this queue.
@@ -86,7 +86,7 @@ class RemoteSubscription(msgspec.Struct, eq=False):
         in_gap: see `Following`.
     """
 
-    outbox: Outbox[Following]
+    outbox: FrameWriter[Following]
     number: int
     topic: str
     receptionist: str
@@ -122,7 +122,7 @@ class Followers:
         self._on_last_left = on_last_left
         self._by_topic: dict[str, dict[RemoteSubscription, None]] = {}
         self._by_connection: dict[PeerConnection, dict[int, RemoteSubscription]] = {}
-        self._outboxes: dict[PeerConnection, Outbox[Following]] = {}
+        self._outboxes: dict[PeerConnection, FrameWriter[Following]] = {}
 
     def topics(self) -> Collection[str]:
         return self._by_topic
@@ -144,7 +144,7 @@ class Followers:
         if request.number in by_number:
             raise ProtocolError(f"{connection.link.peer_name} has a subscription {request.number} already")
         if connection not in self._outboxes:
-            self._outboxes[connection] = Outbox(connection, FrameKind.FOLLOWING)
+            self._outboxes[connection] = FrameWriter(connection, FrameKind.FOLLOWING)
         subscription = RemoteSubscription(self._outboxes[connection], request.number, request.topic, request.receptionist)
         by_number[request.number] = subscription
         self._by_topic.setdefault(request.topic, {})[subscription] = None

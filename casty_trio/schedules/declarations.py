@@ -30,7 +30,7 @@ JOIN_TIME: Final = 60.0
 MAX_EARLIER: Final = 20
 
 
-class Report(msgspec.Struct, frozen=True):
+class NodeRule(msgspec.Struct, frozen=True):
     """The ``schedule=`` of the class on one node, and the time of its report in seconds since 1970."""
 
     uid: int
@@ -50,10 +50,10 @@ class Declarations(msgspec.Struct, omit_defaults=True):
 
     current: Cron | Every | None = None
     earlier: list[Cron | Every] = []
-    reports: list[Report] = []
+    reports: list[NodeRule] = []
     outdated_since: float = 0.0
 
-    def add(self, report: Report, is_member: Callable[[int], bool], *, is_starting: bool) -> None:
+    def add(self, report: NodeRule, is_member: Callable[[int], bool], *, is_starting: bool) -> None:
         """Apply the report of a node. ``is_starting`` is whether it has just begun to serve the class."""
         if any((each.uid, each.when) == (report.uid, report.when) for each in self.reports):
             return

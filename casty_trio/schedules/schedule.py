@@ -31,7 +31,7 @@ from casty_trio.model.recurrence import (
     zone_of,
 )
 from casty_trio.model.ref import ActorRef
-from casty_trio.schedules.declarations import Declarations, Report
+from casty_trio.schedules.declarations import Declarations, NodeRule
 from casty_trio.schedules.records import SCHEDULE_TYPE, Definition, Run, ScheduleState, workflow_id
 from casty_trio.serialization.state_codec import StateCodec, encode
 from casty_trio.workflows.records import ScheduledStart, WorkflowState
@@ -97,7 +97,7 @@ class Schedule(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Passivatio
 
     async def trigger(self) -> str:
         planned = round(self._now(), 3)
-        run_id = f"{workflow_id(self.ctx.id, planned)}-trigger-{self.state.started + 1}"
+        run_id = f"{workflow_id(self.ctx.id, planned)}-trigger-{self._node.runtime.env.token(6).hex()}"
         self._start(self._definition(), run_id, planned)
         return run_id
 
@@ -116,7 +116,7 @@ class Schedule(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Passivatio
         if state.declarations is None and when is None:
             return
         state.declarations = state.declarations or Declarations()
-        state.declarations.add(Report(uid, when, self._now()), self._node.is_member, is_starting=is_starting)
+        state.declarations.add(NodeRule(uid, when, self._now()), self._node.is_member, is_starting=is_starting)
         self._follow(state.declarations)
         if 0 < state.next_run <= self._now():  # the timer has fired while no node served the class
             self.ctx.tell(self.fire)

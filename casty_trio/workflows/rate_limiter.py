@@ -51,7 +51,7 @@ GROUPS_PER_PERIOD: Final = 500
 """Uses within this part of a period are kept as one entry, so a large rate needs no more memory than a small one."""
 
 
-class Report(msgspec.Struct, frozen=True):
+class PermitReport(msgspec.Struct, frozen=True):
     """All that a node has and wants. It replaces the previous report, so a lost report or reply does no harm.
 
     Attributes:
@@ -76,7 +76,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """The reply to a `Report`.
+    """The reply to a `PermitReport`.
 
     Attributes:
         permits: the permits that the node may use, including those that it has reported as held.
@@ -126,7 +126,7 @@ class PermitPool:
         self._reserved, self._reserved_until = 0, -math.inf
         self._spread_until = -math.inf  # when the permits so far would have been lent at even intervals
 
-    def lend(self, report: Report, now: float) -> Grant:
+    def lend(self, report: PermitReport, now: float) -> Grant:
         """Take the report of a node, and give it the free permits for which its steps are first in line."""
         own_rate = Rate(report.count, per=report.per)
         node = self._nodes.setdefault(report.node, _Borrower(own_rate))
@@ -212,14 +212,14 @@ def _burst(rate: Rate) -> int:
     return math.ceil(rate.count * BURST)
 
 
-class RateLimiter(Entity[Reservation], name=RATE_TYPE, num_shards=16):
+class RateHost(Entity[Reservation], name=RATE_TYPE, num_shards=16):
     """Lends the permits of the rate whose name is its id. Only the stored times depend on the wall clock, which may jump."""
 
     def __init__(self, runtime: BaseRuntime, clock: Callable[[], float]) -> None:
         self._runtime, self._clock = runtime, clock
         self._pool: PermitPool | None = None
 
-    async def lend(self, report: Report) -> Grant:
+    async def lend(self, report: PermitReport) -> Grant:
         """See `PermitPool.lend`. It commits only if the reservation is used up."""
         now = self._clock()
         offset = self._runtime.env.wall_time() - now

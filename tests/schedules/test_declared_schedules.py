@@ -9,7 +9,7 @@ import pytest
 
 from casty_trio import ClusteredActorSystem, Cron, Every, MemoryStore, Workflow
 from casty_trio.errors import DeclaredScheduleError, InvalidCallError, SettingsError
-from casty_trio.schedules.declarations import ROLLBACK_DELAY, Declarations, Report as NodeReport
+from casty_trio.schedules.declarations import ROLLBACK_DELAY, Declarations, NodeRule
 from casty_trio.testing import ScenarioSystem, Simulation, TestSystem, check_workflow
 from tests.cluster.simulated_clusters import Cluster, cluster, run
 from tests.schedules.jobs import DAY, HOUR, MINUTE, Digest, Report, Runs, go_to, node_after, release
@@ -172,7 +172,7 @@ def rule_after(events: str, rules: dict[str, Cron | None]) -> Cron | Every | Non
     for uid, event in enumerate(events.split(), 1):
         if event[0] == "+":
             members[event[1:]] = uid
-            declarations.add(NodeReport(uid, rules[event[1:4]], now), is_member, is_starting=True)
+            declarations.add(NodeRule(uid, rules[event[1:4]], now), is_member, is_starting=True)
         members.pop(event[1:] if event[0] == "-" else "", None)
         now += ROLLBACK_DELAY if event == "wait" else 1
         declarations.review(now, is_member)

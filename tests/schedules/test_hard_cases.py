@@ -133,3 +133,13 @@ async def test_timer_whose_method_was_renamed_runs_again_when_it_is_set_again() 
         await system.entity(NewSessions, "ann").log_in()
         await anyio.sleep(20)
         assert await system.entity(NewSessions, "ann").sweeps() == 2
+
+
+async def test_trigger_of_a_schedule_that_was_deleted_and_set_again_gets_a_new_id(entity_system: TestSystem) -> None:
+    entity_system.serve(Report, Runs())
+    ids = set[str]()
+    for _ in range(2):
+        await entity_system.schedules.set("sales", Report, Cron("0 2 * * *"))
+        ids.add(await entity_system.schedules.trigger("sales"))
+        await entity_system.schedules.delete("sales")
+    assert len(ids) == 2
