@@ -40,7 +40,7 @@ class NotifyingDeletion:
         has_messages = any(not each.name for each in await self._store.list_messages((kind, entity_id), 0, BATCH))
         row = await self._store.read(kind, entity_id)
         state: QueueState = QueueState() if row is None or row.state is None else self._gateway.codec.decode(row.state)
-        if tickets := state.queued + state.running + state.paused:
+        if tickets := state.delayed + state.queued + state.running + state.paused:
             raise SettingsError(
                 f"the queue {entity_id!r} has {count(tickets, 'workflow')}, which would wait for ever or exceed its limits: "
                 "let them end, cancel them, or delete them first"

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.timers import DelayUntil
 from casty_trio.actors.tracing_switch import untraced
 from casty_trio.durable.durable_actor import DurableActor
 from casty_trio.durable.store_calls import StoreCalls
@@ -34,6 +35,9 @@ FIRST_REVIEW: Final = 10.0
 MAX_REVIEW_DELAY: Final = 600.0
 """Seconds between two reviews of a queue that stands still."""
 
+LONG_ADMISSION: Final = 60.0
+"""Seconds after which a review logs a workflow that has not taken its place."""
+
 REVIEW_PAUSE: Final = 1.0
 """Seconds between two batches of one review."""
 
@@ -44,13 +48,15 @@ class QueueSurroundings(NamedTuple):
     Attributes:
         declared: the queues of the classes that this node serves, by name.
         entity_ref: returns the ref for the name of a type and an id, also while no node serves the type.
-        knows_ticket: whether the workflow of a ticket uses it, or has messages that it has not handled yet.
+        knows_ticket: whether the workflow of a ticket uses it. None if it does not, but has messages to handle.
+        max_review_delay: see `MAX_REVIEW_DELAY`.
     """
 
     declared: dict[str, Limits]
     calls: StoreCalls
     entity_ref: Callable[[str, str], ActorRef[Any]]
-    knows_ticket: Callable[[Ticket], Awaitable[bool]]
+    knows_ticket: Callable[[Ticket], Awaitable[bool | None]]
+    max_review_delay: float
 
 
 class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
@@ -113,6 +119,12 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
     async def admit_more(self) -> None:
         await self._commit(await self._begin(None))
 
+    async def end_delays(self, due: float) -> None:
+        """Only this timer ends delays, and only up to its own time: starts from before may wait in the store (J2)."""
+        line = await self._begin(self._outside.declared.get(self.ctx.id))
+        self.state.next_due = None
+        await self._commit(line, due)
+
     async def refresh_lanes(self, after: str) -> None:
         """The limit for each key was raised. Only lanes with a holder can have been blocked by it."""
         line = await self._begin(None)
@@ -133,7 +145,10 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         holders = await line.holders(after, BATCH) if state.queued else []
         for entry in holders:
             is_settled = entry.standing is not Standing.RETURNING and abs(now - entry.since) >= FIRST_REVIEW
-            if is_settled and not await self._outside.knows_ticket(entry.ticket):
+            knows_ticket = await self._outside.knows_ticket(entry.ticket) if is_settled else True
+            if knows_ticket is None:
+                self._report_unused_place(entry.ticket, now - entry.since)
+            elif not knows_ticket:
                 self._admit(entry.ticket)
         state.has_review = len(holders) == BATCH
         if state.has_review:
@@ -153,8 +168,9 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
             self._declare(declared)
         return Line(state, self._items, self._now())
 
-    async def _commit(self, line: Line) -> None:
-        state = self.state
+    async def _commit(self, line: Line, due: float = 0.0) -> None:
+        state, now = self.state, self._now()
+        next_due = await line.end_delays(due, BATCH)
         admitted, has_more = await line.admit(BATCH)
         state.oldest = await line.oldest()
         for ticket in admitted:
@@ -162,9 +178,16 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         with untraced():
             if has_more:
                 self.ctx.schedule("admit", 0, self.admit_more)
+            if next_due is not None and next_due != state.next_due:
+                until = DelayUntil(next_due, now)
+                self.ctx.schedule("delays", until, self.end_delays, until.end)
+            elif next_due is None and state.next_due is not None:
+                self.ctx.unschedule("delays")
+            state.next_due = next_due
             if state.queued and not state.has_review:
-                idle = self._now() - max(state.last_admitted or 0.0, state.oldest or 0.0)
-                self.ctx.schedule("review", min(max(FIRST_REVIEW, idle), MAX_REVIEW_DELAY), self.review, "")
+                idle = now - max(state.last_admitted or 0.0, state.oldest or 0.0)
+                delay = min(max(FIRST_REVIEW, idle), self._outside.max_review_delay)
+                self.ctx.schedule("review", delay, self.review, "")
                 state.has_review = True
         running_method(self.ctx, type(self), "items").items = self._items.take_changes()
         self._turn = state.turn = state.turn + 1
@@ -172,6 +195,14 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
     def _admit(self, ticket: Ticket) -> None:
         with untraced():  # the cause is another workflow
             self._outside.entity_ref(ticket.type_name, ticket.workflow_id).tell(ticket_message("admit", ticket))
+
+    def _report_unused_place(self, ticket: Ticket, seconds: float) -> None:
+        if seconds >= LONG_ADMISSION and self._cell.runtime.repeat_log.allows(f"unused places of the queue {self.ctx.id}"):
+            text = (
+                "the workflow %s/%s has not taken its place for %.0f s, and others wait: check that a node serves its "
+                "class. If the class was removed, free the place with 'casty-trio state delete'"
+            )
+            hold(self.ctx.log.warning, text, ticket.type_name, ticket.workflow_id, seconds)
 
     def _known_limits(self, default: Limits | None) -> Limits:
         if (declared := self._outside.declared.get(self.ctx.id) or self.state.declared or default) is None:

@@ -6,7 +6,9 @@ priority: this is round robin.
 
 | Key of an item | Value |
 | --- | --- |
-| `WAITING` + id of a ticket | the `TicketRow` of a ticket that has never had a place |
+| `DELAYED` + id of a ticket | the `TicketRow` of a ticket whose delay is not over |
+| `ENDS` + time + sequence number | the id of such a ticket |
+| `WAITING` + id of a ticket | the `TicketRow` of a ticket that waits for its first place |
 | `HOLDING` + id of a ticket | the `TicketRow` of any other ticket |
 | `LANES` + lane | its `_Lane` |
 | `LANES` + lane + sequence number | the `_InLane` of a waiting ticket |
@@ -24,10 +26,12 @@ from msgspec.msgpack import decode, encode
 
 from casty_trio.errors import CastyError
 from casty_trio.queues.items import Items
-from casty_trio.queues.records import MAX_PRIORITY, QueueState, Ticket
+from casty_trio.queues.records import MAX_PRIORITY, QueueState, Ticket, end_of_delay
 
 T = TypeVar("T")
 
+DELAYED: Final = b"d"
+ENDS: Final = b"e"
 WAITING: Final = b"w"
 HOLDING: Final = b"h"
 LANES: Final = b"l"
@@ -42,14 +46,15 @@ class Standing(Enum):
     RUNNING = 1
     PAUSED = 2
     RETURNING = 3
+    DELAYED = 4
 
 
 class TicketRow(msgspec.Struct, array_like=True):
     """A ticket in its queue.
 
     Attributes:
-        since: the time at which it has got its standing.
-        sequence: its number in its lane while it is waiting, and among the `RETURNS` while it is returning.
+        since: the time at which it has got its standing; while it is delayed, the end of the delay.
+        sequence: its number in its lane, among the `RETURNS`, or among the `ENDS`, according to its standing.
     """
 
     ticket: Ticket
@@ -81,18 +86,41 @@ class Line:
         self._now = now
 
     async def enqueue(self, ticket: Ticket) -> None:
-        """Add a ticket at the end of its lane, unless the queue has it."""
+        """Add a ticket, unless the queue has it. It goes behind the delayed tickets that were due at its start (J2)."""
         if await self._find(ticket.id) is not None:
             return
-        entry, name = TicketRow(ticket, Standing.WAITING, self._now, self._next_number()), _lane_key(ticket)
-        lane = await self._get(name, _Lane) or _Lane(bool(ticket.key))
-        self._items.put(name + _sortable(entry.sequence), encode(_InLane(ticket.id, ticket.priority)))
-        self._add(entry, lane)
-        await self._store_lane(name, lane)
+        state = self._state
+        if ticket.delay or ticket.not_before:
+            start = self._now if ticket.delay else ticket.since
+            self._add_delayed(ticket, end_of_delay(start, ticket.delay, ticket.not_before))
+            return
+        if state.next_due is not None:
+            state.last_start = max(state.last_start, min(ticket.since, self._now))  # no wrong clock reorders such tickets
+        if state.next_due is not None and state.next_due <= state.last_start:
+            self._add_delayed(ticket, state.last_start)
+        else:
+            await self._join_lane(ticket, self._now)
+
+    async def end_delays(self, until: float, most: int) -> float | None:
+        """Move at most so many tickets that are due into their lanes. Returns the time at which the next one is due."""
+        while self._state.delayed:
+            if (item := await self._items.first(ENDS)) is None:
+                raise _changed_elsewhere()
+            entry = await self._require(DELAYED + item[1], TicketRow)
+            if entry.since > until or not most:
+                return entry.since
+            self._remove_delayed(entry)
+            await self._join_lane(entry.ticket, min(entry.since, self._now))
+            most -= 1
+        return None
 
     async def leave(self, ticket_id: str) -> None:
         """Remove a ticket with any standing."""
-        if (entry := await self._find(ticket_id)) is not None:
+        if (entry := await self._find(ticket_id)) is None:
+            return
+        if entry.standing is Standing.DELAYED:
+            self._remove_delayed(entry)
+        else:
             name = _lane_key(entry.ticket)
             lane = await self._require(name, _Lane)
             self._remove(entry, lane)
@@ -106,8 +134,8 @@ class Line:
     async def come_back(self, ticket: Ticket) -> None:
         """The paused workflow needs a place again."""
         if (entry := await self._find(ticket.id)) is None:  # an operator has deleted the queue
-            await self.enqueue(ticket)
-        elif entry.standing is not Standing.WAITING:
+            await self._join_lane(ticket, self._now)
+        elif entry.standing not in (Standing.WAITING, Standing.DELAYED):
             await self._change(entry, Standing.RETURNING, ticket)
 
     async def admit(self, most: int) -> tuple[list[Ticket], bool]:
@@ -155,6 +183,13 @@ class Line:
         return min(times, default=None)
 
     # --- Lanes --------------------------------------------------------------------------------------------------------
+
+    async def _join_lane(self, ticket: Ticket, since: float) -> None:
+        entry, name = TicketRow(ticket, Standing.WAITING, since, self._next_number()), _lane_key(ticket)
+        lane = await self._get(name, _Lane) or _Lane(bool(ticket.key))
+        self._items.put(name + _sortable(entry.sequence), encode(_InLane(ticket.id, ticket.priority)))
+        self._add(entry, lane)
+        await self._store_lane(name, lane)
 
     async def _take_turn(self, name: bytes) -> TicketRow | None:
         """End the turn of a lane, and return its first ticket. None if the limit was lowered since it got the turn."""
@@ -213,6 +248,17 @@ class Line:
         elif entry.standing is Standing.WAITING:
             self._items.delete(_lane_key(entry.ticket) + _sortable(entry.sequence))
 
+    def _add_delayed(self, ticket: Ticket, due: float) -> None:
+        entry = TicketRow(ticket, Standing.DELAYED, due, self._next_number())
+        self._items.put(DELAYED + ticket.id.encode(), encode(entry))
+        self._items.put(_end_key(entry), ticket.id.encode())
+        self._state.delayed += 1
+
+    def _remove_delayed(self, entry: TicketRow) -> None:
+        self._items.delete(DELAYED + entry.ticket.id.encode())
+        self._items.delete(_end_key(entry))
+        self._state.delayed -= 1
+
     def _count(self, standing: Standing, lane: _Lane, change: int) -> None:
         if standing is Standing.WAITING:
             lane.waiting += change
@@ -230,9 +276,10 @@ class Line:
         return self._state.sequence
 
     async def _find(self, ticket_id: str) -> TicketRow | None:
-        return await self._get(HOLDING + ticket_id.encode(), TicketRow) or await self._get(
-            WAITING + ticket_id.encode(), TicketRow
-        )
+        for prefix in (HOLDING, WAITING, DELAYED) if self._state.delayed else (HOLDING, WAITING):
+            if (entry := await self._get(prefix + ticket_id.encode(), TicketRow)) is not None:
+                return entry
+        return None
 
     async def _get(self, key: bytes, cls: type[T]) -> T | None:
         value = await self._items.get(key)
@@ -246,6 +293,10 @@ class Line:
 
 def _entry_key(entry: TicketRow) -> bytes:
     return (WAITING if entry.standing is Standing.WAITING else HOLDING) + entry.ticket.id.encode()
+
+
+def _end_key(entry: TicketRow) -> bytes:
+    return ENDS + _sortable(int(entry.since * 1_000_000)) + _sortable(entry.sequence)
 
 
 def _lane_key(ticket: Ticket) -> bytes:

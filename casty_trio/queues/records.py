@@ -2,7 +2,7 @@
 
 ```text
   workflow                   queue
-     | --- enqueue --------->  |   WAITING
+     | --- enqueue --------->  |   WAITING     (DELAYED before, if it has a delay)
      | <-- admit ------------  |   RUNNING
      | --- give_way -------->  |   PAUSED      (keeps the place of its key)
      | --- come_back ------->  |   RETURNING   (goes first)
@@ -31,6 +31,9 @@ QUEUE_TYPE: Final = "casty_trio.Queue"
 
 MAX_PRIORITY: Final = 2**31 - 1
 
+LAST_TIME: Final = 2.0**36
+"""The latest time for which a timer is stored: about the year 4000."""
+
 
 class Ticket(msgspec.Struct, frozen=True, omit_defaults=True):
     """The claim of one workflow to a place.
@@ -40,6 +43,8 @@ class Ticket(msgspec.Struct, frozen=True, omit_defaults=True):
         id: see `new_ticket_id`.
         key: empty for none.
         round: how often the workflow has come back after a pause. It ignores an ``admit`` of an earlier round.
+        delay: the seconds after its arrival for which the queue holds it back.
+        not_before: the same, as a point in time.
     """
 
     queue: str
@@ -49,11 +54,23 @@ class Ticket(msgspec.Struct, frozen=True, omit_defaults=True):
     key: str = ""
     priority: int = 0
     round: int = 0
+    delay: float = 0.0
+    not_before: float = 0.0
+
+    @property
+    def since(self) -> float:
+        """The time in its id: that of its start, or the end of its delay."""
+        return int(self.id[:12], 16) / 1000
 
 
-def new_ticket_id(env: Env) -> str:
-    """A unique id that starts with the time. So the oldest ticket is the first row, and new rows are near each other."""
-    return f"{max(0, int(env.wall_time() * 1000)):012x}{env.token(8).hex()}"
+def end_of_delay(now: float, delay: float, not_before: float) -> float:
+    """The time from which a start that arrives now may run."""
+    return min(max(now + delay, not_before), LAST_TIME)
+
+
+def new_ticket_id(env: Env, since: float) -> str:
+    """A unique id that starts with the time from which the ticket waits. So the oldest ticket is the first row."""
+    return f"{max(0, int(since * 1000)):012x}{env.token(8).hex()}"
 
 
 class Limits(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -78,6 +95,9 @@ class QueueState(msgspec.Struct, omit_defaults=True):
         declared: the limits in the class; None until a node has sent them. Until then, nobody is admitted.
         previous: the value of ``declared`` before its last change.
         overrides: the fields of `Limits` that an operator has set.
+        delayed: the tickets whose delay is not over.
+        next_due: the earliest end of these delays, for which the timer ``delays`` is set.
+        last_start: the latest start of a ticket that has arrived while others were delayed.
         sequence: numbers the tickets and the turns.
         turn: counts the transactions. The cache of the items has to match it.
         has_review: whether the timer ``review`` is set.
@@ -90,6 +110,9 @@ class QueueState(msgspec.Struct, omit_defaults=True):
     queued: int = 0
     running: int = 0
     paused: int = 0
+    delayed: int = 0
+    next_due: float | None = None
+    last_start: float = 0.0
     oldest: float | None = None
     last_admitted: float | None = None
     admitted: int = 0

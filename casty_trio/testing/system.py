@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
@@ -142,6 +143,7 @@ class TestSystem(ClusteredActorSystem):
             name, LOOPBACK, PORT, name, messages=messages, converter=converter, settings=settings, env=env, store=self.store
         )
         self._cluster.workflows.limits.rates.clock = self._rate_time
+        self._cluster.workflows.max_review_delay = math.inf
 
     def _new_env(self) -> Env:
         return OfflineEnv(self._clock)

@@ -149,7 +149,7 @@ class ProxyHandle(WorkflowHandle[A, R], ProxyWrapper):
     def _stored_start(self, values: dict[str, Any]) -> list[ToldCall]:
         """The start, and the ticket that keeps its order; see `StartOptions.ticket`."""
         queue, target, options = self._type.options.queue, self._target, values.get("options", PLAIN_START)
-        if queue is None or options.delay or options.not_before:
+        if queue is None:
             return [(self._proxy.start, values)]
         ticket = new_ticket(target.gateway.runtime.env, queue, target.type.name, target.id, options)
         enqueue = new_proxy(target.gateway, QueueHost, ticket.queue, None, None).enqueue

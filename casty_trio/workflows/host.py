@@ -34,7 +34,7 @@ from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.failures import notify_failure_observers
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.workflow import UNDER_WAY, WorkflowInfo
-from casty_trio.queues.records import Ticket
+from casty_trio.queues.records import LAST_TIME, Ticket, end_of_delay
 from casty_trio.serialization.state_codec import encode
 from casty_trio.workflows.attempts import HARMLESS_CRASHES, Attempt, StepAttempts
 from casty_trio.workflows.calls import CallWork
@@ -97,9 +97,6 @@ MAX_WATCHERS: Final = 1_000
 
 ENTRIES_PER_TURN: Final = 20
 """Entries that a replay applies before it lets other tasks run."""
-
-LAST_TIME: Final = 2.0**36
-"""The latest time for which a timer is stored: about the year 4000."""
 
 BY_FORCE: Final = -1
 """The count in `WorkflowHost.cancel_child` for ``cancel(force=True)``."""
@@ -337,7 +334,10 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         state = self.state
         if state.pending is not None and state.timer:
             state.timer = state.alarm = 0.0
-            self._enter_queue(state.pending)
+            if state.place is None:
+                self._enter_queue(state.pending)
+            else:  # its queue ends the delay
+                self._on_unchanged()
             return
         if not state.has_run:
             return
@@ -381,19 +381,21 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         trace = None if tracer is None else tracer.current()
         state = self.state = WorkflowState(self._env.token(16).hex(), started=now, changed=now, parent=parent, trace=trace)
         hold(self._served.meter.count, "started")
-        if (due := max(now + start.options.delay, start.options.not_before)) > now:
+        if (due := end_of_delay(now, start.options.delay, start.options.not_before)) > now:
             state.timer = due
-            self._wait_in_queue(start)
-        else:
-            self._enter_queue(start)
+        self._enter_queue(start)
 
     def _enter_queue(self, start: PendingStart) -> None:
-        """The delay is over. Without a queue, the workflow runs immediately."""
-        self.state.place = self._served.places.enqueue(self._env, self.ctx.id, start.options)
-        if self.state.place is None:
-            self._launch(start)
-        else:
+        """Ask for a place from the end of the delay. Without a queue, the workflow waits only for that end."""
+        state = self.state
+        options = replace(start.options, delay=0.0, not_before=state.timer)
+        state.place = self._served.places.enqueue(self._env, self.ctx.id, options)
+        if state.place is not None:
             self._wait_in_queue(replace(start, options=PLAIN_START))
+        elif state.timer:
+            self._wait_in_queue(replace(start, options=replace(options, ticket=None)))
+        else:
+            self._launch(start)
 
     def _wait_in_queue(self, start: PendingStart) -> None:
         state = self.state
@@ -405,7 +407,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
     def _launch(self, start: PendingStart) -> None:
         """Start ``run``. Its clock starts now, so no time limit includes the wait in the queue."""
         self._unload()
-        self.state.pending, self._run = None, LoadedRun(Journal(self.state.run_id))
+        self.state.pending, self.state.timer, self._run = None, 0.0, LoadedRun(Journal(self.state.run_id))
         ledger = self._new_ledger(self._run)
         now = ledger.now
         entry = ledger.append(start.entry(now))

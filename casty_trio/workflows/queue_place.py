@@ -20,7 +20,7 @@ from casty_trio.env import Env
 from casty_trio.errors import CastyError, InvalidCallError
 from casty_trio.model.ref import ActorRef
 from casty_trio.queues.queue import Queue, check_stored_text
-from casty_trio.queues.records import MAX_PRIORITY, QUEUE_TYPE, Limits, Ticket, new_ticket_id, ticket_message
+from casty_trio.queues.records import MAX_PRIORITY, QUEUE_TYPE, Limits, Ticket, end_of_delay, new_ticket_id, ticket_message
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.validation import check_count
 from casty_trio.workflows.records import Place, PlaceStatus, StartOptions, WorkflowState
@@ -50,10 +50,12 @@ def start_options(
 
 
 def new_ticket(env: Env, queue: Queue, type_name: str, workflow_id: str, start: StartOptions) -> Ticket:
-    return Ticket(queue.name or type_name, new_ticket_id(env), type_name, workflow_id, start.key, start.priority)
+    name, delay, not_before = queue.name or type_name, start.delay, start.not_before
+    ticket_id = new_ticket_id(env, end_of_delay(env.wall_time(), delay, not_before))
+    return Ticket(name, ticket_id, type_name, workflow_id, start.key, start.priority, delay=delay, not_before=not_before)
 
 
-async def knows_ticket(calls: StoreCalls, codec: StateCodec, ticket: Ticket) -> bool:
+async def knows_ticket(calls: StoreCalls, codec: StateCodec, ticket: Ticket) -> bool | None:
     """See `QueueSurroundings`. It reads the store, so it starts no workflow."""
     key = ticket.type_name, ticket.workflow_id
     stored = await calls.retry(partial(calls.store.read, *key))
@@ -64,7 +66,8 @@ async def knows_ticket(calls: StoreCalls, codec: StateCodec, ticket: Ticket) -> 
     place = state.place if isinstance(state, WorkflowState) else None
     if place is not None and place.ticket.id == ticket.id and place.status is not PlaceStatus.REQUESTED:
         return True
-    return any(not each.is_future for each in await calls.retry(partial(calls.store.messages, [key], 1)))
+    messages = await calls.retry(partial(calls.store.messages, [key], 1))
+    return None if any(not each.is_future for each in messages) else False
 
 
 class QueuePlaces(NamedTuple):

@@ -348,7 +348,8 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
         if self.timer and all(each.kind in ("step", "call", "child") for each in self.open):
             waits_for.append("sleep" if not self.open else "timer")
         if self.status == "queued":
-            waits_for = ["the end of its delay" if self.place is None else f"a place in the queue {self.place.ticket.queue}"]
+            place = None if self.pending is not None and self.timer else self.place
+            waits_for = ["the end of its delay" if place is None else f"a place in the queue {place.ticket.queue}"]
         parent = None if self.parent is None else f"{self.parent.type_name}/{self.parent.workflow_id}"
         ended = changed if self.has_ended else None
         return WorkflowInfo(

@@ -15,7 +15,7 @@ from casty_trio.entities.messages import Refused
 from casty_trio.entities.service import EntityService, constructor_of
 from casty_trio.errors import InvalidCallError, SettingsError, UsageError
 from casty_trio.model.ref import ActorRef
-from casty_trio.queues.host import QueueHost, QueueSurroundings
+from casty_trio.queues.host import MAX_REVIEW_DELAY, QueueHost, QueueSurroundings
 from casty_trio.queues.records import QUEUE_TYPE, Limits
 from casty_trio.workflows.handle import ProxyHandle, hosted_type
 from casty_trio.workflows.host import INTERNAL_METHODS, ServedType
@@ -41,6 +41,7 @@ class WorkflowService:
         served: the types that this node serves, by name.
         queues: the queues that they declare, by name.
         limits: the limits of their steps.
+        max_review_delay: see `MAX_REVIEW_DELAY`. A test system has none, or skipping a month would take 4 000 reviews.
     """
 
     def __init__(
@@ -53,6 +54,7 @@ class WorkflowService:
         self.served: dict[str, ServedType] = {}
         self.queues: dict[str, Limits] = {}
         self.limits: NodeLimits = NodeLimits(entities.gateway.runtime, NodeRates(entities))
+        self.max_review_delay: float = MAX_REVIEW_DELAY
         self._entities = entities
         self._calls = calls
         self._meters = meters
@@ -101,7 +103,7 @@ class WorkflowService:
                 )
         if QUEUE_TYPE not in self._entities.served:
             knows = partial(knows_ticket, calls, self._entities.gateway.codec)
-            surroundings = QueueSurroundings(self.queues, calls, self._entity_ref, knows)
+            surroundings = QueueSurroundings(self.queues, calls, self._entity_ref, knows, self.max_review_delay)
             self._entities.serve(QueueHost, (surroundings,), {}, manages_itself=True)
 
 

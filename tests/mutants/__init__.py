@@ -1355,7 +1355,7 @@ QUEUE_MUTANTS = [
         "J2",
         "the last start of a key goes first",
         "queues/test_limits.py::test_priority_overtakes_nothing_within_a_key",
-        ("Line.enqueue", "self._next_number()", "2**40 - self._next_number()"),
+        ("Line._join_lane", "self._next_number()", "2**40 - self._next_number()"),
     ),
     _mutant(
         "J2-told",

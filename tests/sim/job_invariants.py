@@ -277,7 +277,9 @@ class Order(Invariant):
 
     def _is_earlier(self, one: Job, entered: float, other: Job) -> bool:
         told, other_told = self._tables.told.get(one.number), self._tables.told.get(other.number)
-        if told is not None and not one.delay:
+        if one.delay:
+            entered = entered + one.delay if told is None else inf  # a told delay counts from its arrival in the queue
+        elif told is not None:
             if other_told is not None and told[0] == other_told[0] and told[1] < other_told[1]:
                 return True
             entered = told[2]
