@@ -25,12 +25,12 @@ from pathlib import Path
 import anyio
 import pytest
 
-from casty_trio import ClusterClient, ClusteredActorSystem, MemoryStore
+from casty_trio import ClusterClient, ClusteredActorSystem, Cron, MemoryStore
 from casty_trio.env import RealEnv
 from casty_trio.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, Frame, FrameReader, kind_name
 from casty_trio.transport.session import Session
 from tests.compatibility.frames import LIMITS, SAMPLES, Line, as_text, two_nodes, whole_frame
-from tests.compatibility.shop import RECORDINGS, Account, Bonus, Checkout, add, call_account, ledger, total
+from tests.compatibility.shop import RECORDINGS, Account, Bonus, Checkout, Packing, add, call_account, ledger, total
 from tests.stores.postgres import new_database, query, shared_server
 
 SHORTEN = "DELETE FROM casty_entity WHERE kind = '/shared data' AND state IS NULL AND id > '002'"
@@ -99,6 +99,10 @@ async def fill(store: str, env: PastEnv) -> None:
         await system.data.map("scores").counter("ann").add(4)
         for kind in ("ended", "paused", "sleeping", "waiting", "parent"):
             await system.workflow(Checkout, kind).start(kind)
+        system.serve(Packing)
+        for parcel in ("running", "queued"):
+            await system.workflow(Packing, parcel).start(parcel, key="ann")
+        await system.schedules.set("yearly", Packing, Cron("0 9 1 1 *", zone="Europe/Berlin"), argument="gift")
         await anyio.sleep(10)  # workflows that only wait leave the memory
 
 

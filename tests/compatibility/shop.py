@@ -17,6 +17,7 @@ from casty_trio import (
     ClusterClient,
     ClusteredActorSystem,
     Entity,
+    Queue,
     Workflow,
     message,
     step,
@@ -111,6 +112,11 @@ class Checkout(Workflow[str, str], retention=FAR, num_shards=2):
         elif kind == "paused" and self.run_name == "recorder":
             raise RuntimeError("a bug")
         return ", ".join([*done, await self.work("shipped")])
+
+
+class Packing(Workflow[str, str], queue=Queue(limit=1, limit_per_key=1), retention=FAR, num_shards=2):
+    async def run(self, parcel: str) -> str:
+        return f"{parcel} for {(await self.ctx.receive(Approval)).by}"
 
 
 @message("shop.Add")

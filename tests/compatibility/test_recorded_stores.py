@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from casty_trio import ClusteredActorSystem
+from casty_trio import ClusteredActorSystem, Cron
 from tests.compatibility.shop import (
     RECORDINGS,
     RELEASES,
@@ -19,6 +19,7 @@ from tests.compatibility.shop import (
     Bonus,
     Checkout,
     Deposited,
+    Packing,
     add,
     ledger,
     total,
@@ -96,3 +97,19 @@ async def test_parent_continues_with_its_child_and_its_patch(system: ClusteredAc
     child = f"{BEFORE}, approved by bob, shipped by the test"
     result = await system.workflow(Checkout, "parent").result()
     assert result == f"{BEFORE}, packed by the recorder, {child}, shipped by the test"
+
+
+async def test_queue_continues_with_its_tickets(system: ClusteredActorSystem) -> None:
+    system.serve(Packing)
+    for parcel in ("queued", "running"):
+        await system.workflow(Packing, parcel).send(Approval(by="bob"))
+    assert await system.workflow(Packing, "queued").result() == "queued for bob"
+
+
+async def test_schedule_keeps_its_times_and_its_argument(system: ClusteredActorSystem) -> None:
+    system.serve(Packing)
+    await system.queues.set_limits(Packing, limit=None, limit_per_key=None)
+    assert (await system.schedules.info("yearly")).when == Cron("0 9 1 1 *", zone="Europe/Berlin")
+    gift = system.workflow(Packing, await system.schedules.trigger("yearly"))
+    await gift.send(Approval(by="bob"))
+    assert await gift.result() == "gift for bob"
