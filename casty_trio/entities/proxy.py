@@ -60,7 +60,8 @@ class EntityTarget(msgspec.Struct, frozen=True):
 
     def not_served(self) -> UnknownActorError:
         """The error for a type that the cluster does not have."""
-        name = self.type.cls.__name__
+        is_internal = self.type.name.startswith("casty_trio.")  # such as queues, which come with each workflow class
+        name = "YourWorkflow" if is_internal else self.type.cls.__name__
         return UnknownActorError(f"no node serves the entity type {self.type.name!r}: call system.serve({name}) on a node")
 
 

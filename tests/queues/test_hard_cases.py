@@ -10,6 +10,7 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Entity, MemoryStore, Queue, Workflow
+from casty_trio.errors import UnknownActorError
 from casty_trio.queues import host
 from casty_trio.queues.records import QUEUE_TYPE
 from casty_trio.testing import CrashingSystem, Simulation, TestSystem, check_workflow, simulate
@@ -233,6 +234,11 @@ def test_client_uses_a_queue_whose_class_only_one_node_serves() -> None:
             assert [(each.name, each.admitted) for each in await client.queues.list()] == [("Nap", 2)]
 
     simulate(scenario, 1)
+
+
+async def test_queue_that_no_node_serves_asks_for_a_workflow_class(entity_system: TestSystem) -> None:
+    with pytest.raises(UnknownActorError, match=r"call system\.serve\(YourWorkflow\)"):
+        await entity_system.queues.info(Nap)
 
 
 async def test_advance_skips_a_year_in_a_queue_with_few_commits(entity_system: TestSystem) -> None:
