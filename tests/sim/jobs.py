@@ -9,7 +9,7 @@ schedules, and change limits.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import datetime
 from functools import partial
@@ -114,7 +114,7 @@ class Traffic(Invariant):
             yield
             nursery.cancel_scope.cancel()
 
-    async def _repeat(self, access: Access, nursery: trio.Nursery, rate: float, actions: list[Action]) -> None:
+    async def _repeat(self, access: Access, nursery: trio.Nursery, rate: float, actions: Sequence[Action]) -> None:
         await trio.sleep(self._rng.expovariate(rate))
         while self.observer.healed_at == inf:
             nursery.start_soon(self._try, access, self._rng.choice(actions))
@@ -352,8 +352,10 @@ def jobs(bench: Bench, *, rate: float = 0.3) -> NodeProgram:
     traffic = bench.observer.add(Traffic(bench, server, oracles, rate))
 
     def serve(system: ClusteredActorSystem, host: str) -> None:
-        for cls in (*CLASSES.values(), Collection, Round):
+        for cls in CLASSES.values():
             system.serve(cls, oracles)
+        system.serve(Collection, oracles)
+        system.serve(Round, oracles)
         system.serve(Clerk, oracles)
 
     return nodes_and_client(bench, server, serve, traffic.on)
