@@ -16,7 +16,7 @@ from casty_trio.errors import (
     UnknownTypeNameError,
 )
 from casty_trio.model.failures import describe_error, shortened
-from casty_trio.model.traced_message import split_context
+from casty_trio.model.traced_message import bare_message, split_context
 from casty_trio.stores.state_store import (
     MAX_RETRY_DELAY,
     FailedMessage,
@@ -106,6 +106,10 @@ class ActorInbox:
     def has(self, position: int) -> bool:
         """Whether the actor has read a stored message, and has not handled it."""
         return position in self._unhandled
+
+    def waiting(self) -> list[object]:
+        """The messages that the actor has read, and has not handled."""
+        return [bare_message(item.message) for item in self._unhandled.values()]
 
     async def read(self) -> None:
         """Put the waiting messages at the front of the mailbox, and set timers for those that are due later."""

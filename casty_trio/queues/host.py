@@ -24,7 +24,7 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.queues.items import Items
 from casty_trio.queues.line import Line, Standing
 from casty_trio.queues.queue import QueueInfo
-from casty_trio.queues.records import QUEUE_TYPE, Limits, QueueState, Ticket, ticket_message
+from casty_trio.queues.records import QUEUE_TYPE, Limits, QueueState, Ticket, ticket_message, ticket_of
 
 BATCH: Final = 100
 """The tickets that one method admits or examines. A timer continues with the others."""
@@ -74,6 +74,7 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
 
     async def enqueue(self, ticket: Ticket, declared: Limits | None = None) -> None:
         line = await self._begin(declared)
+        await line.prefetch(ticket, self._waiting_tickets)
         await line.enqueue(ticket)
         await self._commit(line)
 
@@ -92,6 +93,7 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
 
     async def leave(self, ticket: Ticket, declared: Limits | None = None) -> None:
         line = await self._begin(declared)
+        await line.prefetch(ticket, self._waiting_tickets)
         await line.leave(ticket.id)
         await self._commit(line)
 
@@ -158,10 +160,9 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
     # --- Transactions -------------------------------------------------------------------------------------------------
 
     async def _begin(self, declared: Limits | None) -> Line:
-        state, durable = self.state, self._cell.extras.durable
-        assert isinstance(durable, DurableActor)  # it is an entity
+        state = self.state
         if self._turn != state.turn or self._items.is_full:
-            await durable.wait_stored()
+            await self._durable().wait_stored()
             self._items = Items(self._read_items)
         self._turn = -1
         if declared is not None and declared != state.declared:
@@ -223,9 +224,18 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         if self.state.queued and old is not None and (new is None or new > old):
             self.ctx.schedule("refresh", 0, self.refresh_lanes, "")
 
+    def _durable(self) -> DurableActor:
+        durable = self._cell.extras.durable
+        assert isinstance(durable, DurableActor)  # it is an entity
+        return durable
+
+    def _waiting_tickets(self) -> list[Ticket]:
+        """The tickets of the messages that are in the mailbox."""
+        return [ticket for message in self._durable().inbox.waiting() if (ticket := ticket_of(message)) is not None]
+
     def _now(self) -> float:
         return self._cell.runtime.env.wall_time()
 
-    async def _read_items(self, start: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+    async def _read_items(self, starts: list[bytes], limit: int) -> list[list[tuple[bytes, bytes]]]:
         calls = self._outside.calls
-        return await calls.retry(partial(calls.store.items, QUEUE_TYPE, self.ctx.id, start, limit))
+        return await calls.retry(partial(calls.store.items, QUEUE_TYPE, self.ctx.id, starts, limit))

@@ -7,11 +7,14 @@ and needs no reads at all. The cache is ahead of the store, so a read never repl
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, TypeAlias
 
 READ_AHEAD: Final = 32
 """The rows of one read."""
+
+LOOK_AROUND: Final = 3
+"""The rows for each key of a `prefetch`. They usually include the first tickets of a lane."""
 
 MAX_CACHED: Final = 20_000
 """The rows and written keys after which a cache is replaced. They take about 5 MB."""
@@ -19,7 +22,7 @@ MAX_CACHED: Final = 20_000
 END: Final = b"\xff"
 """No key starts with this byte."""
 
-ReadItems: TypeAlias = Callable[[bytes, int], Awaitable[list[tuple[bytes, bytes]]]]
+ReadItems: TypeAlias = Callable[[list[bytes], int], Awaitable[list[list[tuple[bytes, bytes]]]]]
 """`StateStore.items` for one actor."""
 
 
@@ -38,9 +41,18 @@ class Items:
     def is_full(self) -> bool:
         return len(self._values) + len(self._written) + len(self._bounds) > MAX_CACHED
 
+    def knows(self, key: bytes) -> bool:
+        """Whether `get` needs no read."""
+        return key in self._written or self._known_until(key) is not None
+
+    async def prefetch(self, keys: Iterable[bytes]) -> None:
+        """Read the unknown ones among some keys with one call of the store."""
+        if missing := sorted({key for key in keys if not self.knows(key)}):
+            await self._load(missing, LOOK_AROUND)
+
     async def get(self, key: bytes) -> bytes | None:
-        if key not in self._values and key not in self._written and self._known_until(key) is None:
-            await self._load(key)
+        if not self.knows(key):
+            await self._load([key], READ_AHEAD)
         return self._values.get(key)
 
     async def first(self, prefix: bytes, after: bytes = b"") -> tuple[bytes, bytes] | None:
@@ -48,7 +60,7 @@ class Items:
         position = max(prefix, after + b"\0")
         while position.startswith(prefix):
             if (until := self._known_until(position)) is None:
-                await self._load(position)
+                await self._load([position], READ_AHEAD)
                 continue
             place = bisect_left(self._keys, position)
             if place < len(self._keys) and (key := self._keys[place]) < until:
@@ -82,11 +94,13 @@ class Items:
         place = bisect_right(self._bounds, key)
         return self._bounds[place] if place % 2 else None
 
-    async def _load(self, start: bytes) -> None:
-        rows = await self._read(start, READ_AHEAD)
-        for key, value in rows:
-            if key not in self._written:
-                self._remember(key, value)
-        end = rows[-1][0] + b"\0" if len(rows) == READ_AHEAD else END
+    async def _load(self, starts: list[bytes], limit: int) -> None:
+        for start, rows in zip(starts, await self._read(starts, limit), strict=True):
+            for key, value in rows:
+                if key not in self._written:
+                    self._remember(key, value)
+            self._add_range(start, rows[-1][0] + b"\0" if len(rows) == limit else END)
+
+    def _add_range(self, start: bytes, end: bytes) -> None:
         first, last = bisect_left(self._bounds, start), bisect_right(self._bounds, end)
         self._bounds[first:last] = [start] * (first % 2 == 0) + [end] * (last % 2 == 0)  # merges the ranges that it touches

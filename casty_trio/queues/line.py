@@ -18,6 +18,7 @@ priority: this is round robin.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum
 from typing import Final, TypeVar
 
@@ -25,7 +26,7 @@ import msgspec
 from msgspec.msgpack import decode, encode
 
 from casty_trio.errors import CastyError
-from casty_trio.queues.items import Items
+from casty_trio.queues.items import READ_AHEAD, Items
 from casty_trio.queues.records import MAX_PRIORITY, QueueState, Ticket, end_of_delay
 
 T = TypeVar("T")
@@ -84,6 +85,15 @@ class Line:
         self._state = state
         self._items = items
         self._now = now
+
+    async def prefetch(self, ticket: Ticket, following: Callable[[], list[Ticket]]) -> None:
+        """If the lane of a ticket has to be read, read those of the following messages, too.
+
+        Each read waits behind the commits of the node. One for each message would let the jobs pass one by one, and they
+        could no longer share their commits.
+        """
+        if not self._items.knows(_lane_key(ticket)):
+            await self._items.prefetch(map(_lane_key, [ticket, *following()]))
 
     async def enqueue(self, ticket: Ticket) -> None:
         """Add a ticket, unless the queue has it. It goes behind the delayed tickets that were due at its start (J2)."""
@@ -148,7 +158,7 @@ class Line:
                 entry = await self._require(HOLDING + returning[1], TicketRow)
             elif state.has_too_many_paused or (turn := await self._items.first(TURNS)) is None:
                 return admitted, False
-            elif (first := await self._take_turn(turn[1])) is not None:
+            elif (first := await self._take_turn(*turn)) is not None:
                 entry = first
             else:
                 continue
@@ -159,11 +169,7 @@ class Line:
 
     async def holders(self, after: str, most: int) -> list[TicketRow]:
         """Return the next tickets after an id that hold the place of their key."""
-        found, key = list[TicketRow](), HOLDING + after.encode()
-        while len(found) < most and (item := await self._items.first(HOLDING, key)) is not None:
-            key = item[0]
-            found.append(decode(item[1], type=TicketRow))
-        return found
+        return [decode(value, type=TicketRow) for _, value in await self._range(HOLDING, HOLDING + after.encode(), most)]
 
     async def refresh_lane(self, ticket: Ticket) -> None:
         """Give the lane of a ticket a turn, if a higher limit allows that."""
@@ -191,8 +197,10 @@ class Line:
         self._add(entry, lane)
         await self._store_lane(name, lane)
 
-    async def _take_turn(self, name: bytes) -> TicketRow | None:
+    async def _take_turn(self, turn: bytes, name: bytes) -> TicketRow | None:
         """End the turn of a lane, and return its first ticket. None if the limit was lowered since it got the turn."""
+        if not self._items.knows(name):  # see `prefetch`
+            await self._items.prefetch([name, *(lane for _, lane in await self._range(TURNS, turn, READ_AHEAD))])
         lane = await self._require(name, _Lane)
         self._items.delete(lane.turn)
         lane.turn = b""
@@ -280,6 +288,12 @@ class Line:
             if (entry := await self._get(prefix + ticket_id.encode(), TicketRow)) is not None:
                 return entry
         return None
+
+    async def _range(self, prefix: bytes, after: bytes, most: int) -> list[tuple[bytes, bytes]]:
+        found: list[tuple[bytes, bytes]] = []
+        while len(found) < most and (item := await self._items.first(prefix, found[-1][0] if found else after)):
+            found.append(item)
+        return found
 
     async def _get(self, key: bytes, cls: type[T]) -> T | None:
         value = await self._items.get(key)

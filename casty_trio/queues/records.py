@@ -15,6 +15,7 @@ A workflow replies with ``leave`` to the ``admit`` of a ticket that is not its o
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 
@@ -147,6 +148,14 @@ def ticket_message(method: str, ticket: Ticket, declared: Limits | None = None) 
     """
     arguments = {"ticket": encode(ticket)} | ({} if declared is None else {"declared": encode(declared)})
     return Call(method, arguments, id=ticket.id)
+
+
+def ticket_of(message: object) -> Ticket | None:
+    """The ticket in a `ticket_message`; None for any other message."""
+    if isinstance(message, Call) and "ticket" in message.arguments:
+        with suppress(msgspec.DecodeError):  # the message fails when it has its turn
+            return msgspec.msgpack.decode(message.arguments["ticket"], type=Ticket)
+    return None
 
 
 def leave_message(ticket: Ticket) -> Call:

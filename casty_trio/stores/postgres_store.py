@@ -548,6 +548,12 @@ SELECT v.* FROM (SELECT ?::text AS kind, unnest(?::text[]) AS id) AS w CROSS JOI
 ) AS v
 """
 
+ITEMS: Final = """
+SELECT w.n - 1, i.key, i.value FROM unnest(?::bytea[]) WITH ORDINALITY AS w(start, n) CROSS JOIN LATERAL (
+    SELECT key, value FROM casty_item WHERE kind = ? AND id = ? AND key >= w.start ORDER BY key LIMIT ?
+) AS i ORDER BY 1, 2
+"""
+
 DELETE_EVENTS: Final = """
 WITH removed AS (
     DELETE FROM casty_event
@@ -825,6 +831,12 @@ class PostgresStore(SqlStore):
 
     async def covered_events(self, kind: str, ids: Sequence[str], limit: int) -> list[CoveredEvent]:
         return [CoveredEvent(*row) for row in await self._execute(COVERED_EVENTS, kind, list(ids), limit)]
+
+    async def items(self, kind: str, entity_id: str, starts: Sequence[bytes], limit: int) -> list[list[tuple[bytes, bytes]]]:
+        found: list[list[tuple[bytes, bytes]]] = [[] for _ in starts]
+        for place, key, value in await self._execute(ITEMS, list(starts), kind, entity_id, limit):
+            found[place].append((key, value))
+        return found
 
     async def delete_events(self, positions: Sequence[int]) -> int:
         [(count,)] = await self._execute(DELETE_EVENTS, list(positions))

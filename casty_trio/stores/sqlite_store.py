@@ -266,6 +266,14 @@ class SqliteTables(SqlStore):
 
         return await self._read(select)
 
+    async def items(self, kind: str, entity_id: str, starts: Sequence[bytes], limit: int) -> list[list[tuple[bytes, bytes]]]:
+        query = "SELECT key, value FROM casty_item WHERE kind = ? AND id = ? AND key >= ? ORDER BY key LIMIT ?"
+
+        def select(database: Database) -> list[list[tuple[bytes, bytes]]]:
+            return [database.connection.execute(query, (kind, entity_id, start, limit)).fetchall() for start in starts]
+
+        return await self._read(select)
+
     async def delete_events(self, positions: Sequence[int]) -> int:
         rows = [(position,) for position in positions]
 

@@ -703,10 +703,10 @@ class StateStore(MemberStore):
         """Return the row of an actor without claiming it; None if there is none."""
 
     @abstractmethod
-    async def items(self, kind: str, entity_id: str, start: bytes, limit: int) -> list[tuple[bytes, bytes]]:
-        """Return the keys and values of an actor's items from the key ``start`` on, in the order of the keys' bytes.
+    async def items(self, kind: str, entity_id: str, starts: Sequence[bytes], limit: int) -> list[list[tuple[bytes, bytes]]]:
+        """For each key in ``starts``, return the next items of an actor from this key on, in the order of the keys' bytes.
 
-        An actor may have millions, so the call must not read more than ``limit``. Only `StateCommit.items` and `delete`
+        An actor may have millions, so do not read more than ``limit`` for each key. Only `StateCommit.items` and `delete`
         remove items. A key has at most 1 100 bytes.
         """
 
@@ -1172,19 +1172,6 @@ class SqlStore(StateStore):
         )
         rows = await self._execute(query, kind, entity_id)
         return StoredState(*rows[0]) if rows else None
-
-    async def items(self, kind: str, entity_id: str, start: bytes, limit: int) -> list[tuple[bytes, bytes]]:
-        query = "SELECT key, value FROM casty_item WHERE kind = ? AND id = ? AND key >= ? ORDER BY key LIMIT ?"
-        return [(key, value) for key, value in await self._execute(query, kind, entity_id, start, limit)]
-
-    async def read_with_mail(self, kind: str, entity_id: str) -> tuple[StoredState | None, bool]:
-        query = f"""SELECT revision, last_commit, state, state_revision, coalesce(
-            (SELECT 1 FROM casty_outbox WHERE kind = ? AND id = ? LIMIT 1),
-            (SELECT 1 FROM casty_message m WHERE kind = ? AND id = ? AND name = '' AND set_aside = 0
-                AND NOT {is_held(self._DELAY)} LIMIT 1)
-        ) FROM (SELECT 1) AS one LEFT JOIN casty_entity ON kind = ? AND id = ? AND {WAS_CHANGED}"""
-        [(*row, has_mail)] = await self._execute(query, *(kind, entity_id) * 3)
-        return None if row[0] is None else StoredState(*row), bool(has_mail)
 
     async def find(self, query: StateQuery) -> StatePage | None:
         return await find_states(self._execute, query)

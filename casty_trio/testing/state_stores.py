@@ -529,16 +529,17 @@ async def _check_items(one: StateStore, other: StateStore) -> None:
 
     first = [(b"a", b"1"), (b"a\0", b"2"), (b"b", b"3"), (b"\xf0" * 1_100, b"4")]
     await _commit(one, change(ann, 1, *first[::-1]), change(bob, 1, (b"a", b"other")))
-    _expect(await other.items("items", "ann", b"", 9), first, "items() sorts by the bytes of the keys")
-    _expect(await other.items("items", "ann", b"a\0", 2), first[1:3], "items() starts at its key, and has a limit")
+    _expect(await other.items("items", "ann", [b""], 9), [first], "items() sorts by the bytes of the keys")
+    found = await other.items("items", "ann", [b"b", b"\xff", b"a\0"], 2)
+    _expect(found, [first[2:], [], first[1:3]], "items() starts at each key, and has a limit for each")
     refused = change(replace(ann, number=2), 2, (b"a", None), (b"c", b"5"))
     _require(await one.commit([refused]) == [False], "a commit needs its claim")
-    _expect(await other.items("items", "ann", b"", 9), first, "a refused commit changes no items")
+    _expect(await other.items("items", "ann", [b""], 9), [first], "a refused commit changes no items")
     await _commit(one, change(ann, 2, (b"a", None), (b"a\0", b"new"), (b"missing", None)))
-    _expect(await other.items("items", "ann", b"", 9), [(b"a\0", b"new"), *first[2:]], "a commit sets and deletes items")
+    _expect(await other.items("items", "ann", [b""], 9), [[(b"a\0", b"new"), *first[2:]]], "a commit sets and deletes items")
     await one.delete("items", "ann")
-    _expect(await other.items("items", "ann", b"", 9), [], "delete() deletes the items")
-    _expect(await other.items("items", "bob", b"", 9), [(b"a", b"other")], "each actor has its own items")
+    _expect(await other.items("items", "ann", [b""], 9), [[]], "delete() deletes the items")
+    _expect(await other.items("items", "bob", [b""], 9), [[(b"a", b"other")]], "each actor has its own items")
 
 
 async def _check_private_events(one: StateStore, other: StateStore) -> None:

@@ -145,7 +145,7 @@ async def test_postponed_workflow_runs_only_at_its_new_time(node: TestSystem) ->
     assert shop.started == []
     await anyio.sleep(2)
     assert await shop.finish_all() == ["a"]
-    assert await node.store.items(QUEUE_TYPE, "Task", b"", 10) == []
+    assert await node.store.items(QUEUE_TYPE, "Task", [b""], 10) == [[]]
 
 
 @long_on_asyncio

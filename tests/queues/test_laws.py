@@ -33,9 +33,9 @@ class Rows:
         self.reads = 0
         self.cache = Items(self.read)
 
-    async def read(self, start: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+    async def read(self, starts: list[bytes], limit: int) -> list[list[tuple[bytes, bytes]]]:
         self.reads += 1
-        return sorted(each for each in self.stored.items() if each[0] >= start)[:limit]
+        return [sorted(each for each in self.stored.items() if each[0] >= start)[:limit] for start in starts]
 
     def commit(self) -> None:
         changed = self.stored | dict(self.cache.take_changes())
@@ -49,7 +49,9 @@ class Rows:
 keys = st.builds(bytes, st.lists(st.sampled_from([0, 1, 2, 254]), min_size=1, max_size=3))
 
 
-@given(st.sets(keys), st.lists(st.tuples(st.sampled_from(["put", "delete", "get", "first", "commit"]), keys, keys)))
+@given(
+    st.sets(keys), st.lists(st.tuples(st.sampled_from(["put", "delete", "get", "first", "prefetch", "commit"]), keys, keys))
+)
 def test_cache_behaves_like_a_sorted_dict(initial: set[bytes], operations: list[tuple[str, bytes, bytes]]) -> None:
     rows = Rows()
     rows.stored = dict.fromkeys(initial, b"old")
@@ -68,6 +70,8 @@ def test_cache_behaves_like_a_sorted_dict(initial: set[bytes], operations: list[
             elif operation == "first":
                 later = [each for each in model.items() if each[0].startswith(key[:1]) and each[0] > other]
                 assert finish(rows.cache.first(key[:1], other)) == min(later, default=None)
+            elif operation == "prefetch":
+                finish(rows.cache.prefetch([key, other]))
             else:
                 rows.commit()
     rows.commit()
@@ -171,3 +175,17 @@ def test_cost_of_a_job_does_not_grow_with_the_backlog(keys: int) -> None:
     run_job(1_000)
     assert rows.reads <= 8
     assert len(rows.cache.take_changes()) <= 10
+
+
+def test_lanes_of_many_keys_are_read_together() -> None:
+    rows, state = Rows(), QueueState(Limits(100, 1))
+    tickets = [Ticket("queue", f"{number:05}", "Task", "id", str(hash((number, 1)))) for number in range(1_100)]
+    for ticket in tickets[:1_000]:
+        finish(Line(state, rows.cache, 0).enqueue(ticket))
+    rows.restart()
+    rows.reads, line = 0, Line(state, rows.cache, 0)
+    finish(line.prefetch(tickets[1_000], lambda: tickets[1_000:]))
+    for ticket in tickets[1_000:]:
+        finish(line.enqueue(ticket))
+    assert len(finish(line.admit(100))[0]) == 100
+    assert rows.reads <= 30  # instead of 200

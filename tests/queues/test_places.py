@@ -61,7 +61,7 @@ async def test_empty_queue_leaves_no_rows(autojump_clock: MockClock) -> None:
         await shop.start("a", "b", key="key")
         await shop.start("c")
         await shop.finish_all()
-        assert await store.items(QUEUE_TYPE, "Task", b"", 1) == []
+        assert await store.items(QUEUE_TYPE, "Task", [b""], 1) == [[]]
 
 
 # --- Pauses -----------------------------------------------------------------------------------------------------------

@@ -683,7 +683,7 @@ CALLS: dict[str, Callable[[PostgresStore, list[StateClaim]], Awaitable[object]]]
     "find by prefix": lambda store, claims: store.find(StateQuery("account", prefix="1", limit=5)),
     "unindexed": lambda store, claims: store.unindexed("account", ["status"], "", 5),
     "extend_index": lambda store, claims: store.extend_index("account", [(UnindexedState("7", 0, (), b""), OPEN)]),
-    "items": lambda store, claims: store.items("account", "ann", b"2", 5),
+    "items": lambda store, claims: store.items("account", "ann", [b"2", b"5"], 5),
     "change items": committing(items=((b"7", None), (b"new", b"value"))),
     "claim": PostgresStore.claim,
     "messages": lambda store, claims: store.messages([(claim.kind, claim.entity_id) for claim in claims], 10),
