@@ -233,6 +233,10 @@ class HostedEntity(HostedActor):
         return waits or self.paused is None  # `use_again` sets it to None if the actor continues with these messages
 
     @property
+    def may_start_work(self) -> bool:
+        return super().may_start_work and not self.entities.is_ending
+
+    @property
     def stop_setting(self) -> str:
         is_passivated = self.paused is not None and self.paused.can_continue
         return "EntitySettings.stop_timeout" if is_passivated else "ShardingSettings.leave_timeout"
@@ -431,6 +435,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         targets: the target of messages for each entity that has an actor, even if the actor is stopping.
         find: returns the target of an entity if messages may go to it without the router; otherwise None.
         remembering: stores the ids, if the entities are remembered.
+        is_ending: whether the node leaves, and no other member takes the remaining entities.
         has_durable: whether a durable entity has started here.
         preparations: the shards that are to move, until their entities have stopped.
     """
@@ -456,6 +461,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         self._on_shard_stopped = on_shard_stopped
         self.router: ShardRouter = ShardRouter(node, self, cell.name, behavior)
         self.outgoing: OutgoingHandOff = OutgoingHandOff(node.cluster, cell.name, self.lose)
+        self.is_ending: bool = False
         self.targets: dict[str, EntityTarget] = {}
         self._direct: dict[str, EntityTarget] = {}  # the targets in shards that this node owns, and that do not move
         self._unstored: dict[str, list[EntityMessage]] = {}  # for entities that may start when their ids are stored

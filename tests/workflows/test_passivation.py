@@ -7,7 +7,9 @@ from typing import Any
 
 import anyio
 import pytest
+from trio.testing import MockClock
 
+from casty_trio import MemoryStore
 from tests.event_loops import long_on_asyncio
 from tests.long_cases import long_after
 from tests.workflows.jobs import (
@@ -16,6 +18,9 @@ from tests.workflows.jobs import (
     DeclinedError,
     Job,
     Office,
+    Plan,
+    open_office,
+    taking,
     wait_for_approval,
 )
 
@@ -67,3 +72,17 @@ async def test_waiting_workflow_is_not_replayed_by_time_or_by_questions(office: 
     await office.node.advance(30 * DAY)
     assert "Approval" in str(await office.job.info())
     assert (await office.job.status(), office.plan.runs) == ("running", 1)
+
+
+async def test_last_node_finishes_the_running_step_and_starts_no_other(autojump_clock: MockClock) -> None:
+    async def script(job: Job) -> None:
+        await job.act("first")
+        await job.act("second")
+
+    plan, store = Plan(), MemoryStore()
+    async with open_office(plan, store) as office:
+        await office.start(script, first=taking(0.6), second=taking(5))
+    assert plan.attempts == ["first"]
+    async with open_office(plan, store) as office:
+        await office.result()
+    assert plan.attempts == ["first", "second"]
