@@ -1173,6 +1173,15 @@ class SqlStore(StateStore):
         rows = await self._execute(query, kind, entity_id)
         return StoredState(*rows[0]) if rows else None
 
+    async def read_with_mail(self, kind: str, entity_id: str) -> tuple[StoredState | None, bool]:
+        query = f"""SELECT revision, last_commit, state, state_revision, coalesce(
+            (SELECT 1 FROM casty_outbox WHERE kind = ? AND id = ? LIMIT 1),
+            (SELECT 1 FROM casty_message m WHERE kind = ? AND id = ? AND name = '' AND set_aside = 0
+                AND NOT {is_held(self._DELAY)} LIMIT 1)
+        ) FROM (SELECT 1) AS one LEFT JOIN casty_entity ON kind = ? AND id = ? AND {WAS_CHANGED}"""
+        [(*row, has_mail)] = await self._execute(query, *(kind, entity_id) * 3)
+        return None if row[0] is None else StoredState(*row), bool(has_mail)
+
     async def find(self, query: StateQuery) -> StatePage | None:
         return await find_states(self._execute, query)
 
