@@ -32,6 +32,8 @@ async def test_each_service_of_a_node_has_a_nursery_of_its_own() -> None:
             {"shared values", "members for shared values", "stored shared values"},
             {"sharding", "queries"},
             set(),  # singletons have tasks while they move, or hold a lease
+            set(),  # schedules have a task once the node serves a workflow
+            set(),  # rates have tasks while steps wait
             set(),  # the life cycle has tasks while the node leaves, or joins again
             {"supervisor"},  # its nursery has the actors
         ]
