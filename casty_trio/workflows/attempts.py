@@ -297,7 +297,7 @@ class StepAttempts:
             count_attempt(self._cell, attempt.name, "failed", 0.0)
             return
         await policy.wait_resumed()  # another node may have the workflow by now (C6)
-        if admission.has_waited or options.has_limits:
+        if admission.has_waited or options.has_limits or attempt.is_taken:  # the commit may have ended the workflow, too
             await checkpoint_if_cancelled()
         attempt.is_admitted = not admission.has_waited or policy.may_start_work
 

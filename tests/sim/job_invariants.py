@@ -104,6 +104,8 @@ class Tables:
         states: the states of queues and schedules, by type and id.
         admissions: by the id and the round of the ticket.
         returned: the ids of the tickets for which a message ``leave`` was stored.
+        open_resumes: for each queue, the calls of ``resume`` that have not returned. One commit may contain such a call,
+            admissions, and the next ``pause``.
         told: for each job that a clerk has told, the clerk, its number among the jobs of the clerk, and the time.
     """
 
@@ -114,6 +116,7 @@ class Tables:
     states: defaultdict[tuple[str, str], dict[str, Any]] = field(default_factory=lambda: defaultdict(dict))
     admissions: dict[tuple[str, int], Admission] = field(default_factory=dict)
     returned: set[str] = field(default_factory=set)
+    open_resumes: Counter[str] = field(default_factory=Counter)
     told: dict[int, tuple[str, int, float]] = field(default_factory=dict)
     _revisions: set[tuple[Any, ...]] = field(default_factory=set)
     _position: int = 0
@@ -205,7 +208,7 @@ class Limits(Invariant):
 
     def on_store_changed(self, admissions: Sequence[Admission]) -> None:
         for admission in admissions:
-            if admission.rules.is_paused:
+            if admission.rules.is_paused and not self._tables.open_resumes[admission.queue]:
                 self.fail(f"the paused queue {admission.queue} has admitted a workflow")
         for queue in DECLARED:
             self._check(queue)

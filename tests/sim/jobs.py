@@ -186,7 +186,7 @@ class Traffic(Invariant):
         """Delete a workflow behind the back of its queue, or a start that waits for it."""
         runs = self._unfinished_runs()
         runs = [run for run in runs if run.status != "queued" or self._rng.random() < 0.4]
-        waiting = sorted(self._accepted - self._deleted - self._tables.latest.keys())
+        waiting = sorted(each for each in self._accepted - self._deleted - self._tables.latest.keys() if each[0] in QUEUES)
         if candidates := [*((run.kind, run.id, run.status) for run in runs), *((*each, "told") for each in waiting)]:
             kind, workflow_id, status = self._rng.choice(candidates)
             self._deleted.add((kind, workflow_id))
@@ -208,7 +208,12 @@ class Traffic(Invariant):
         await access.queues.pause(queue)
         self._figures["pauses of queues"] += 1
         await trio.sleep(self._rng.uniform(0.5, 3.0))
+        await self._resume_queue(queue, access)
+
+    async def _resume_queue(self, queue: str, access: Access) -> None:
+        self._tables.open_resumes[queue] += 1
         await access.queues.resume(queue)
+        self._tables.open_resumes[queue] -= 1  # after an error, it may still take effect
 
     async def _operate_schedule(self, access: Access) -> None:
         name = self._rng.choice(list(SCHEDULED))
@@ -273,7 +278,7 @@ class Traffic(Invariant):
         """A call that has timed out may take effect later, so this looks at the store."""
         for queue in DECLARED:
             if self._tables.rules(queue).is_paused:
-                self._duties[queue] = partial(_resume_queue, queue)
+                self._duties[queue] = partial(self._resume_queue, queue)
 
     def _stopped_schedules(self) -> Iterator[str]:
         self._resume_queues()
@@ -327,10 +332,6 @@ class Traffic(Invariant):
 async def _if_current(run: Run, call: Callable[..., Awaitable[None]], *, force: bool) -> None:
     if not run.is_over:
         await call(force=force)
-
-
-async def _resume_queue(queue: str, access: Access) -> None:
-    await access.queues.resume(queue)
 
 
 async def _resume_schedule(name: str, access: Access) -> None:

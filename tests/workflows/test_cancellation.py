@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import anyio
@@ -224,3 +225,23 @@ async def test_paused_workflow_keeps_only_one_cancellation(office: Office) -> No
     with pytest.raises(AwaitedWorkflowCancelledError):
         await office.correct(script)
     assert office.plan.attempts == ["undo"]
+
+
+async def test_step_does_not_start_if_one_commit_opens_it_and_ends_its_workflow_by_force(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = office.node.store.commit
+
+    async def slow_commit(commits: Any) -> list[bool]:
+        await anyio.sleep(1)
+        return await commit(commits)
+
+    monkeypatch.setattr(office.node.store, "commit", slow_commit)
+    office.plan.scripts["main"] = lambda job: job.act("charge")
+    async with anyio.create_task_group() as group:
+        for call in (partial(office.ledger.add, "keeps the store busy"), partial(office.job.start, "main")):
+            group.start_soon(call)
+            await anyio.sleep(0.2)
+        await office.job.cancel(force=True)
+    await anyio.sleep(1)
+    assert office.plan.attempts == []
