@@ -135,7 +135,7 @@ def test_queue_admits_as_its_model(declared: Limits, steps: list[tuple[str, str,
             counts = len(model.waiting + model.returning), len(model.running), len(model.paused)
             assert (state.queued, state.running, state.paused) == counts
         for ticket in model.waiting + model.running + model.paused + model.returning:
-            finish(line.leave(ticket.id))
+            finish(Line(state, rows.cache, 0).leave(ticket.id))
     rows.commit()
     assert rows.stored == {}
 

@@ -6,9 +6,11 @@ A queue *admits* a ticket in the commit that stores its message ``admit``. Times
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import reduce
 from math import inf
 from typing import Any, Final, NamedTuple
 
@@ -104,8 +106,7 @@ class Tables:
         states: the states of queues and schedules, by type and id.
         admissions: by the id and the round of the ticket.
         returned: the ids of the tickets for which a message ``leave`` was stored.
-        open_resumes: for each queue, the calls of ``resume`` that have not returned. One commit may contain such a call,
-            admissions, and the next ``pause``.
+        open_changes: for each queue, the rules that the calls under way allow.
         told: for each job that a clerk has told, the clerk, its number among the jobs of the clerk, and the time.
     """
 
@@ -116,13 +117,20 @@ class Tables:
     states: defaultdict[tuple[str, str], dict[str, Any]] = field(default_factory=lambda: defaultdict(dict))
     admissions: dict[tuple[str, int], Admission] = field(default_factory=dict)
     returned: set[str] = field(default_factory=set)
-    open_resumes: Counter[str] = field(default_factory=Counter)
+    open_changes: defaultdict[str, list[Rules]] = field(default_factory=lambda: defaultdict(list))
     told: dict[int, tuple[str, int, float]] = field(default_factory=dict)
     _revisions: set[tuple[Any, ...]] = field(default_factory=set)
     _position: int = 0
 
     def select(self, query: str) -> list[Any]:
         return self.server.select(query)
+
+    @contextmanager
+    def changing(self, queue: str, rules: Rules) -> Generator[None]:
+        """An operator changes a queue. One commit may contain this change, admissions, and the next change."""
+        self.open_changes[queue].append(rules)
+        yield
+        self.open_changes[queue].remove(rules)  # after an error, the call may still take effect
 
     def read(self) -> list[Admission]:
         """Read a commit. Returns its admissions."""
@@ -142,7 +150,7 @@ class Tables:
                 if call["method"] == "leave":
                     self.returned.add(ticket["id"])
                 elif (ticket["id"], number) not in self.admissions:  # a review repeats the message
-                    rules = before[queue].or_else(self.rules(queue))
+                    rules = reduce(Rules.or_else, [before[queue], self.rules(queue), *self.open_changes[queue]])
                     new.append(Admission(position, trio.current_time(), queue, number, rules))
                     self.admissions[ticket["id"], number] = new[-1]
         return new
@@ -208,7 +216,7 @@ class Limits(Invariant):
 
     def on_store_changed(self, admissions: Sequence[Admission]) -> None:
         for admission in admissions:
-            if admission.rules.is_paused and not self._tables.open_resumes[admission.queue]:
+            if admission.rules.is_paused:
                 self.fail(f"the paused queue {admission.queue} has admitted a workflow")
         for queue in DECLARED:
             self._check(queue)

@@ -23,7 +23,7 @@ from casty_trio.errors import UnknownScheduleError, UnknownWorkflowError
 from casty_trio.queues.records import QUEUE_TYPE
 from casty_trio.schedules.records import SCHEDULE_TYPE
 from casty_trio.testing import Bench, Invariant, NodeProgram
-from tests.sim.job_invariants import DECLARED, SCHEDULED, Endings, Limits, Order, Pauses, PlannedTimes, Run, Tables
+from tests.sim.job_invariants import DECLARED, SCHEDULED, Endings, Limits, Order, Pauses, PlannedTimes, Rules, Run, Tables
 from tests.sim.methods import KINDS, Access, nodes_and_client
 from tests.sim.post_office import CLASSES, INTERVAL, QUEUES, Clerk, Collection, Job, Round, Script
 from tests.sim.store_server import Caller, StoreServer
@@ -199,9 +199,11 @@ class Traffic(Invariant):
         queue, limit, per_key = self._rng.choice(list(DECLARED)), self._rng.choice((1, 2, 4, None)), self._rng.choice((1, 2))
         self._figures["changes of limits"] += 1
         if self._rng.random() < 0.25:
-            await access.queues.reset_limits(queue)
+            with self._tables.changing(queue, Rules.of(queue, {"is_paused": True})):
+                await access.queues.reset_limits(queue)
         else:
-            await access.queues.set_limits(queue, limit=limit, limit_per_key=per_key)
+            with self._tables.changing(queue, Rules(limit or inf, per_key, is_paused=True)):
+                await access.queues.set_limits(queue, limit=limit, limit_per_key=per_key)
 
     async def _pause_queue(self, access: Access) -> None:
         queue = self._rng.choice(list(DECLARED))
@@ -211,9 +213,8 @@ class Traffic(Invariant):
         await self._resume_queue(queue, access)
 
     async def _resume_queue(self, queue: str, access: Access) -> None:
-        self._tables.open_resumes[queue] += 1
-        await access.queues.resume(queue)
-        self._tables.open_resumes[queue] -= 1  # after an error, it may still take effect
+        with self._tables.changing(queue, Rules(0, 0, is_paused=False)):
+            await access.queues.resume(queue)
 
     async def _operate_schedule(self, access: Access) -> None:
         name = self._rng.choice(list(SCHEDULED))
