@@ -835,7 +835,7 @@ class PostgresStore(SqlStore):
     async def items(self, kind: str, entity_id: str, starts: Sequence[bytes], limit: int) -> list[list[tuple[bytes, bytes]]]:
         found: list[list[tuple[bytes, bytes]]] = [[] for _ in starts]
         for place, key, value in await self._execute(ITEMS, list(starts), kind, entity_id, limit):
-            found[place].append((key, value))
+            found[int(place)].append((key, value))
         return found
 
     async def delete_events(self, positions: Sequence[int]) -> int:

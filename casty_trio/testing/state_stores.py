@@ -538,7 +538,7 @@ async def _check_items(one: StateStore, other: StateStore) -> None:
     await _commit(one, change(ann, 2, (b"a", None), (b"a\0", b"new"), (b"missing", None)))
     _expect(await other.items("items", "ann", [b""], 9), [[(b"a\0", b"new"), *first[2:]]], "a commit sets and deletes items")
     await one.delete("items", "ann")
-    _expect(await other.items("items", "ann", [b""], 9), [[]], "delete() deletes the items")
+    _require(await other.items("items", "ann", [b""], 9) == [[]], "delete() deletes the items")
     _expect(await other.items("items", "bob", [b""], 9), [[(b"a", b"other")]], "each actor has its own items")
 
 

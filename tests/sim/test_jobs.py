@@ -15,7 +15,8 @@ FIGURES = (
 
 def test_queues_and_schedules_keep_their_guarantees_under_faults() -> None:
     """J1, J2, J3, J4, J7."""
-    reports = [run_plan(jobs, SWARM.plan(seed)) for seed in (4, 10)]  # in 10, nodes only leave and join
+    # In 10, nodes only leave and join. In 225, an operator deletes workflows that have a place.
+    reports = [run_plan(jobs, SWARM.plan(seed)) for seed in (4, 10, 225)]
     assert [name for name in FIGURES if not any(report.figures.get(name) for report in reports)] == []
 
 
