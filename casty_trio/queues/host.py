@@ -138,7 +138,7 @@ class QueueHost(Entity[QueueState], name=QUEUE_TYPE, num_shards=16):
         await self._commit(line)
 
     async def review(self, after: str) -> None:
-        """Find the places of workflows that were deleted behind the queue's back (J3). It runs only while somebody waits.
+        """Free the places of deleted workflows that have sent no ``leave`` (J3). It runs only while somebody waits.
 
         The store may be behind, so the workflow decides. It gets its ``admit`` again, and leaves unless it has the ticket.
         """

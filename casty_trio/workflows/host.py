@@ -231,7 +231,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             self._on_unchanged()
         elif state.pending is not None:
             ledger = self._new_ledger(LoadedRun(Journal(state.run_id)))
-            ledger.append(state.pending.entry(ledger.now))  # for people who look at it
+            ledger.append(state.pending.entry(ledger.now))  # so that the dashboard shows its argument
             state.cancels, state.pending = 1, None
             self._commit(
                 ledger, End("cancelled", cancelled(f"{self._served.type.cls.__name__} was cancelled before it ran"))

@@ -285,7 +285,7 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
         outcome: the result or the error, after the end.
         trace: the span of the start; None outside a trace.
         pending: its start, in `Phase.QUEUED`. Then ``timer`` is the end of its delay.
-        place: None without a queue, during a delay, and after the end.
+        place: its place in its queue; None without a queue, and after the end.
     """
 
     run_id: str = ""
