@@ -73,10 +73,12 @@ def test_stream_ends_when_the_server_stops(tmp_path: Path, command: str) -> None
 @pytest.mark.parametrize("name", ["granian", "gunicorn", "hypercorn", "uvicorn"])
 def test_new_code_handles_all_entities_after_a_reload_with_an_open_stream(tmp_path: Path, name: str) -> None:
     with open_stream(SERVERS[name], tmp_path) as (server, http, stream):
+        workers = 2 if name == "uvicorn" else 1
+        server.wait_for("the worker is ready", workers)  # a worker that starts late would import the new version
         (tmp_path / "version").write_text("new", encoding="utf-8")
         server.process.send_signal(signal.SIGHUP)
         stream.read()
-        server.wait_for(OLD_HAS_ENDED, 2 if name == "uvicorn" else 1)
+        server.wait_for(OLD_HAS_ENDED, workers)
         assert server.get(http, "/versions").json() == ["new"]
 
 
