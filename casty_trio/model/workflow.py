@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, Generic, Literal, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, overload
 
@@ -37,6 +37,8 @@ class WorkflowInfo:
         reason: why it is paused or has failed; otherwise empty.
         waits_for: its oldest open receives, calls, children and delays, such as ``"receive Approval"`` or ``"sleep"``.
         parent: the type and the id of the workflow whose child it is, such as ``"Order/17"``; otherwise None.
+        usage: the sums of `WorkflowContext.record_usage` in its steps, such as ``{"input_tokens": 812}``. Each child has
+            its own.
     """
 
     status: WorkflowStatus
@@ -45,6 +47,7 @@ class WorkflowInfo:
     reason: str = ""
     waits_for: tuple[str, ...] = ()
     parent: str | None = None
+    usage: dict[str, int] = field(default_factory=dict[str, int], hash=False)
 
 
 class StartKeywords(TypedDict, total=False):

@@ -12,7 +12,7 @@ import inspect
 import math
 from collections.abc import Awaitable, Callable
 from contextvars import Context, ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -42,6 +42,7 @@ from casty_trio.serialization.annotation_codec import AnnotationCodec
 from casty_trio.workflows.limits import GROUP_SIZES, Admission, NodeLimits
 from casty_trio.workflows.observation import count_attempt, step_meter, step_span
 from casty_trio.workflows.steps import StepOptions, encode_error, encode_result
+from casty_trio.workflows.usage import Usage, UsageRecorder
 
 THREAD_INTERVAL: Final = 0.1
 """Seconds between two searches for the threads of an attempt that has ended."""
@@ -99,11 +100,13 @@ class Attempt:
         calls: see `StepFailure`.
         is_repetition: whether the step has the call id of an earlier one.
         since: the time that decides its place in the lines of the limits.
+        recorder: collects its usage while it runs.
         started: the time at which its task has started; 0 before.
         admission: its way through the limits; None before its task runs.
         is_admitted: whether it has passed the limits.
         has_turn: whether the store says that it may run, although its workflow is a suspect.
         result: None while it runs, and if it was cancelled.
+        usage: the usage that is stored together with the result.
         is_taken: whether a transaction has seen the result.
     """
 
@@ -116,6 +119,7 @@ class Attempt:
     is_repetition: bool
     trace: TraceContext | None
     since: float
+    recorder: UsageRecorder
     scope: StopScope = field(default_factory=StopScope)
     started: float = 0.0
     task: BackgroundTask | None = None
@@ -123,6 +127,7 @@ class Attempt:
     is_admitted: bool = False
     has_turn: bool = False
     result: Returned | Raised | Failed | None = None
+    usage: Usage | None = None
     is_taken: bool = False
     is_in_thread: bool = False
 
@@ -163,6 +168,7 @@ class StepAttempts:
         lingering: the active attempts that have a result.
         freed: the operations whose attempts have stopped lingering since the last transaction.
         unstarted: the open steps with limits of their own whose function has certainly never run. No shield protects them.
+        usage_names: see `UsageRecorder`.
     """
 
     def __init__(
@@ -178,6 +184,7 @@ class StepAttempts:
         self.lingering: dict[int, Attempt] = {}
         self.freed: list[int] = []
         self.unstarted: set[int] = set()
+        self.usage_names: set[str] = set()
         self._cell, self._errors, self._limits, self._run_step, self._notify = cell, errors, limits, run_step, notify
         self._crashes = 0  # as stored
         self._turn: StopScope | None = None
@@ -277,8 +284,10 @@ class StepAttempts:
         del self.active[attempt.number]
         if self.lingering.pop(attempt.number, None) is not None:
             self.freed.append(attempt.number)
+            if usage := attempt.recorder.take():  # its result has been passed on, so a copy without one carries the rest
+                self.ended[replace(attempt, result=None, usage=usage, is_taken=False)] = None
         elif not attempt.is_taken:
-            self.ended[attempt] = None
+            attempt.usage, self.ended[attempt] = attempt.recorder.take(), None
         self._notify()
 
     async def _admit(self, attempt: Attempt, admission: Admission) -> None:
@@ -313,6 +322,7 @@ class StepAttempts:
         """Pass the result on before the attempt has ended."""
         if attempt.number not in self.lingering and not attempt.is_taken:
             attempt.result, self.lingering[attempt.number], self.ended[attempt] = result, attempt, None
+            attempt.usage = attempt.recorder.take()
             self._notify()
 
     async def _attempt(self, attempt: Attempt) -> None:

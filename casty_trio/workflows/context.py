@@ -114,8 +114,8 @@ class ReplayLog(logging.LoggerAdapter[Any]):
 class WorkflowContext:
     """The id of a workflow, and its stored operations; the value of ``self.ctx``.
 
-    `sleep`, `receive`, `child`, `step`, `gather` and `patched` belong to ``run`` and its tasks; `call_id` and `attempt`
-    belong to steps. A mistake in their use pauses the workflow with a reason that says what to do.
+    `sleep`, `receive`, `child`, `step`, `gather` and `patched` belong to ``run`` and its tasks; `call_id`, `attempt` and
+    `record_usage` belong to steps. A mistake in their use pauses the workflow with a reason that says what to do.
     """
 
     __slots__ = ("_calls", "_draws", "_execution", "_functions", "_outside")
@@ -161,6 +161,25 @@ class WorkflowContext:
         if (step := current_step.get()) is None:
             self._refuse("run uses self.ctx.attempt, which belongs to a step")
         return step.attempt
+
+    def record_usage(self, /, **amounts: int) -> None:
+        """Add to the named counts of the running step, such as tokens. `WorkflowInfo.usage` and the dashboard show them.
+
+        The counts are stored when the attempt ends, also if it fails or is cancelled. They are lost if its node stops
+        before that, or if the workflow is cancelled by force.
+
+        Parameters:
+            amounts: whole numbers, 0 or more. A workflow can use 16 names, each of at most 40 characters.
+
+        Examples:
+            >>> self.ctx.record_usage(input_tokens=812, output_tokens=40)
+        """
+        if (step := current_step.get()) is None:
+            self._refuse("run uses self.ctx.record_usage, which belongs to a step: call it in the step that does the work")
+        try:
+            step.recorder.record(amounts)
+        except UsageError as error:
+            self._refuse(str(error))
 
     @property
     def system(self) -> System:

@@ -23,6 +23,7 @@ from casty_trio.workflows.attempts import Attempt, Failed, StepAttempts, StepWor
 from casty_trio.workflows.execution import ENDED, RUNNING, Execution, PauseReason, Request
 from casty_trio.workflows.journal import REPLIED, Journal
 from casty_trio.workflows.records import JournalEntry, OpenOperation, Operation, StepFailure, WorkflowState, short_text
+from casty_trio.workflows.usage import Usage, UsageRecorder, add_usage
 
 OPENED_PER_ENTRY: Final = 100
 
@@ -133,7 +134,8 @@ class Ledger:
         elif outcome is not None:
             entry.kind, entry.error = "error", outcome
         entry.attempts = attempts if attempts > 1 else 0
-        self.state.failures.pop(number, None)
+        if (failure := self.state.failures.pop(number, None)) is not None:
+            entry.usage = failure.usage
         self.run.startable.pop(number, None)
         self.run.receives.pop(number, None)
         hold(self._attempts.unstarted.discard, number)
@@ -254,6 +256,8 @@ class Ledger:
         taken = [attempt for attempt in self._attempts.ended if not attempt.is_taken]
         for attempt in taken:
             attempt.is_taken, result = True, attempt.result
+            if attempt.usage:
+                self._add_usage(attempt.number, attempt.usage)
             if attempt.number not in self.run.journal.open:
                 continue
             if attempt.is_admitted:
@@ -266,6 +270,12 @@ class Ledger:
         for number in (*freed, *(attempt.number for attempt in taken)):
             self._look_again(number)
         return taken
+
+    def _add_usage(self, number: int, usage: Usage) -> None:
+        self.state.usage = add_usage(self.state.usage, usage)
+        if number in self.run.journal.open:  # `end_operation` moves it into the entry
+            failure = self.state.failures.setdefault(number, StepFailure())
+            failure.usage = add_usage(failure.usage, usage)
 
     def _is_cancelled(self, number: int) -> bool:
         request = None if self.running is None else self.running.open.get(number)
@@ -330,14 +340,17 @@ class Ledger:
 
     def start_steps(self, requests: list[Request]) -> None:
         journal, attempts, none = self.run.journal, list[Attempt](), StepFailure()
+        self._attempts.usage_names.update(self.state.usage)
         for request in requests:
             number, work = request.number, request.work
             assert isinstance(work, StepWork)
             failure, repeats = self.state.failures.get(number, none), bool(journal.operations[number].repeats)
             call_id, count = journal.call_id(number), failure.attempts + 1
             since = journal.open[number] if failure is none else self.now  # steps that keep failing must not starve others
-            trace = self.state.trace
-            attempts.append(Attempt(number, request.name, work, call_id, count, failure.calls, repeats, trace, since))
+            trace, recorder = self.state.trace, UsageRecorder(self._attempts.usage_names)
+            attempts.append(
+                Attempt(number, request.name, work, call_id, count, failure.calls, repeats, trace, since, recorder)
+            )
             self._attempts.active[number] = attempts[-1]
         self.run.startable.clear()
         self.has_started_steps = True

@@ -84,6 +84,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True):
         timers: the number of timers for which ``run`` waits afterwards; -1 if it was paused, and has not seen the entry.
         next_timer: the time of the earliest one.
         timer_starts: a checksum of the times at which they were set.
+        usage: the usage of all attempts of the step that has ended.
     """
 
     kind: EntryKind
@@ -99,6 +100,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True):
     timers: int = 0
     next_timer: float = 0.0
     timer_starts: int = 0
+    usage: dict[str, int] = {}
 
 
 class Phase(Enum):
@@ -141,12 +143,14 @@ class StepFailure(msgspec.Struct, omit_defaults=True):
         due: the time of the next attempt; 0 once it has come.
         reason: why the step is paused; empty while it has attempts left.
         calls: the encoded `FailureRecord` of its calls of entities.
+        usage: the usage of these attempts, and of those that were postponed or cancelled.
     """
 
     attempts: int = 0
     due: float = 0.0
     reason: str = ""
     calls: bytes = b""
+    usage: dict[str, int] = {}
 
 
 class OpenOperation(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -286,6 +290,7 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
         trace: the span of the start; None outside a trace.
         pending: its start, in `Phase.QUEUED`. Then ``timer`` is the end of its delay.
         place: its place in its queue; None without a queue, and after the end.
+        usage: the sums of ``ctx.record_usage`` in all attempts that have ended.
     """
 
     run_id: str = ""
@@ -316,6 +321,7 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
     trace: TraceContext | None = None
     pending: PendingStart | None = None
     place: Place | None = None
+    usage: dict[str, int] = {}
 
     def enter(self, phase: Phase) -> None:
         assert phase in NEXT_PHASES[self.phase], (self.phase, phase)
@@ -352,9 +358,8 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
             waits_for = ["the end of its delay" if place is None else f"a place in the queue {place.ticket.queue}"]
         parent = None if self.parent is None else f"{self.parent.type_name}/{self.parent.workflow_id}"
         ended = changed if self.has_ended else None
-        return WorkflowInfo(
-            self.status, started, ended, "" if self.status == "queued" else self.reason, tuple(waits_for), parent
-        )
+        reason = "" if self.status == "queued" else self.reason
+        return WorkflowInfo(self.status, started, ended, reason, tuple(waits_for), parent, dict(self.usage))
 
 
 CANCELLED: Final = ("casty_trio.WorkflowCancelled",)
