@@ -80,11 +80,15 @@ def status_of(error: Exception, statuses: dict[type[Exception], int] = STATUSES)
     return 503 if status == 504 and was_not_handled(error) else status
 
 
-def error_response(error: Exception, status: int) -> Response:
-    """Create a response whose JSON has ``error`` and ``detail``, and for an `ApplicationError` also its values."""
+def error_json(error: Exception, status: int) -> bytes:
+    """Return JSON with ``error`` and ``detail``, and for an `ApplicationError` also its values."""
     name, detail = _SERVER_ERRORS.get(status) or (type(error).__name__, str(error))
     content: dict[str, object] = {"error": name, "detail": detail}
     if isinstance(error, ApplicationError) and status not in _SERVER_ERRORS:
         content |= {"args": error.args, "fields": {key: value for key, value in fields_of(error).items() if key[0] != "_"}}
+    return to_json(content)
+
+
+def error_response(error: Exception, status: int) -> Response:
     headers = {"Retry-After": str(RETRY_AFTER)} if status == 503 else None
-    return Response(to_json(content), status, headers, "application/json")
+    return Response(error_json(error, status), status, headers, "application/json")

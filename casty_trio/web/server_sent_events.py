@@ -1,7 +1,8 @@
-"""The events of an entity as server-sent events.
+"""The events of an entity, or the end of a workflow, as server-sent events.
 
 A browser connects again whenever a stream ends, but gives up after any status except 200. So the response begins at once,
-before any reply of the cluster, and a failure only ends the stream.
+before any reply of the cluster, and a failure only ends the stream. The end of a workflow has the id `END_ID`. The browser
+sends it back when it connects again, and gets the status 204.
 
 sse-starlette sends the heartbeats, and notices that the browser has gone. It notices the stop of a server only for uvicorn,
 so the stream also watches the `Listener` of its server.
@@ -10,8 +11,8 @@ so the stream also watches the `Listener` of its server.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
-from typing import Any, Final
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext, suppress
+from typing import Any, Final, overload
 
 import anyio
 from anyio.abc import ObjectSendStream
@@ -24,11 +25,22 @@ from starlette.types import Receive, Scope, Send
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.history import EntityEvents
 from casty_trio.entities.proxy import target_of
-from casty_trio.errors import CastyError, EventsDeletedError
+from casty_trio.errors import (
+    ApplicationError,
+    CastyError,
+    EventsDeletedError,
+    ReplyDecodeError,
+    SettingsError,
+    SystemClosedError,
+    UnknownWorkflowError,
+    WorkflowPausedError,
+)
 from casty_trio.logs import Log, library_logger
-from casty_trio.model.failures import describe_error
+from casty_trio.model.failures import ClosedDuringAskError, describe_error
+from casty_trio.model.workflow import UNDER_WAY, WorkflowHandle
 from casty_trio.stores.state_store import LAST_POSITION
 from casty_trio.validation import check_given, check_seconds, refuse
+from casty_trio.web.error_responses import error_json, status_of
 from casty_trio.web.json_values import to_json
 from casty_trio.web.listener import listener_of
 
@@ -43,37 +55,69 @@ RETRY_AFTER_FAILURE: Final = 10_000
 END_TIMEOUT: Final = 2.0
 """Seconds in which a browser has to take the last message after the server has started to stop."""
 
+END_ID: Final = "end"
+
+PAUSE_INTERVAL: Final = 5.0
+"""Seconds between two reads of the status of a paused workflow. Nothing reports that it continues."""
+
+_WRONG_ID: Final = "Last-Event-ID must be the id of an event of this stream"
+
 Events = AsyncIterator[tuple[int, object]]
 LiveValues = AbstractAsyncContextManager[AsyncIterator[object]]
 
 
+@overload
 def event_stream(
     request: Request,
-    entity: Entity[Any],
+    source: Entity[Any],
+    /,
+    *event_types: type,
+    after: int = 0,
+    live: LiveValues | None = None,
+    heartbeat: float = 15.0,
+) -> Response: ...
+@overload
+def event_stream(
+    request: Request, source: WorkflowHandle[Any, Any], /, *, live: LiveValues | None = None, heartbeat: float = 15.0
+) -> Response: ...
+def event_stream(
+    request: Request,
+    source: Entity[Any] | WorkflowHandle[Any, Any],
     /,
     *event_types: type,
     after: int = 0,
     live: LiveValues | None = None,
     heartbeat: float = 15.0,
 ) -> Response:
-    """Return a response that follows the events of an entity, for an ``EventSource`` in a browser.
+    """Return a response that follows the events of an entity, or a workflow, for an ``EventSource`` in a browser.
 
-    Each message has the number of the event as its id, the name of its class as its type, and the event as JSON. A browser
-    that connects again continues after its last event, on any server. If the entity is deleted, or events that the browser
-    has not got, it gets a message of the type ``reset``, and then all events that still exist. The stream ends when the
-    server stops or reloads.
+    The stream ends when the server stops or reloads. The browser then continues on any server.
+
+    For an entity, each message has the number of the event as its id, the name of its class as its type, and the event as
+    JSON. A browser that connects again continues after its last event. If the entity is deleted, or events that the browser
+    has not got, it gets a message of the type ``reset``, and then all events that still exist.
+
+    For a workflow, the browser gets the values of ``live``, and the following messages. After ``result`` or ``failed``, it
+    gets nothing more, and its ``EventSource`` closes.
+
+    | Type | When | Data |
+    | --- | --- | --- |
+    | ``result`` | the workflow has completed | its result as JSON |
+    | ``failed`` | it has failed, was cancelled, or is unknown | the JSON of the error's response; see `install` |
+    | ``paused`` | it is paused; each new connection gets this again | ``{}``; the reason is not sent |
+    | ``resumed`` | up to 5 seconds after the pause, unless it has ended by then | ``{}`` |
 
     Parameters:
         request: the request, whose header ``Last-Event-ID`` takes precedence over ``after``.
-        entity: a proxy of a node or a client.
-        event_types: the classes of the events, or their base class. Other events are left out.
-        after: the number of the last event that the page has when it first connects; 0 for none.
+        source: the proxy of an entity, or the handle of a workflow, from a node or a client.
+        event_types: for an entity, the classes of the events, or their base class. Other events are left out.
+        after: for an entity, the number of the last event that the page has when it first connects; 0 for none.
         live: a followed topic, such as ``system.pubsub.follow(topic, Token)``, for values that are not stored. They are sent
             like events, but without an id, and in no fixed order with the events. A browser misses them while it is away.
         heartbeat: seconds between two comments, which keep proxies from closing an idle connection.
 
     Raises:
-        HTTPException: with status 400, if ``Last-Event-ID`` is no number of an event.
+        HTTPException: with status 400, if ``Last-Event-ID`` is no id of this stream.
         SettingsError: an argument is not allowed.
 
     Examples:
@@ -81,13 +125,27 @@ def event_stream(
         @app.get("/accounts/{name}/lines")
         async def lines(request: Request, name: str) -> Response:
             return web.event_stream(request, request.state.system.entity(Account, name), Line)
+
+
+        @app.get("/imports/{name}/progress")
+        async def progress(request: Request, name: str) -> Response:
+            system = request.state.system
+            return web.event_stream(request, system.workflow(Import, name), live=system.pubsub.follow(name, Progress))
         ```
     """
     check_given("request", request, Request)
     check_seconds("heartbeat", heartbeat)
     if live is not None and not isinstance(live, AbstractAsyncContextManager):
         refuse("live", live, "the result of system.pubsub.follow(...) or client.follow(topic)")
-    target = target_of(entity)
+    if isinstance(source, WorkflowHandle):
+        if event_types or after:
+            raise SettingsError("the stream of a workflow has no events: leave out their classes and after=, and use live=")
+        if request.headers.get("Last-Event-ID") == END_ID:
+            return Response(status_code=204, headers={"Cache-Control": "no-store"})
+        if request.headers.get("Last-Event-ID"):
+            raise HTTPException(400, _WRONG_ID)
+        return _EventResponse(_workflow_messages(source, request.scope["path"]), live, heartbeat)
+    target = target_of(source)
 
     def follow(number: int) -> Events:
         return EntityEvents[object](target, event_types, number, follows=True, reports_deletion=True)
@@ -131,13 +189,19 @@ class _EventResponse(EventSourceResponse):
                 await merged.send(_message(value))
             scope.cancel()
 
+        end: ServerSentEvent | None = None
         try:  # the topic is followed first, so a page that has got an event misses no later value
             async with self._live or nullcontext() as values, aclosing(self._messages), anyio.create_task_group() as tasks:
                 if values is not None:
                     tasks.start_soon(send_values, values, tasks.cancel_scope)
                 async for message in self._messages:
+                    if message.id == END_ID:
+                        end = message
+                        break
                     await merged.send(message)
                 tasks.cancel_scope.cancel()
+            if end is not None:  # only now can no live value follow it
+                await merged.send(end)
         except* anyio.BrokenResourceError:
             pass  # the browser has gone
         except* CastyError as errors:
@@ -149,7 +213,7 @@ def _last_event_id(request: Request, default: int) -> int:
     if not text:
         return default
     if not (text.isdecimal() and len(text) <= len(str(LAST_POSITION)) and int(text) <= LAST_POSITION):
-        raise HTTPException(400, "Last-Event-ID must be the id of an event of this stream")
+        raise HTTPException(400, _WRONG_ID)
     return int(text)
 
 
@@ -169,6 +233,44 @@ async def _messages(events: Events, follow: Callable[[int], Events], path: str) 
             return
         else:
             yield _message(event, str(number))
+
+
+async def _workflow_messages(workflow: WorkflowHandle[Any, Any], path: str) -> AsyncGenerator[ServerSentEvent]:
+    yield ServerSentEvent(retry=RETRY)
+    try:
+        while (end := await _wait_for_end(workflow)) is None:
+            yield ServerSentEvent("{}", event="paused")
+            if await _wait_for_resume(workflow):
+                yield ServerSentEvent("{}", event="resumed")
+        yield end
+    except (SystemClosedError, ClosedDuringAskError):
+        return
+    except CastyError as error:
+        log.warning("the stream of %s ends: %s", path, describe_error(error))
+        yield ServerSentEvent(retry=RETRY_AFTER_FAILURE)
+
+
+async def _wait_for_end(workflow: WorkflowHandle[Any, Any]) -> ServerSentEvent | None:
+    """Return the last message; None if the workflow is paused."""
+    try:
+        result = await workflow.result()
+    except WorkflowPausedError:
+        return None
+    except (ApplicationError, ReplyDecodeError) as error:
+        if (status := status_of(error)) >= 500:  # the browser gets no details
+            log.warning("the stream of %r sends a failure: %s", workflow, describe_error(error))
+        return ServerSentEvent(error_json(error, status).decode(), event="failed", id=END_ID)
+    return ServerSentEvent(to_json(result).decode(), event="result", id=END_ID)
+
+
+async def _wait_for_resume(workflow: WorkflowHandle[Any, Any]) -> bool:
+    """Wait for the end of a pause. Returns False if the workflow has ended, or was deleted."""
+    with suppress(UnknownWorkflowError):
+        while True:
+            await anyio.sleep(PAUSE_INTERVAL)
+            if (status := await workflow.status()) != "paused":
+                return status in UNDER_WAY
+    return False
 
 
 def _message(value: object, event_id: str | None = None) -> ServerSentEvent:

@@ -1,11 +1,11 @@
-"""`web.event_stream`: the events of an entity as server-sent events."""
+"""`web.event_stream`: the events of an entity, or the end of a workflow, as server-sent events."""
 
 import asyncio
 import json
 import math
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import date
 from typing import Any
@@ -20,7 +20,9 @@ from starlette.types import Message
 from trio.testing import MockClock
 
 from casty_trio import Entity, SettingsError, web
-from casty_trio.testing import TestSystem
+from casty_trio.errors import WorkflowPausedError
+from casty_trio.testing import ActorFailures, TestSystem
+from tests.workflows.jobs import Approval, Job, Office, Script, decline, fail, open_office, wait_for_approval
 
 pytestmark = pytest.mark.anyio
 
@@ -83,10 +85,10 @@ def request_with(last_id: str | None, server: tuple[str, int] = ("test", 80)) ->
 
 @asynccontextmanager
 async def connect(
-    room: Room, *types: type, last_id: str | None = None, server: tuple[str, int] = ("test", 80), **options: Any
+    source: Any, *types: type, last_id: str | None = None, server: tuple[str, int] = ("test", 80), **options: Any
 ) -> AsyncIterator[Browser]:
     request = request_with(last_id, server)
-    response = web.event_stream(request, room, *types, **options)
+    response = web.event_stream(request, source, *types, **options)
     sender, sent = anyio.create_memory_object_stream[Message](math.inf)
     browser = Browser(sent)
 
@@ -244,3 +246,107 @@ async def test_wrong_arguments_fail_before_the_response_begins(room: Room) -> No
     for arguments in calls:
         with pytest.raises(SettingsError):
             web.event_stream(*arguments)
+
+
+# --- Workflows ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+async def office(room: Room, actor_failures: ActorFailures) -> AsyncIterator[Office]:
+    actor_failures.allow(WorkflowPausedError)
+    async with open_office() as opened:
+        yield opened
+
+
+async def test_stream_of_a_workflow_has_live_values_and_then_the_result(office: Office) -> None:
+    await office.start(wait_for_approval)
+    async with connect(office.job, live=office.node.pubsub.follow("typing", Said)) as browser:
+        office.node.pubsub.publish("typing", Said("h"))
+        assert await browser.fields() == {"event": "Said", "data": '{"text":"h"}'}
+        await office.job.send(Approval("ann"))
+        assert (await browser.event(), await browser.fields()) == (("end", "result", "ann"), {})
+    assert office.node.pubsub.topics() == ()
+
+
+async def test_no_live_value_follows_the_end(office: Office) -> None:
+    class Flood:
+        def __aiter__(self) -> "Flood":
+            return self
+
+        async def __anext__(self) -> Said:
+            return Said("h")
+
+    await office.run(lambda job: job.act("a"))
+    for _ in range(10):  # Trio runs its tasks in a random order
+        async with connect(office.job, live=nullcontext(Flood())) as browser:
+            while (await browser.fields())["event"] != "result":
+                pass
+            assert await browser.fields() == {}
+
+
+async def test_browser_that_has_the_end_gets_status_204(office: Office) -> None:
+    await office.run(lambda job: job.act("a"))
+    async with connect(office.job) as browser:
+        last_id, *end = await browser.event()
+    assert (end, web.event_stream(request_with(last_id), office.job).status_code) == (["result", "A"], 204)
+
+
+@pytest.mark.parametrize(
+    ("script", "content"),
+    [
+        (decline, {"error": "DeclinedError", "detail": "7", "args": [7], "fields": {"missing": 7}}),
+        (lambda job: job.risk("a"), {"error": "InternalError", "detail": "The request has failed."}),
+    ],
+)
+async def test_failed_workflow_sends_the_json_of_its_error_response(office: Office, script: Script, content: object) -> None:
+    await office.start(script, a=fail)
+    async with connect(office.job) as browser:
+        assert await browser.event() == ("end", "failed", content)
+
+
+async def test_cancelled_workflow_sends_a_failure(office: Office) -> None:
+    await office.start(wait_for_approval)
+    async with connect(office.job) as browser:
+        await office.job.cancel()
+        _, event, content = await browser.event()
+    assert (event, content["error"]) == ("failed", "AwaitedWorkflowCancelledError")
+
+
+async def test_unknown_workflow_sends_a_failure(office: Office) -> None:
+    async with connect(office.job) as browser:
+        _, event, content = await browser.event()
+    assert (event, content["error"]) == ("failed", "UnknownWorkflowError")
+
+
+async def test_pause_is_sent_once_without_its_reason_and_the_stream_continues(office: Office) -> None:
+    await office.start(fail)
+    async with connect(office.job, heartbeat=30) as browser:
+        assert await browser.fields() == {"event": "paused", "data": "{}"}
+        assert list(await browser.fields()) == [""]  # a heartbeat
+        office.plan.scripts["main"] = wait_for_approval
+        await office.job.resume()
+        assert await browser.fields() == {"event": "resumed", "data": "{}"}
+        await office.job.send(Approval("ann"))
+        assert await browser.event() == ("end", "result", "ann")
+
+
+async def test_workflow_that_no_node_serves_has_no_end(room: Room) -> None:
+    async with TestSystem() as system, connect(system.workflow(Job, "job"), heartbeat=1_000) as browser:
+        assert (await browser.fields(), await browser.fields()) == ({"retry": "10000"}, {})
+
+
+async def test_stream_of_a_workflow_ends_with_its_system_but_has_no_end(room: Room) -> None:
+    async def run_system(*, task_status: Any) -> None:
+        async with open_office() as office:
+            await office.start(wait_for_approval)
+            task_status.started(office.job)
+            await anyio.sleep(1)
+
+    async with anyio.create_task_group() as tasks, connect(await tasks.start(run_system)) as browser:
+        assert await browser.fields() == {}
+
+
+async def test_stream_of_a_workflow_refuses_classes_of_events(office: Office) -> None:
+    arguments: Any = (request_with(None), office.job, Said)
+    with pytest.raises(SettingsError, match="use live="):
+        web.event_stream(*arguments)
