@@ -45,6 +45,7 @@ from casty_trio.errors import (
     ConnectError,
     MailboxFullError,
     NodeDownedError,
+    NonRetryableError,
     OutcomeUnknownError,
     RetryAfter,
     SettingsError,
@@ -99,7 +100,7 @@ from casty_trio.stores.sqlite_store import MemoryStore, SqliteStore
 from casty_trio.stores.state_store import StateStore
 from casty_trio.system import ActorSystem, ClusteredActorSystem, shutdown_on_signals
 from casty_trio.workflows.context import WorkflowContext, current_workflow
-from casty_trio.workflows.steps import step
+from casty_trio.workflows.steps import StepKeywords, step
 from casty_trio.workflows.workflow import Workflow, WorkflowCancelled
 
 __all__ = [
@@ -157,6 +158,7 @@ __all__ = [
     "MemberStatus",
     "MemoryStore",
     "NodeDownedError",
+    "NonRetryableError",
     "OneForOneStrategy",
     "OutcomeUnknownError",
     "Passivation",
@@ -198,6 +200,7 @@ __all__ = [
     "StateStore",
     "StaticQuorum",
     "StepFailedError",
+    "StepKeywords",
     "Subscribe",
     "SupervisionStrategy",
     "SyncClient",

@@ -42,6 +42,7 @@ __all__ = [
     "NameInUseError",
     "NodeDownedError",
     "NodeGoneError",
+    "NonRetryableError",
     "NotConnectedError",
     "NotEnoughNodesError",
     "NotJoinedError",
@@ -143,6 +144,18 @@ class RetryAfter(Exception):  # noqa: N818 - it reports no fault
         self.seconds: float = seconds.total_seconds() if isinstance(seconds, timedelta) else float(seconds)
         if not math.isfinite(self.seconds):
             raise SettingsError(f"RetryAfter needs a finite number of seconds: {seconds!r}")
+
+
+class NonRetryableError(Exception):
+    """Raise it in a step if a further attempt would fail in the same way, for example because a key is wrong.
+
+    The attempt counts as the last one. So the step is paused until ``resume()`` or a deploy, unless it has
+    ``on_failure="raise"``. Unlike an `ApplicationError`, it is not stored as the outcome of the step.
+
+    Examples:
+        >>> if response.status_code == 401:
+        ...     raise NonRetryableError("the payment service refuses our key")
+    """
 
 
 class AwaitedWorkflowCancelledError(ApplicationError):

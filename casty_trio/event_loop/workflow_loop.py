@@ -30,6 +30,7 @@ import sys
 import threading
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
+from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from contextvars import Context, copy_context
 from functools import partial
 from types import FrameType
@@ -660,6 +661,18 @@ class WorkflowLoop(EventLoop):
                 task.deliver(CancelRequest(None))
             task.was_cancelled = True
 
+    def run_in_executor(self, executor: Executor | None, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override] # typeshed relates the arguments to the function
+        """Accept only an executor that calls the function immediately. So a library can run its sync callbacks."""
+        has_workers = executor is None or isinstance(executor, ThreadPoolExecutor | ProcessPoolExecutor)
+        if executor is None or has_workers or not (done := executor.submit(func, *args)).done():
+            self.refuse(f"run uses a thread: {USE_A_STEP}")
+        future: asyncio.Future[T] = self.create_future()
+        if (error := done.exception()) is None:
+            future.set_result(done.result())
+        else:
+            future.set_exception(error)
+        return future
+
     # --- The run ------------------------------------------------------------------------------------------------------
 
     def _run_until_idle(self) -> None:
@@ -859,7 +872,7 @@ def _refusing(what: str) -> Callable[..., NoReturn]:
 
 
 _FORBIDDEN: Final = {
-    "a thread": "run_in_executor set_default_executor call_soon_threadsafe",
+    "a thread": "set_default_executor call_soon_threadsafe",
     "a subprocess": "subprocess_exec subprocess_shell connect_read_pipe connect_write_pipe",
     "a signal handler": "add_signal_handler remove_signal_handler",
     "a socket": (

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar, copy_context
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar, Unpack, overload
 from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
 import anyio
@@ -22,13 +23,14 @@ from casty_trio.entities.context import seconds_until
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.proxy import new_proxy, stored_calls
-from casty_trio.errors import ApplicationError, SettingsError, UsageError
+from casty_trio.errors import ApplicationError, CastyError, SettingsError, UsageError
 from casty_trio.event_loop.workflow_loop import CancelledError, LoopMistake, running_workflow_loop, wait_for_all
 from casty_trio.model.context import System
 from casty_trio.model.message_types import resolved_annotation, union_members
 from casty_trio.model.recurrence import local_time
 from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
 from casty_trio.serialization.state_codec import encode, stored_name
+from casty_trio.serialization.type_inspection import subclasses
 from casty_trio.validation import check_awaitable, check_callable, check_text
 from casty_trio.workflows.attempts import StepWork, current_step
 from casty_trio.workflows.calls import WorkflowCalls
@@ -42,6 +44,9 @@ R = TypeVar("R")
 T = TypeVar("T")
 U = TypeVar("U")
 V = TypeVar("V")
+
+Timeout: TypeAlias = float | timedelta | datetime | None
+Where: TypeAlias = Mapping[str, object] | None
 
 ONLY_IN_ENTITIES: Final = {
     "tell": "await the call, as in await self.ctx.entity(Account, id).deposit(30); in run, it takes effect exactly once",
@@ -118,7 +123,7 @@ class WorkflowContext:
     `record_usage` belong to steps. A mistake in their use pauses the workflow with a reason that says what to do.
     """
 
-    __slots__ = ("_calls", "_draws", "_execution", "_functions", "_outside")
+    __slots__ = ("__weakref__", "_calls", "_draws", "_execution", "_functions", "_outside")
 
     def __init__(self, execution: Execution, outside: Surroundings) -> None:
         self._execution = execution
@@ -147,6 +152,11 @@ class WorkflowContext:
         """The time for which a schedule has started this workflow, in the zone of its `Cron`; otherwise None."""
         start = self._execution.journal.entries[0]
         return local_time(start.due, start.name) if start.due else None
+
+    @property
+    def in_step(self) -> bool:
+        """Whether the caller is a step. If not, it is ``run`` or one of its tasks. It serves code that both may call."""
+        return current_step.get() is not None
 
     @property
     def call_id(self) -> str:
@@ -375,46 +385,56 @@ class WorkflowContext:
         return self._calls.expect_await("self.ctx.sleep", partial(anyio.sleep_until, deadline))
 
     @overload
-    async def receive(self, cls: type[T], /) -> T: ...
+    async def receive(self, cls: type[T], /, *, where: Where = None) -> T: ...
     @overload
-    async def receive(self, cls: type[T], /, *, timeout: float | timedelta | datetime | None) -> T | None: ...
+    async def receive(self, cls: type[T], /, *, timeout: Timeout, where: Where = None) -> T | None: ...
     @overload
-    async def receive(self, cls: type[T], other: type[U], /) -> T | U: ...
+    async def receive(self, cls: type[T], other: type[U], /, *, where: Where = None) -> T | U: ...
     @overload
-    async def receive(
-        self, cls: type[T], other: type[U], /, *, timeout: float | timedelta | datetime | None
-    ) -> T | U | None: ...
+    async def receive(self, cls: type[T], other: type[U], /, *, timeout: Timeout, where: Where = None) -> T | U | None: ...
     @overload
     async def receive(
-        self, cls: type, other: type, third: type, /, *more: type, timeout: float | timedelta | datetime | None = None
+        self, cls: type, other: type, third: type, /, *more: type, timeout: Timeout = None, where: Where = None
     ) -> Any: ...
-    async def receive(self, *classes: type, timeout: float | timedelta | datetime | None = None) -> Any:
+    async def receive(self, *classes: type, timeout: Timeout = None, where: Where = None) -> Any:
         """Return the oldest message of some classes that was sent to this workflow, or wait for one.
 
         Parameters:
             classes: the classes of the message, or their base class. Other messages are kept.
             timeout: seconds, a `timedelta`, or a point in time with a time zone. After that, the result is None.
+            where: the values that attributes of the message must have. So each of several tasks gets its own reply.
 
         Raises:
             WorkflowCancelled: the workflow is cancelled.
 
         Examples:
             >>> answer = await self.ctx.receive(Approval, Rejection, timeout=timedelta(days=1))
+            >>> approval = await self.ctx.receive(Approval, where={"order": order.id})
         """
         codec = self._outside.gateway.codec
         with self._in_run("self.ctx.receive"):
             types = _message_classes(classes)
             selects = EventClasses(codec, types).selects
             deadline = math.inf if timeout is None or timeout == math.inf else self._deadline("timeout", timeout)
+            wanted = _wanted_values(types, where)
+            arguments = _key_arguments(wanted) if wanted else Arguments()
         name = "receive " + " or ".join(sorted(each.__name__ for each in types))
 
         def decode(stored: bytes) -> Any:
             selects(stored_name(stored))  # registers a subclass
             return codec.decode(stored)
 
-        return await self._execution.perform(
-            Request("receive", name, work=selects), f"the message of {name}", decode, deadline
-        )
+        def fits(stored: bytes) -> bool:
+            if not (is_selected := selects(stored_name(stored))) or not wanted:
+                return is_selected
+            try:
+                message = codec.decode(stored)
+            except CastyError:
+                return True  # so the workflow pauses with the reason, and does not wait for ever
+            return all(getattr(message, attribute, _REQUIRED) == value for attribute, value in wanted.items())
+
+        request = Request("receive", name, arguments, fits)
+        return await self._execution.perform(request, f"the message of {name}", decode, deadline)
 
     @overload
     async def gather(self, first: Awaitable[T], second: Awaitable[U], /) -> tuple[T, U]: ...
@@ -469,6 +489,18 @@ def _key_arguments(key: object) -> Arguments:
 def _rank(failure: BaseException) -> int:
     """``gather`` raises only one failure. It must hide neither a bug nor the cancellation, which is not raised again."""
     return 2 if isinstance(failure, ApplicationError) else 1 if isinstance(failure, CancelledError) else 0
+
+
+def _wanted_values(classes: tuple[type, ...], where: Where) -> dict[str, object]:
+    """Check ``where=`` of `WorkflowContext.receive`. With a misspelled attribute, it would wait for ever."""
+    if where is not None and not isinstance(where, Mapping):
+        raise SettingsError(f'where= of self.ctx.receive needs a dict, as in where={{"order": 7}}: {where!r}')
+    wanted = dict(where or {})
+    relatives = [each for cls in classes for each in (*cls.__mro__, *subclasses(cls))] if wanted else []
+    for name in wanted:
+        if not any(name in vars(each) or name in inspect.get_annotations(each) for each in relatives):
+            raise SettingsError(f"where= of self.ctx.receive names {name!r}, which is no attribute of the message")
+    return wanted
 
 
 def _message_classes(arguments: tuple[object, ...]) -> tuple[type, ...]:

@@ -15,10 +15,9 @@ from typing import Final, NamedTuple
 
 from casty_trio.entities.application_errors import ErrorCodec
 from casty_trio.entities.messages import Raised, Returned
-from casty_trio.errors import RetryAfter, StepFailedError
+from casty_trio.errors import NonRetryableError, RetryAfter, StepFailedError
 from casty_trio.held_calls import hold
-from casty_trio.model.failures import describe_error
-from casty_trio.serialization.state_codec import stored_name
+from casty_trio.model.failures import describe_error, leaf_errors
 from casty_trio.workflows.attempts import Attempt, Failed, StepAttempts, StepWork
 from casty_trio.workflows.execution import ENDED, RUNNING, Execution, PauseReason, Request
 from casty_trio.workflows.journal import REPLIED, Journal
@@ -241,9 +240,8 @@ class Ledger:
         for place, message in enumerate(inbox if self._has_new_receives and self.run.receives else ()):
             if message.after > execution.timer:
                 return False
-            name = stored_name(message.encoded)
             for number, request in self.run.receives.items():
-                if request.work(name):
+                if request.work(message.encoded):
                     self.end_operation(number, Returned(inbox.pop(place).encoded))
                     return True
         self._has_new_receives = False
@@ -300,7 +298,8 @@ class Ledger:
             return
         failure.attempts = attempt.attempt
         cause = self.state.last_failure = short_text(describe_error(error))
-        if not failed.is_mistake and attempt.attempt < options.attempts:
+        is_final = failed.is_mistake or any(isinstance(each, NonRetryableError) for each in leaf_errors(error))
+        if not is_final and attempt.attempt < options.attempts:
             failure.due = self.now + options.backoff.delay(attempt.attempt, self._effects.rng)
             hold(self._effects.report_failure, attempt, error, "is repeated")
         elif options.on_failure == "raise" and not failed.is_mistake:

@@ -32,7 +32,7 @@ F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 
 
 class StepKeywords(TypedDict, total=False):
-    """The options of `step`, for type checkers."""
+    """The options of `step` as a dict, for code that passes them on."""
 
     attempts: float
     timeout: float | timedelta
@@ -226,9 +226,13 @@ def encode_result(title: str, codec: AnnotationCodec, result: object) -> bytes:
         EncodeError: it does not fit the annotation, or is too large.
     """
     try:
-        return check_size(codec.encode(result, check=True))
+        encoded = codec.encode(result, check=True)
     except EncodeError as error:
         raise EncodeError(f"the result of {title} cannot be stored, so correct it or its annotation: {error}") from error
+    try:
+        return check_size(encoded)
+    except EncodeError as error:
+        raise EncodeError(f"the result of {title} cannot be stored, because {error}") from error
 
 
 def encode_error(errors: ErrorCodec, error: ApplicationError) -> Raised:

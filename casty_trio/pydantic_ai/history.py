@@ -1,0 +1,26 @@
+"""Earlier turns of a conversation that are stored outside the journal."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from typing import Any, TypeAlias
+
+from pydantic_ai import ModelMessage, ModelRequest, RunContext, SystemPromptPart
+
+LoadHistory: TypeAlias = Callable[[RunContext[Any]], Awaitable[Sequence[ModelMessage]]]
+
+
+def after_history(history: Sequence[ModelMessage], messages: list[ModelMessage]) -> list[ModelMessage]:
+    """Join the earlier turns and the current one. Each run has its own system prompt, and only the current one is kept."""
+    if not history:
+        return messages
+    system = [part for each in messages for part in each.parts if isinstance(part, SystemPromptPart)]
+    joined = [_without_system_prompt(each) for each in (*history, *messages)]
+    return [each for each in (ModelRequest(system), *joined) if each.parts]
+
+
+def _without_system_prompt(message: ModelMessage) -> ModelMessage:
+    if isinstance(message, ModelRequest):
+        return replace(message, parts=[part for part in message.parts if not isinstance(part, SystemPromptPart)])
+    return message

@@ -1,0 +1,225 @@
+"""Runs each operation of an agent, such as a request or the call of a tool, as a step.
+
+A replay finds a step by the prompt of its run and its position there. Instructions, settings, models and the definitions of
+tools are code, so a deploy may change them. The messages are no part of the key either, or they would be stored or hashed
+again for each request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
+from contextvars import ContextVar
+from copy import copy
+from dataclasses import dataclass, replace
+from hashlib import sha256
+from typing import Any, Final, Literal, cast
+from weakref import WeakKeyDictionary
+
+from pydantic_ai import RunContext, RunUsage, ToolsetTool, UserError
+from pydantic_ai.durable_exec import (
+    JSON_CODEC,
+    CapabilityOperationId,
+    DurableOperation,
+    DurableOperationBackend,
+    EventStreamHandlerId,
+    ModelRequestId,
+    ModelRequestParams,
+    ToolsetCallToolId,
+    ToolsetGetInstructionsId,
+    ToolsetGetToolsId,
+    ToolsetValidateToolArgumentsId,
+    durable_unit_scope,
+    record_durable_unit,
+)
+from pydantic_core import to_json
+
+from casty_trio import NonRetryableError, RetryAfter, StepKeywords, WorkflowContext, current_workflow
+from casty_trio.pydantic_ai.drafts import Draft, DraftPublisher
+from casty_trio.pydantic_ai.history import LoadHistory, after_history
+from casty_trio.pydantic_ai.model_errors import AgentError, can_be_stored, is_outcome, needs_operator, requested_delay
+from casty_trio.pydantic_ai.threads import with_threads
+
+METADATA_KEY: Final = "casty_trio"
+"""The key of a tool's step options in its ``metadata``."""
+
+DEFAULT_ATTEMPTS: Final = 16
+"""The default of `step`."""
+
+MIN_DELAY: Final = 0.5
+"""Seconds after a ``Retry-After`` of 0, which would otherwise cause a busy loop."""
+
+offers_errors: Final[ContextVar[Callable[[], bool]]] = ContextVar("casty_trio.offers_errors", default=lambda: False)
+"""Tells whether the failure of a request goes to the hooks of the agent, instead of being retried; see `fallback.py`."""
+
+current_publisher: Final[ContextVar[DraftPublisher | None]] = ContextVar("casty_trio.draft_publisher", default=None)
+
+_listings: Final[WeakKeyDictionary[WorkflowContext, dict[str, object]]] = WeakKeyDictionary()
+"""The tools and instructions of toolsets that are in the journal of a workflow, by their hashes."""
+
+
+@dataclass(frozen=True)
+class AgentOptions:
+    """The parameters of `CastyDurability` that concern steps."""
+
+    requests: StepKeywords
+    tools: StepKeywords
+    channel: Callable[[RunContext[Any]], str] | None
+    history: LoadHistory | None
+    has_event_handler: bool
+
+
+class StepBackend(DurableOperationBackend[StepKeywords]):
+    """The engine, as pydantic-ai sees it."""
+
+    def __init__(self, agent_name: str, options: AgentOptions) -> None:
+        self._agent_name = agent_name
+        self._options = options
+
+    def bind(self, operation: DurableOperation[Any, Any, Any]) -> BoundStep:
+        return BoundStep(operation, self._agent_name, self._options)
+
+    def config_for_tool(
+        self, operation: DurableOperation[Any, Any, Any], *, tool: object | None, tool_name: str
+    ) -> StepKeywords | Literal[False]:
+        metadata = tool.tool_def.metadata if isinstance(tool, ToolsetTool) else None
+        own = (metadata or {}).get(METADATA_KEY, {})
+        if not isinstance(own, Mapping):
+            raise UserError(f"metadata[{METADATA_KEY!r}] of the tool {tool_name} needs a dict of step options: {own!r}")
+        return cast("StepKeywords", {**self._options.tools, **own})
+
+    def registrations(self) -> Sequence[Callable[..., object]]:
+        return ()
+
+    def execution_attempt(self) -> int:
+        return _attempt_number()
+
+
+def _attempt_number() -> int:
+    """``ctx.attempt`` counts only failures. After a crash or a ``Retry-After``, only the clock has risen."""
+    workflow = current_workflow()
+    return int(workflow.now().timestamp() * 1_000) + workflow.attempt
+
+
+class BoundStep:
+    """One operation of an agent. Each call is a step."""
+
+    def __init__(self, operation: DurableOperation[Any, Any, Any], agent_name: str, options: AgentOptions) -> None:
+        self.operation = operation
+        self._agent_name = agent_name
+        self._options = options
+
+    async def __call__(self, params: Any, *, config: object | None = None) -> Any:
+        kind, workflow = self.operation.operation_id, current_workflow()
+        if isinstance(kind, EventStreamHandlerId) and not self._options.has_event_handler:
+            return None  # the handler exists only for drafts
+        run: RunContext[Any] = params.ctx if hasattr(params, "ctx") else params.run_context
+        defaults = {"model": self._options.requests, "tool": self._options.tools}.get(self.operation.config_role, {})
+        options = cast("StepKeywords", defaults if config is None else config)
+        is_offered = isinstance(kind, ModelRequestId) and offers_errors.get()()
+        is_listing = isinstance(kind, ToolsetGetToolsId | ToolsetGetInstructionsId)
+        listings, has_run = _listings.setdefault(workflow, {}), False
+
+        async def attempt() -> Any:
+            nonlocal has_run
+            has_run = True
+            try:
+                with with_threads(), durable_unit_scope():
+                    result = await self._perform(params, run)
+            except Exception as error:
+                if (failure := _step_failure(error, options, is_offered=is_offered)) is None:
+                    raise
+                raise failure from error
+            # Each run lists the tools of an MCP server again, and they may be larger than the conversation.
+            return _hash_of(result) if is_listing and _hash_of(result) in listings else [result] if is_listing else result
+
+        try:
+            stored = await workflow.step(self._name(params), attempt, key=_key(params, run), **options)
+        except AgentError as error:
+            record_durable_unit(executed=has_run)
+            raise error.restore() from None
+        record_durable_unit(executed=has_run)  # so that a replay repeats no spans
+        if is_listing:
+            stored = listings[stored] if isinstance(stored, str) else listings.setdefault(_hash_of(stored[0]), stored[0])
+        elif isinstance(kind, ToolsetCallToolId) and "usage" in stored:
+            run.usage.incr(JSON_CODEC.load(RunUsage, stored.pop("usage")))
+        return self.operation.result_codec.load(stored)
+
+    def _name(self, params: Any) -> str:
+        """The name is stored, and ``retired=`` takes it. It has no model and no toolset, so that those can change."""
+        match kind := self.operation.operation_id:
+            case ModelRequestId():
+                name = "request"
+            case ToolsetCallToolId():
+                name = f"tool.{params.name}"
+            case ToolsetValidateToolArgumentsId():
+                name = f"validate.{params.name}"
+            case ToolsetGetToolsId():
+                name = f"list_tools.{kind.toolset_id}"
+            case ToolsetGetInstructionsId():
+                name = f"instructions.{kind.toolset_id}"
+            case CapabilityOperationId():
+                name = f"{kind.capability_id}.{kind.operation}"
+            case EventStreamHandlerId():
+                name = "event"
+            case _:
+                name = type(kind).__name__.removesuffix("Id")
+        return f"{self._agent_name}.{name}"
+
+    # --- In the step --------------------------------------------------------------------------------------------------
+
+    async def _perform(self, params: Any, run: RunContext[Any]) -> object:
+        """Return the result as a JSON value."""
+        if isinstance(self.operation.operation_id, ToolsetCallToolId):
+            return await self._call_tool(params, run)
+        if isinstance(params, ModelRequestParams) and self._options.history is not None:
+            params = replace(params, messages=after_history(await self._options.history(run), params.messages))
+        async with self._publishing(run):
+            return self.operation.result_codec.dump(await self.operation.handler(params))
+
+    def _publishing(self, run: RunContext[Any]) -> AbstractAsyncContextManager[None]:
+        if self._options.channel is None or not isinstance(self.operation.operation_id, ModelRequestId):
+            return nullcontext()
+        empty = Draft(self._agent_name, run.run_id or "", run.run_step, _attempt_number())
+        publisher = DraftPublisher(current_workflow().system.pubsub, self._options.channel(run), empty)
+        current_publisher.set(publisher)
+        return publisher.publishing()
+
+    async def _call_tool(self, params: Any, run: RunContext[Any]) -> object:
+        """A tool gets live objects of ``run``, but a replay does not repeat its changes to them."""
+        usage_before, deps_before = copy(run.usage), repr(run.deps)
+        usage = copy(usage_before)  # a tool passes it to another agent
+        result = await self.operation.handler(replace(params, ctx=replace(run, usage=usage)))
+        stored = cast("dict[str, object]", self.operation.result_codec.dump(result))
+        if (added := usage - usage_before).has_values():
+            stored["usage"] = JSON_CODEC.dump(RunUsage, added)
+        if repr(run.deps) != deps_before:
+            text = "deps has changed during the tool %s, and a replay will lack that: return the data, or use an entity"
+            current_workflow().log.warning(text, params.name)
+        return stored
+
+
+def _step_failure(error: Exception, options: StepKeywords, *, is_offered: bool) -> Exception | None:
+    """The exception that tells the engine what to do about a failed attempt; None for the usual retry."""
+    if can_be_stored(error) and (is_offered or is_outcome(error)):
+        return AgentError(error)
+    if (delay := requested_delay(error)) is not None:
+        return RetryAfter(max(delay, MIN_DELAY))
+    is_last = needs_operator(error) or current_workflow().attempt >= options.get("attempts", DEFAULT_ATTEMPTS)
+    if is_last and options.get("on_failure") == "raise" and can_be_stored(error):
+        return AgentError(error)
+    return NonRetryableError(f"{type(error).__name__}: {error}") if needs_operator(error) else None
+
+
+def _key(params: object, run: RunContext[Any]) -> str:
+    """Runs with the same key are told apart by their order, like all equal steps."""
+    prompt = [run.prompt] if isinstance(run.prompt, str) else [each for each in run.prompt or () if isinstance(each, str)]
+    subject = run.deps if isinstance(run.deps, str | int) else None  # other deps have clients and secrets, which change
+    key = f"{sha256(ascii((prompt, subject)).encode()).hexdigest()[:12]} #{run.run_step}"
+    if isinstance(params, ModelRequestParams):
+        return key if params.attempt == 1 else f"{key} attempt {params.attempt}"
+    return key if run.tool_call_id is None else f"{key} {run.tool_call_id}"
+
+
+def _hash_of(value: object) -> str:
+    return sha256(to_json(value)).hexdigest()[:32]

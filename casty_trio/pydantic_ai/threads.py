@@ -1,0 +1,31 @@
+"""pydantic-ai calls sync functions in threads, but ``run`` has none. So instructions, validators and hooks run inline."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from contextlib import AbstractContextManager
+from typing import Any, TypeVar, cast
+
+from pydantic_ai import Agent
+
+T = TypeVar("T")
+
+
+class _InlineExecutor(Executor):
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        future = Future[T]()
+        try:
+            future.set_result(fn(*args, **kwargs))
+        except Exception as error:  # noqa: BLE001 - the caller gets it from the future
+            future.set_exception(error)
+        return future
+
+
+def without_threads() -> AbstractContextManager[None]:
+    return Agent.using_thread_executor(_InlineExecutor())
+
+
+def with_threads() -> AbstractContextManager[None]:
+    """Undo `without_threads` in a step, which inherits the context of ``run``. None selects the threads of anyio."""
+    return Agent.using_thread_executor(cast("Executor", None))

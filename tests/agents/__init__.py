@@ -1,0 +1,1 @@
+"""Agents of libraries for language models."""
