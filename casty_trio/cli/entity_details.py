@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
 import msgspec
@@ -20,7 +20,7 @@ from casty_trio.cli.output import (
 )
 from casty_trio.env import Env
 from casty_trio.monitoring.details import EntityDetail, MessageDetail, OperationDetail, Value, WorkflowDetail
-from casty_trio.monitoring.wording import number
+from casty_trio.monitoring.wording import number, usage_text
 
 
 async def inspect_entity(options: argparse.Namespace, env: Env) -> None:
@@ -43,7 +43,7 @@ def entity_lines(entity: EntityDetail, width: int | None = None) -> list[str]:
     timers = [[each.timer, _due(each), each.text] for each in entity.timers]
     messages = [[str(each.number), _status(each), each.text] for each in entity.messages]
     for header, rows in (
-        (["STARTED", "OPERATION", "STATUS", ">TOOK", "VALUE", "ARGUMENTS"], list(map(_operation_row, operations))),
+        _operation_table(operations),
         (["MAILBOX"], [[text] for text in entity.mailbox]),
         (["TIMER", "DUE", "MESSAGE"], timers),
         (["STORED", "STATUS", "MESSAGE"], messages),
@@ -96,6 +96,8 @@ def _workflow_facts(entity: EntityDetail, workflow: WorkflowDetail) -> Iterator[
     yield from ((label, text) for label, text in texts if text)
     yield "started", time_text(summary.started)
     yield "changed", time_text(summary.changed)
+    if workflow.usage:
+        yield "usage", usage_text(workflow.usage)
     values = [("input", workflow.argument), ("result", workflow.result), *(("message", each) for each in workflow.inbox)]
     yield from ((label, _value(value).strip()) for label, value in values if value is not None)
     if entity.silent:
@@ -106,14 +108,23 @@ def _workflow_facts(entity: EntityDetail, workflow: WorkflowDetail) -> Iterator[
         yield "open", f"{workflow.omitted_open:,} further open operations are not shown"
 
 
-def _operation_row(each: OperationDetail) -> list[str]:
+def _operation_table(operations: Sequence[OperationDetail]) -> tuple[list[str], list[list[str]]]:
+    """The header and the rows. Each name of the usage has a column."""
+    counted = list(dict.fromkeys(name for each in operations for name in each.usage))
+    header = ["STARTED", "OPERATION", "STATUS", ">TOOK", *(f">{name.upper()}" for name in counted), "VALUE", "ARGUMENTS"]
+    return header, [_operation_row(each, counted) for each in operations]
+
+
+def _operation_row(each: OperationDetail, counted: list[str]) -> list[str]:
     name = f"child {'/'.join(each.child)}" if each.child else each.name
     name += f", attempt {each.attempt}" if each.attempt > 1 else ""
     text = f"due at {time_text(each.until)}" if each.until else _value(each.value).strip() if each.value else each.error
+    text = text or " ".join(each.summary.split())
+    amounts = [f"{each.usage[key]:,}" if key in each.usage else "" for key in counted]
     time = each.started or each.ended
     took = duration(each.started and each.ended and each.ended - each.started)
     arguments = _value(each.arguments).strip() if each.arguments else ""
-    return [time_text(time) if time else "-", name, each.status, took, text, arguments]
+    return [time_text(time) if time else "-", name, each.status, took, *amounts, text, arguments]
 
 
 def _value(value: Value) -> str:

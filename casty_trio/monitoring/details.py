@@ -341,6 +341,9 @@ class OperationDetail(msgspec.Struct, frozen=True):
         child: the type and the id of a child.
         value: its result, or the received message.
         error: its error, or the reason why it is paused.
+        usage: the counts that the ended attempts of a step have recorded, such as tokens.
+        summary: for the step of an agent, its result in words, in place of ``value``.
+        model: for the request of an agent, the name of the model that has replied.
     """
 
     key: str
@@ -355,6 +358,9 @@ class OperationDetail(msgspec.Struct, frozen=True):
     child: tuple[str, str] | None = None
     value: Value | None = None
     error: str = ""
+    usage: dict[str, int] = {}
+    summary: str = ""
+    model: str = ""
 
 
 class WorkflowDetail(msgspec.Struct, frozen=True):
@@ -370,6 +376,7 @@ class WorkflowDetail(msgspec.Struct, frozen=True):
         omitted_open: the number of its other open operations.
         last_failure: the last failure of a step that is still open; empty if the reason contains it.
         inbox: the first messages that it has not received yet.
+        usage: the sums of the counts that its steps have recorded, also those that are not shown.
     """
 
     summary: WorkflowRow
@@ -381,6 +388,7 @@ class WorkflowDetail(msgspec.Struct, frozen=True):
     omitted_open: int = 0
     last_failure: str = ""
     inbox: tuple[Value, ...] = ()
+    usage: dict[str, int] = {}
 
 
 class EntityDetail(msgspec.Struct, frozen=True):

@@ -72,6 +72,11 @@ def bounded_value(stored: bytes, longest: int) -> Value:
         value = plain_value(stored)["value"]
     except DecodeError as error:
         return Value(name, shortened(f"({error})"), is_cut=True)
+    return limited_value(name, value, longest)
+
+
+def limited_value(name: str, value: object, longest: int) -> Value:
+    """A plain value, which is cut if its JSON has more than ``longest`` characters."""
     text = json.dumps(value, ensure_ascii=False)
     return Value(name, value) if len(text) <= longest else Value(name, shortened(text, longest), is_cut=True)
 

@@ -13,6 +13,7 @@ from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import IndexNotReadyError
 from casty_trio.model.failures import shortened
+from casty_trio.monitoring.agent_steps import AgentSteps
 from casty_trio.monitoring.details import OperationDetail, Value, WorkflowDetail, WorkflowRow, Workflows
 from casty_trio.monitoring.requests import GetWorkflows
 from casty_trio.monitoring.stored_values import LONGEST_MESSAGE, LONGEST_STATE, bounded_value
@@ -121,9 +122,10 @@ class StoredWorkflows:
             first = [decode(event) for _, event in history.events]
         openings = {each.number: (each, entry.at) for entry in (*first, *last) for each in entry.opened}
         omitted, ended = max(0, state.entries - len(last)), {entry.number for entry in last}
-        shown = _shown_operations(state, openings)
+        shown, agents = _shown_operations(state, openings), AgentSteps()
+        journal = tuple(_entry_details(last, omitted, openings, agents))
         # The journal was read after the state, so it may have the end of an operation that the state lists as open.
-        still_open = [_open_detail(each, state, openings) for each in shown if each.number not in ended]
+        still_open = [agents.describe(_open_detail(each, state, openings)) for each in shown if each.number not in ended]
         if state.timer and not state.has_ended:
             still_open.append(
                 OperationDetail("timer", "timer", "delay" if state.pending else "timer", "waiting", until=state.timer)
@@ -133,12 +135,13 @@ class StoredWorkflows:
             _row(workflow_id, state),
             argument=None if argument is None else _value(argument, LONGEST_STATE),
             result=_value(state.outcome.value, LONGEST_STATE) if isinstance(state.outcome, Returned) else None,
-            journal=tuple(_entry_details(last, omitted, openings)),
+            journal=journal,
             omitted=omitted,
             open=tuple(still_open),
             omitted_open=max(0, state.open_count - len(shown)),
             last_failure=shortened(state.last_failure, MAX_CHARACTERS) if state.last_failure not in state.reason else "",
             inbox=tuple(bounded_value(each.encoded, LONGEST_MESSAGE) for each in state.inbox[:MAX_OPEN]),
+            usage=state.usage,
         )
 
 
@@ -208,6 +211,7 @@ def _open_detail(operation: OpenOperation, state: WorkflowState, openings: Openi
     if operation.kind != "step":
         return detail
     failure = state.failures.get(operation.number, StepFailure())
+    detail = replace(detail, usage=failure.usage)
     if failure.reason:
         error = shortened(_without(STEP_REMEDY, failure.reason), LONGEST_MESSAGE)
         return replace(detail, status="paused", attempt=failure.attempts, error=error)
@@ -217,20 +221,24 @@ def _open_detail(operation: OpenOperation, state: WorkflowState, openings: Openi
     return replace(detail, status=status, attempt=failure.attempts + 1, until=failure.due if status == "retrying" else None)
 
 
-def _entry_details(entries: list[JournalEntry], omitted: int, openings: Openings) -> Iterator[OperationDetail]:
+def _entry_details(
+    entries: list[JournalEntry], omitted: int, openings: Openings, agents: AgentSteps
+) -> Iterator[OperationDetail]:
     for place, entry in enumerate(entries, omitted + 1):
         if entry.kind in EVENT_NAMES:
             yield OperationDetail(f"entry {place}", entry.kind, EVENT_NAMES[entry.kind], "ok", ended=entry.at)
         elif entry.number:
             detail = _operation_detail(entry.number, entry.name, entry.kind, openings)
             decode = bounded_value if detail.kind == "receive" else _value
-            yield replace(
+            detail = replace(
                 detail,
                 ended=entry.at,
                 attempt=entry.attempts or int(detail.kind == "step"),
                 value=decode(entry.value, LONGEST_MESSAGE) if entry.value else None,
                 error="" if entry.error is None else _error_text(entry.error),
+                usage=entry.usage,
             )
+            yield agents.describe(detail, entry.value)
 
 
 def _value(encoded: bytes, longest: int) -> Value:

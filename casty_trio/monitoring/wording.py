@@ -32,3 +32,8 @@ def in_unit(value: float, units: Units) -> tuple[str, str]:
 def spoken(seconds: float) -> str:
     """A duration with its unit: ``250 ms``, ``1.5 min``."""
     return " ".join(in_unit(seconds, DURATIONS))
+
+
+def usage_text(usage: dict[str, int]) -> str:
+    """Exact counts with their names: ``1,812 input tokens, 40 output tokens``."""
+    return ", ".join(f"{amount:,} {name.replace('_', ' ')}" for name, amount in usage.items())

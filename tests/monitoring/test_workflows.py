@@ -14,7 +14,7 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
 from opentelemetry.trace import StatusCode
 from prometheus_client import CollectorRegistry
 
-from casty_trio import ApplicationError, Entity, MemoryStore, Workflow, step, web
+from casty_trio import ApplicationError, Backoff, Entity, MemoryStore, Workflow, step, web
 from casty_trio.cli.entity_details import entity_lines
 from casty_trio.errors import RequestRefusedError, WorkflowPausedError
 from casty_trio.model.workflow import WorkflowStatus
@@ -401,3 +401,32 @@ async def test_overview_leads_to_a_paused_workflow_and_its_buttons() -> None:
         await http.post(cancel)
         await anyio.sleep(1)
         assert (await http.get("api/workflows?type=Purchase&status=cancelled")).json()["workflows"][0]["id"] == "ann"
+
+
+# --- Usage ------------------------------------------------------------------------------------------------------------
+
+
+class Translation(Workflow[int, None]):
+    """Its step fails in the first attempts. It has a name like the request of an agent, but another result."""
+
+    async def run(self, failures: int) -> None:
+        async def translate() -> str:
+            self.ctx.record_usage(input_tokens=600)
+            if self.ctx.attempt <= failures:
+                raise ConnectionError
+            return "hej"
+
+        await self.ctx.step("danish.request", translate, key="hello", backoff=Backoff(60, 60))
+
+
+async def test_step_shows_the_usage_of_all_its_attempts_while_it_is_open_and_afterwards() -> None:
+    async with TestSystem() as system:
+        system.serve(Translation)
+        await system.workflow(Translation, "a").start(1)
+        await anyio.sleep(1)
+        failing = (await system.inspector.entity("Translation", "a")).workflow
+        await system.workflow(Translation, "a").result()
+        text = "\n".join(entity_lines(await system.inspector.entity("Translation", "a")))
+    assert failing is not None
+    assert failing.open[0].usage == {"input_tokens": 600}
+    assert re.search(r'(?s)usage +1,200 input tokens.*TOOK +INPUT_TOKENS.*danish.request, attempt 2.* 1,200 +"hej"', text)

@@ -76,7 +76,7 @@ def _templates() -> jinja2.Environment:
     )
     filters = (formats.ago, formats.duration, formats.highlighted, formats.name, formats.rate, formats.size, formats.until)
     cast("dict[str, object]", templates.filters).update(
-        {each.__name__: each for each in (*filters, wording.count, wording.number, wording.spoken)}
+        {each.__name__: each for each in (*filters, wording.count, wording.number, wording.spoken, wording.usage_text)}
     )
     functions = (formats.link, charts.chart, summaries.recent, problems.problems_of_actor, problems.status_of_queue)
     cast("dict[str, Any]", templates.globals).update(
