@@ -1,22 +1,20 @@
 """Shows the steps of `casty_trio.pydantic_ai` as requests and tools, without importing pydantic-ai.
 
-Their stored results are mostly metadata, and their only argument is a key. A step with another name or form stays as it is.
+Their stored results are JSON strings with much metadata, and their only argument is a key. A step with another name or
+form stays as it is.
 """
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
-from casty_trio.errors import DecodeError
 from casty_trio.model.failures import shortened
 from casty_trio.monitoring.details import OperationDetail, Value
-from casty_trio.monitoring.stored_values import LONGEST_MESSAGE, limited_value, plain_value
-from casty_trio.serialization.state_codec import encode
+from casty_trio.monitoring.stored_values import LONGEST_MESSAGE, limited_value
 
 MAX_BYTES: Final = 64 * 1024
 """Larger results are not decoded. That would block the loop."""
@@ -82,23 +80,30 @@ class AgentSteps:
         counts = Counter(call.tool_name for call in calls)
         names = ", ".join(name if count == 1 else f"{name} ({count} times)" for name, count in counts.items())
         lines = [shortened(text, LONGEST_MESSAGE), shortened(f"calls {names}", LONGEST_MESSAGE) if calls else ""]
-        summary = "\n".join(filter(None, lines)) or "(no text)"
+        summary = "\n→ ".join(filter(None, lines)) or "(no text)"
         return replace(detail, arguments=None, value=None, summary=summary, model=shortened(response.model_name or ""))
 
 
 def _decode(result: bytes) -> Any:
     try:
-        return plain_value(encode(("", 1, msgspec.Raw(result))))["value"] if 0 < len(result) <= MAX_BYTES else None
-    except DecodeError:
+        return _parse(msgspec.msgpack.decode(result, type=str)) if len(result) <= MAX_BYTES else None
+    except msgspec.DecodeError:
         return None
+
+
+def _parse(text: str) -> Any:
+    """Return the value of a JSON string, or the string itself if it has none that a node can send."""
+    try:
+        value = msgspec.json.decode(text)
+        msgspec.msgpack.encode(value)
+    except (msgspec.DecodeError, OverflowError, RecursionError):
+        return text
+    return value
 
 
 def _arguments_of(call: _Part) -> Value:
     """A model sends them as an object, or as a string that should be JSON."""
-    try:
-        arguments = json.loads(call.args) if isinstance(call.args, str) and call.args else call.args
-    except (ValueError, RecursionError):
-        arguments = call.args
+    arguments = _parse(call.args) if isinstance(call.args, str) else call.args
     return limited_value("", arguments or {}, LONGEST_MESSAGE)
 
 

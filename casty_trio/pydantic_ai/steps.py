@@ -3,10 +3,13 @@
 A replay finds a step by the prompt of its run and its position there. Instructions, settings, models and the definitions of
 tools are code, so a deploy may change them. The messages are no part of the key either, or they would be stored or hashed
 again for each request.
+
+`monitoring/agent_steps.py` reads the names, the keys and the results of requests and tools.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import ContextVar
@@ -16,7 +19,7 @@ from hashlib import sha256
 from typing import Any, Final, Literal, cast
 from weakref import WeakKeyDictionary
 
-from pydantic_ai import RunContext, RunUsage, ToolsetTool, UserError
+from pydantic_ai import ModelResponse, RequestUsage, RunContext, RunUsage, ToolsetTool, UserError
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
     CapabilityOperationId,
@@ -120,7 +123,7 @@ class BoundStep:
         is_listing = isinstance(kind, ToolsetGetToolsId | ToolsetGetInstructionsId)
         listings, has_run = _listings.setdefault(workflow, {}), False
 
-        async def attempt() -> Any:
+        async def attempt() -> str:
             nonlocal has_run
             has_run = True
             try:
@@ -131,10 +134,14 @@ class BoundStep:
                     raise
                 raise failure from error
             # Each run lists the tools of an MCP server again, and they may be larger than the conversation.
-            return _hash_of(result) if is_listing and _hash_of(result) in listings else [result] if is_listing else result
+            if is_listing:
+                result = _hash_of(result) if _hash_of(result) in listings else [result]
+            return _json_text(result)
 
         try:
-            stored = await workflow.step(self._name(params), attempt, key=_key(params, run), **options)
+            stored = json.loads(
+                await workflow.step(self._name(params), attempt, key=_key(params, run), returns=str, **options)
+            )
         except AgentError as error:
             record_durable_unit(executed=has_run)
             raise error.restore() from None
@@ -175,7 +182,10 @@ class BoundStep:
         if isinstance(params, ModelRequestParams) and self._options.history is not None:
             params = replace(params, messages=after_history(await self._options.history(run), params.messages))
         async with self._publishing(run):
-            return self.operation.result_codec.dump(await self.operation.handler(params))
+            result = await self.operation.handler(params)
+            if isinstance(response := getattr(result, "response", result), ModelResponse):  # a stream may wrap it
+                _record_tokens(response.usage)
+            return self.operation.result_codec.dump(result)
 
     def _publishing(self, run: RunContext[Any]) -> AbstractAsyncContextManager[None]:
         if self._options.channel is None or not isinstance(self.operation.operation_id, ModelRequestId):
@@ -189,7 +199,10 @@ class BoundStep:
         """A tool gets live objects of ``run``, but a replay does not repeat its changes to them."""
         usage_before, deps_before = copy(run.usage), repr(run.deps)
         usage = copy(usage_before)  # a tool passes it to another agent
-        result = await self.operation.handler(replace(params, ctx=replace(run, usage=usage)))
+        try:
+            result = await self.operation.handler(replace(params, ctx=replace(run, usage=usage)))
+        finally:
+            _record_tokens(usage - usage_before)
         stored = cast("dict[str, object]", self.operation.result_codec.dump(result))
         if (added := usage - usage_before).has_values():
             stored["usage"] = JSON_CODEC.dump(RunUsage, added)
@@ -197,6 +210,11 @@ class BoundStep:
             text = "deps has changed during the tool %s, and a replay will lack that: return the data, or use an entity"
             current_workflow().log.warning(text, params.name)
         return stored
+
+
+def _record_tokens(usage: RequestUsage | RunUsage) -> None:
+    if usage.input_tokens or usage.output_tokens:
+        current_workflow().record_usage(input_tokens=usage.input_tokens, output_tokens=usage.output_tokens)
 
 
 def _step_failure(error: Exception, options: StepKeywords, *, is_offered: bool) -> Exception | None:
@@ -219,6 +237,12 @@ def _key(params: object, run: RunContext[Any]) -> str:
     if isinstance(params, ModelRequestParams):
         return key if params.attempt == 1 else f"{key} attempt {params.attempt}"
     return key if run.tool_call_id is None else f"{key} {run.tool_call_id}"
+
+
+def _json_text(value: object) -> str:
+    """A result without an annotation is stored with the type of each value in it, which takes more than twice the space."""
+    text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return text.encode(errors="backslashreplace").decode()  # a lone surrogate becomes its escape sequence in JSON
 
 
 def _hash_of(value: object) -> str:

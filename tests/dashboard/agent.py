@@ -2,11 +2,11 @@
 
 from collections.abc import AsyncIterator
 
-from casty_trio.pydantic_ai import CastyDurability
 from pydantic_ai import Agent, ModelMessage, ModelRetry
 from pydantic_ai.models.function import AgentInfo, DeltaToolCall, DeltaToolCalls, FunctionModel
 
 from casty_trio import Workflow
+from casty_trio.pydantic_ai import CastyDurability
 
 ANSWER = "Go to Lisbon: it has 21 degrees, and Oslo has only 4. The flight costs 180 euros."
 

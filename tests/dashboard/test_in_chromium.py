@@ -191,7 +191,7 @@ def test_a_link_on_another_site_logs_in_and_leaves_no_token_in_the_address(node:
 
 
 def test_run_of_an_agent_is_shown_as_requests_and_tools_with_tokens(tmp_path: Path, page: Page) -> None:
-    from tests.dashboard.agent import ANSWER, Trip  # noqa: PLC0415 - pydantic-ai takes long to import
+    from tests.dashboard.agent import ANSWER, Trip
 
     with running_nodes(tmp_path, 1, "tests.dashboard.agent:Trip") as node:
         log_in(page, node)
@@ -200,10 +200,11 @@ def test_run_of_an_agent_is_shown_as_requests_and_tools_with_tokens(tmp_path: Pa
         node.portal.call(trip.result)
         tokens = node.portal.call(trip.info).usage["output_tokens"]
         page.goto(f"{node.urls['n1']}entity?type=Trip&id=may")
-        page.screenshot(path="/tmp/usage_shot.png", full_page=True); import casty_trio.cli.entity_details as d; print("\n".join(d.entity_lines(node.portal.call(node.client.inspector.entity, "Trip", "may"), 170)))  # TMP
         steps = page.locator(".timeline li")
         expect(page.locator(".facts")).to_contain_text(f"Output tokens{tokens}")
-        expect(steps.nth(1)).to_contain_text(re.compile(r"(?s)planner.request.*took.*50 input tokens.*calls weather \(2 times\)"))
+        expect(steps.nth(1)).to_contain_text(
+            re.compile(r"planner.request.*took.*50 input tokens.*calls weather \(2 times\)", re.DOTALL)
+        )
         expect(steps.filter(has_text='with {"city": "Oslo"}')).to_contain_text('→ {"degrees": 4}')
         expect(steps.nth(5)).to_contain_text("asks the model to try again: Use the code of the airport.")
         expect(steps.last).to_contain_text(ANSWER)
