@@ -1,23 +1,22 @@
-"""Tenants and conversations are entities. Each turn of the agent is a workflow."""
+"""Tenants and conversations are entities. Each turn is a workflow that runs an agent of pydantic-ai."""
 
 import os
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Literal
+from typing import Any, Literal
 
 import httpx2
-from openai import AsyncOpenAI
-from openai.types.chat import ChatCompletionMessageParam
-from openai.types.chat.chat_completion_message_function_tool_call_param import Function
+import pydantic_ai as ai
+from pydantic_ai.capabilities import Hooks
+from pydantic_ai.models import Model
 
-from casty_trio import ApplicationError, Entity, StepFailedError, Workflow, step
+from casty_trio import ApplicationError, Entity, StepFailedError, Workflow, WorkflowHandle, current_workflow
+from casty_trio.pydantic_ai import CastyDurability
 
-MODEL = os.environ.get("OPENAI_MODEL", "fake")
 TOKEN_BUDGET = int(os.environ.get("TOKEN_BUDGET", "100000"))  # for each tenant
 CALLS_PER_MINUTE = 60  # for each tenant
 APPROVAL_TIME = timedelta(days=1)
 ANSWER_TIME = 600  # seconds
-TOOLS = {"weather": "Tells the weather at the user's place.", "refund": "Refunds the user's last order."}
 NEEDS_APPROVAL = {"refund"}
 
 Phase = Literal["idle", "model", "approval", "tool"]
@@ -36,29 +35,13 @@ class OverLimit(ApplicationError):
 
 
 @dataclass
-class ToolCall:
-    id: str
-    name: str
-    arguments: str
-
-
-@dataclass
 class Line:
     """The event of a conversation."""
 
     role: Literal["user", "assistant", "tool", "system"]  # the model does not get the lines of the system
     content: str
     phase: Phase  # begins with this line
-    call: ToolCall | None = None
-    tokens: int = 0
-
-
-@dataclass
-class Draft:
-    """The answer so far. It is not stored. It has the whole text, so the next draft makes up for a lost one."""
-
-    position: int  # the number of lines before it
-    text: str
+    call: ai.ToolCallPart | None = None
 
 
 @dataclass
@@ -95,7 +78,7 @@ class Tenant(Entity[Usage]):
 class Chat:
     title: str | None = None  # None until it is created
     phase: Phase = "idle"
-    turn_id: str = ""
+    turns: int = 0
     awaited_call: str | None = None  # the id of the tool call that waits for an approval
 
 
@@ -113,8 +96,8 @@ class Conversation(Entity[Chat]):
     async def post(self, text: str) -> None:
         if await self.phase() != "idle":
             raise Conflict("the last turn has not ended")
-        self.state.turn_id = f"{self.ctx.id}/{self.ctx.call_id}"
-        self.ctx.tell(self.ctx.workflow(Turn, self.state.turn_id).start, self.ctx.id)  # stored together with the line
+        self.state.turns += 1
+        self.ctx.tell(self._turn().start, text)  # stored together with the line
         await self.add(Line("user", text, "model"))
 
     async def add(self, line: Line) -> None:
@@ -122,91 +105,106 @@ class Conversation(Entity[Chat]):
         self.state.phase = line.phase
         self.ctx.emit(line)
         if line.phase == "approval" and line.call:
-            self.state.awaited_call = line.call.id
+            self.state.awaited_call = line.call.tool_call_id
             # The timer is here, and not in the turn, so that a late approval is refused instead of ignored.
-            self.ctx.schedule("approval", APPROVAL_TIME, self.decide, line.call.id, "approval timed out")
+            self.ctx.schedule("approval", APPROVAL_TIME, self.decide, line.call.tool_call_id, "approval timed out")
 
     async def decide(self, call_id: str, refusal: str | None) -> None:
         if await self.phase() != "approval" or call_id != self.state.awaited_call:
             raise Conflict("this call does not wait for an approval")
         self.ctx.unschedule("approval")
-        self.ctx.tell(self.ctx.workflow(Turn, self.state.turn_id).send, Decision(refusal))
+        self.ctx.tell(self._turn().send, Decision(refusal))
         await self.add(Line("system", refusal or "approved", "tool"))
 
     async def delete(self) -> None:
         if await self.phase() != "idle":
-            self.ctx.tell(self.ctx.workflow(Turn, self.state.turn_id).cancel)
+            self.ctx.tell(self._turn().cancel)
         self.ctx.delete()
 
+    def _turn(self) -> WorkflowHandle[str, None]:
+        return self.ctx.workflow(Turn, f"{self.ctx.id}/{self.state.turns}")
 
-# --- The workflow: `run` decides, and steps act ---------------------------------------------------------------------------
+
+# --- The workflow, and its agent, whose `deps` is the id of the conversation -----------------------------------------------
 
 
 class Turn(Workflow[str, None], retention=60):  # its journal has the answers, which must not outlive a deletion for long
-    """Calls the model and its tools until there is an answer. The argument is the id of the conversation."""
+    def __init__(self, agent: ai.Agent[str]) -> None:
+        self.agent = agent
 
-    def __init__(self, model: AsyncOpenAI, tools: httpx2.AsyncClient) -> None:
-        self.model = model
-        self.tools = tools
-
-    async def run(self, chat_id: str) -> None:
-        chat = self.ctx.entity(Conversation, chat_id)
+    async def run(self, question: str) -> None:
+        chat_id, _, number = self.ctx.id.rpartition("/")
         try:
-            while (answer := await self.answer(chat_id)).call:
-                await chat.add(answer)
-                await chat.add(Line("tool", await self.use_tool(answer.call, answer.phase), "model", answer.call))
-        except (OverLimit, StepFailedError) as error:
-            answer = Line("system", str(error), "idle")
-        await chat.add(answer)
-
-    async def answer(self, chat_id: str) -> Line:
-        tenant = self.ctx.entity(Tenant, chat_id.partition("/")[0])
-        await tenant.admit()
-        answer = await self.call_model(chat_id)
-        await tenant.charge(answer.tokens)  # takes effect exactly once
-        return answer
-
-    async def use_tool(self, call: ToolCall, phase: Phase) -> str:
-        if phase == "approval" and (refusal := (await self.ctx.receive(Decision)).refusal):
-            return refusal
-        try:
-            return await self.call_tool(call)
-        except StepFailedError as error:
-            return str(error)
-
-    @step(attempts=3, timeout=ANSWER_TIME, on_failure="raise")  # the user gets the error, and may ask again
-    async def call_model(self, chat_id: str) -> Line:
-        lines = [line async for _, line in self.ctx.system.history(self.ctx.entity(Conversation, chat_id), Line)]
-        async with self.model.chat.completions.stream(
-            model=MODEL,
-            messages=[to_message(line) for line in lines if line.role != "system"],
-            tools=[{"type": "function", "function": {"name": name, "description": text}} for name, text in TOOLS.items()],
-            parallel_tool_calls=False,
-            stream_options={"include_usage": True},
-        ) as stream:
-            async for event in stream:
-                if event.type == "content.delta":
-                    self.ctx.system.pubsub.publish(f"drafts/{chat_id}", Draft(len(lines), event.snapshot))
-            completion = await stream.get_final_completion()
-        message, tokens = completion.choices[0].message, completion.usage.total_tokens if completion.usage else 0
-        calls = [ToolCall(call.id, call.function.name, call.function.arguments) for call in message.tool_calls or ()]
-        phase: Phase = "idle" if not calls else "approval" if calls[0].name in NEEDS_APPROVAL else "tool"
-        return Line("assistant", message.content or "", phase, calls[0] if calls else None, tokens)
-
-    @step(attempts=3, timeout=30, on_failure="raise")  # the model gets the error
-    async def call_tool(self, call: ToolCall) -> str:
-        if call.name not in TOOLS:  # the model has made the name up
-            return "there is no such tool"
-        response = await self.tools.post(call.name, content=call.arguments, headers={"Idempotency-Key": self.ctx.call_id})
-        return response.raise_for_status().text
+            result = await self.agent.run(question, deps=chat_id, run_id=number)  # drafts have the run_id
+            line = Line("assistant", result.output, "idle")
+        except (OverLimit, StepFailedError, ai.AgentRunError) as error:
+            line = Line("system", str(error), "idle")
+        await self.ctx.entity(Conversation, chat_id).add(line)
 
 
-def to_message(line: Line) -> ChatCompletionMessageParam:
-    if line.role == "user":
-        return {"role": "user", "content": line.content}
-    if line.call is None:
-        return {"role": "assistant", "content": line.content}
-    if line.role == "tool":
-        return {"role": "tool", "tool_call_id": line.call.id, "content": line.content}
-    function: Function = {"name": line.call.name, "arguments": line.call.arguments}
-    return {"role": "assistant", "tool_calls": [{"id": line.call.id, "type": "function", "function": function}]}
+def create_agent(model: Model, services: httpx2.AsyncClient) -> ai.Agent[str]:
+    async def weather() -> str:
+        """Tells the weather at the user's place."""
+        return (await services.get("weather")).raise_for_status().text
+
+    async def refund() -> str:
+        """Refunds the user's last order."""
+        headers = {"Idempotency-Key": current_workflow().call_id}  # the same in each attempt
+        return (await services.post("refund", headers=headers)).raise_for_status().text
+
+    durability = CastyDurability[str](
+        requests={"attempts": 3, "timeout": ANSWER_TIME, "on_failure": "raise"},  # the user gets the error
+        tools={"attempts": 3, "timeout": 30, "on_failure": "raise"},  # the model gets the error
+        drafts=lambda ctx: ctx.deps,
+        history=earlier_turns,
+    )
+    tools = ai.FunctionToolset[str]([weather, refund], id="tools", sequential=True)  # a conversation has one phase at a time
+    return ai.Agent(model, name="chat", deps_type=str, toolsets=[tools], capabilities=[hooks, durability])
+
+
+async def earlier_turns(ctx: ai.RunContext[str]) -> list[ai.ModelMessage]:
+    """Each request reads them in its step, so they are not copied into the journal."""
+    lines = [line async for _, line in current_workflow().system.history(chat_of(ctx), Line)]
+    start_of_turn = max(number for number, line in enumerate(lines) if line.role == "user")
+    messages: list[ai.ModelMessage] = []
+    for line in lines[:start_of_turn]:
+        if line.role == "user":
+            messages.append(ai.ModelRequest([ai.UserPromptPart(line.content)]))
+        elif line.role == "assistant" and line.content:
+            messages.append(ai.ModelResponse([ai.TextPart(line.content)]))
+        elif line.role == "tool" and (call := line.call):  # providers refuse a call that has no result
+            messages.append(ai.ModelResponse([call]))
+            messages.append(ai.ModelRequest([ai.ToolReturnPart(call.tool_name, line.content, call.tool_call_id)]))
+    return messages
+
+
+def chat_of(ctx: ai.RunContext[str]) -> Conversation:
+    return current_workflow().entity(Conversation, ctx.deps)
+
+
+# Hooks are a part of the workflow's `run`. So they can wait for days, and their calls of entities take effect exactly once.
+hooks = Hooks[str]()
+
+
+@hooks.on.model_request
+async def use_model(ctx: ai.RunContext[str], *, request_context: Any, handler: Any) -> ai.ModelResponse:
+    tenant = current_workflow().entity(Tenant, ctx.deps.partition("/")[0])
+    await tenant.admit()
+    response: ai.ModelResponse = await handler(request_context)
+    await tenant.charge(response.usage.total_tokens)
+    if response.text and response.tool_calls:  # `Turn` adds the final answer
+        await chat_of(ctx).add(Line("assistant", response.text, "model"))
+    return response
+
+
+@hooks.on.tool_execute
+async def use_tool(ctx: ai.RunContext[str], *, call: ai.ToolCallPart, args: Any, handler: Any, **_: Any) -> str:
+    phase: Phase = "approval" if call.tool_name in NEEDS_APPROVAL else "tool"
+    await chat_of(ctx).add(Line("assistant", "", phase, call))
+    refusal = (await current_workflow().receive(Decision)).refusal if phase == "approval" else None
+    try:
+        result = refusal or str(await handler(args))
+    except StepFailedError as error:
+        result = str(error)
+    await chat_of(ctx).add(Line("tool", result, "model", call))
+    return result

@@ -12,11 +12,15 @@ import httpx2
 from fastapi import Body, Depends, FastAPI, Request, Response
 from fastapi.staticfiles import StaticFiles
 from openai import AsyncOpenAI
+from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.providers.openai import OpenAIProvider
 
 from casty_trio import ClusteredActorSystem, web
+from casty_trio.pydantic_ai import follow_drafts
 from casty_trio.settings import ShardingSettings
-from examples.chat.agent import ANSWER_TIME, Conversation, Draft, Line, NotFound, Tenant, Turn
+from examples.chat.agent import ANSWER_TIME, Conversation, Line, NotFound, Tenant, Turn, create_agent
 
+MODEL = os.environ.get("OPENAI_MODEL", "fake")
 MODEL_URL = os.environ.get("OPENAI_BASE_URL", "http://127.0.0.1:8001/v1")
 
 
@@ -24,14 +28,13 @@ MODEL_URL = os.environ.get("OPENAI_BASE_URL", "http://127.0.0.1:8001/v1")
 async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
     settings = ShardingSettings(leave_timeout=ANSWER_TIME + 10)  # a node that leaves finishes its answers
     async with (
-        AsyncOpenAI(base_url=MODEL_URL, api_key=os.environ.get("OPENAI_API_KEY", "none"), max_retries=0) as model,
+        AsyncOpenAI(base_url=MODEL_URL, api_key=os.environ.get("OPENAI_API_KEY", "none"), max_retries=0) as client,
         httpx2.AsyncClient(base_url=os.environ.get("TOOLS_URL", "http://127.0.0.1:8001/tools")) as tools,
         ClusteredActorSystem("chat", store=os.environ.get("DATABASE_URL", "chat.db"), settings=settings) as system,
     ):
-        system.client_receptionist().register_topic("drafts/", Draft, prefix=True)  # so unread drafts are no dead letters
         system.serve(Tenant)
         system.serve(Conversation)
-        system.serve(Turn, model, tools)
+        system.serve(Turn, create_agent(OpenAIChatModel(MODEL, provider=OpenAIProvider(openai_client=client)), tools))
         yield {"system": system}
 
 
@@ -64,17 +67,17 @@ async def chats(system: System, tenant: str) -> dict[str, object]:
 async def read(system: System, tenant: str, chat: str) -> dict[str, object]:
     conversation, draft = system.entity(Conversation, f"{tenant}/{chat}"), None
     if await conversation.phase() == "model":  # drafts are not stored, so wait for the next one
-        async with system.pubsub.follow(f"drafts/{tenant}/{chat}", Draft) as drafts:
-            with anyio.move_on_after(0.5):
+        async with follow_drafts(system.pubsub, f"{tenant}/{chat}") as drafts:
+            with anyio.move_on_after(1.5):
                 draft = await anext(drafts, None)
     lines = [line async for _, line in system.history(conversation, Line)]
-    partial = draft.text if isinstance(draft, Draft) and draft.position == len(lines) else ""
-    return {"phase": lines[-1].phase if lines else "idle", "lines": lines, "partial": partial}
+    phase = lines[-1].phase if lines else "idle"
+    return {"phase": phase, "lines": lines, "partial": draft.text if draft and phase == "model" else ""}
 
 
 @app.get("/{tenant}/chats/{chat}/stream")
 async def stream(system: System, tenant: str, chat: str, request: Request) -> Response:
-    drafts = system.pubsub.follow(f"drafts/{tenant}/{chat}", Draft)
+    drafts = follow_drafts(system.pubsub, f"{tenant}/{chat}")
     return web.event_stream(request, system.entity(Conversation, f"{tenant}/{chat}"), Line, live=drafts)
 
 

@@ -1,6 +1,6 @@
 """A small server with the streaming API of OpenAI, and with the tools of the chat.
 
-Its model calls a tool if the message contains the name of one, counts for "count to 80", and repeats anything else.
+Its model calls each tool whose name is in the message, counts for "count to 80", and repeats anything else.
 """
 
 import json
@@ -13,7 +13,6 @@ import anyio
 from fastapi import FastAPI, Header, Request, Response
 from fastapi.responses import PlainTextResponse, StreamingResponse
 
-RESULTS = {"weather": "sunny, 21 °C", "refund": "refunded €19.90"}
 USAGE = {"prompt_tokens": 4, "completion_tokens": 6, "total_tokens": 10}
 
 
@@ -23,14 +22,11 @@ def deltas(request: dict[str, Any]) -> list[dict[str, Any]]:
     names = [tool["function"]["name"] for tool in request.get("tools", ())]
     if role == "tool":
         answer = f"The result is: {text}."
-    elif name := next((name for name in names if name in text.lower()), None):
-        call = {
-            "index": 0,
-            "id": f"call_{uuid.uuid4().hex}",
-            "type": "function",
-            "function": {"name": name, "arguments": ""},
-        }
-        return [{"tool_calls": [part]} for part in (call, {"index": 0, "function": {"arguments": "{}"}})]
+    elif functions := [{"name": name, "arguments": "{}"} for name in names if name in text.lower()]:
+        return [
+            {"tool_calls": [{"index": index, "id": f"call_{uuid.uuid4().hex}", "type": "function", "function": function}]}
+            for index, function in enumerate(functions)
+        ]
     elif found := re.search(r"count to (\d{1,4})", text.lower()):
         answer = " ".join(str(number + 1) for number in range(int(found[1])))
     else:
@@ -46,7 +42,8 @@ def chunk(*choices: dict[str, Any], **more: Any) -> str:
 def create_app(seconds_per_word: float = 0.1) -> FastAPI:
     app = FastAPI()
     prompts: list[tuple[str, str]] = []
-    tool_calls: list[tuple[str, str]] = []
+    refunds: list[str] = []
+    last_messages: list[object] = []
 
     async def stream(request: dict[str, Any]) -> AsyncIterator[str]:
         yield chunk({"index": 0, "delta": {"role": "assistant"}})
@@ -62,17 +59,22 @@ def create_app(seconds_per_word: float = 0.1) -> FastAPI:
     async def complete(request: Request) -> Response:
         body = await request.json()
         prompts.append((body["model"], body["messages"][-1]["content"]))
+        last_messages[:] = body["messages"]
         return StreamingResponse(stream(body), media_type="text/event-stream")
 
-    @app.post("/tools/{name}")
-    async def call_tool(name: str, idempotency_key: Annotated[str, Header()]) -> Response:
-        tool_calls.append((name, idempotency_key))
-        return PlainTextResponse(RESULTS[name])
+    @app.get("/tools/weather")
+    async def weather() -> Response:
+        return PlainTextResponse("sunny, 21 °C")
+
+    @app.post("/tools/refund")
+    async def refund(idempotency_key: Annotated[str, Header()]) -> Response:
+        refunds.append(idempotency_key)
+        return PlainTextResponse("refunded €19.90")
 
     @app.get("/calls")
     async def calls() -> dict[str, object]:
-        """The calls so far: the name and the last message for a model, the name and the key for a tool."""
-        return {"model": prompts, "tools": tool_calls}
+        """The model and the last message of each request, all messages of the last request, and the keys of refunds."""
+        return {"model": prompts, "messages": last_messages, "refunds": refunds}
 
     return app
 

@@ -69,7 +69,9 @@ class Chat:
         return [line["content"] for line in await self.lines()]
 
     async def decide(self, line: Any, approved: bool) -> int:
-        return (await self.http.post(f"{self.path}/approvals/{line['call']['id']}?approved={approved}")).status_code
+        return (
+            await self.http.post(f"{self.path}/approvals/{line['call']['tool_call_id']}?approved={approved}")
+        ).status_code
 
     async def account(self) -> Any:
         return (await self.http.get("/acme/chats")).json()
@@ -77,12 +79,18 @@ class Chat:
     async def calls(self, kind: str) -> Any:
         return (await self.fake.get("/calls")).json()[kind]
 
+    def count_secrets(self) -> int:
+        """How often the store contains the word "secret"."""
+        return "".join(self.system._database.iterdump()).count(b"secret".hex().upper())
+
 
 @pytest.fixture
 async def chat(entity_system: TestSystem) -> AsyncIterator[Chat]:
     from openai import AsyncOpenAI  # here, because the import takes a second in each process that collects tests
+    from pydantic_ai.models.openai import OpenAIChatModel
+    from pydantic_ai.providers.openai import OpenAIProvider
 
-    from examples.chat.agent import Conversation, Tenant, Turn
+    from examples.chat.agent import Conversation, Tenant, Turn, create_agent
     from examples.chat.app import app
 
     async def with_state(scope: Scope, receive: Receive, send: Send) -> None:
@@ -96,9 +104,9 @@ async def chat(entity_system: TestSystem) -> AsyncIterator[Chat]:
     ):
         entity_system.serve(Tenant)
         entity_system.serve(Conversation)
-        entity_system.serve(
-            Turn, AsyncOpenAI(base_url="http://fake/v1", api_key="-", max_retries=0, http_client=fake), tools
-        )
+        client = AsyncOpenAI(base_url="http://fake/v1", api_key="-", max_retries=0, http_client=fake)
+        model = OpenAIChatModel("fake", provider=OpenAIProvider(openai_client=client))
+        entity_system.serve(Turn, create_agent(model, tools))
         yield Chat(entity_system, http, services, fake, "/acme/chats/" + (await http.post("/acme/chats?title=first")).json())
 
 
@@ -114,12 +122,38 @@ async def test_tenant_sees_only_its_own_chats(chat: Chat) -> None:
     assert (await chat.http.get(chat.path.replace("acme", "other"))).status_code == 404
 
 
-async def test_drafts_grow_while_the_model_answers(chat: Chat) -> None:
-    from examples.chat.agent import Draft
+async def test_drafts_have_the_number_of_their_turn(chat: Chat) -> None:
+    from casty_trio.pydantic_ai import follow_drafts
 
-    async with chat.system.pubsub.follow("drafts" + chat.path.replace("/chats", ""), Draft) as drafts:
+    await chat.say("hello")
+    async with follow_drafts(chat.system.pubsub, chat.path.replace("/chats", "")[1:]) as drafts:
         await chat.say("count to 3")
-        assert [await anext(drafts) for _ in range(3)] == [Draft(1, "1"), Draft(1, "1 2"), Draft(1, "1 2 3")]
+        while (draft := await anext(drafts)).text != "1 2 3":
+            assert "1 2 3".startswith(draft.text)
+        assert draft.run_id == "2"
+
+
+async def test_model_gets_each_message_of_the_conversation_once(chat: Chat) -> None:
+    await chat.decide(await chat.say("refund"), approved=False)
+    await chat.lines()
+    await chat.say("weather")
+    assert [(each["role"], each.get("content")) for each in await chat.calls("messages")] == [
+        ("user", "refund"),
+        ("assistant", None),
+        ("tool", "denied"),
+        ("assistant", "The result is: denied."),
+        ("user", "weather"),
+        ("assistant", None),
+        ("tool", "sunny, 21 °C"),
+    ]
+
+
+async def test_turn_stores_no_copy_of_earlier_turns(chat: Chat) -> None:
+    await chat.say("a secret")
+    await chat.system.advance(timedelta(minutes=2))  # the journal of this turn is deleted
+    before = chat.count_secrets()
+    await chat.say("refund")
+    assert chat.count_secrets() == before
 
 
 async def test_repeated_message_starts_one_turn(chat: Chat) -> None:
@@ -140,15 +174,20 @@ async def test_model_gets_the_result_of_a_tool(chat: Chat) -> None:
 async def test_refund_waits_for_its_approval_also_across_a_restart(chat: Chat) -> None:
     question = await chat.say("refund")
     await chat.system.restart_entities()
-    assert (question["phase"], await chat.calls("tools")) == ("approval", [])
+    assert (question["phase"], await chat.calls("refunds")) == ("approval", [])
     assert [await chat.decide(question, approved=True) for _ in range(2)] == [200, 409]
     assert (await chat.texts())[-1] == "The result is: refunded €19.90."
-    assert len(await chat.calls("tools")) == 1
+    assert len(await chat.calls("refunds")) == 1
+
+
+async def test_calls_of_one_response_run_one_after_the_other(chat: Chat) -> None:
+    assert await chat.decide(await chat.say("weather and refund"), approved=True) == 200
+    assert [line["phase"] for line in await chat.lines()] == ["model", "tool", "model", "approval", "tool", "model", "idle"]
 
 
 async def test_denied_tool_is_not_called(chat: Chat) -> None:
     await chat.decide(await chat.say("refund"), approved=False)
-    assert ((await chat.texts())[-1], await chat.calls("tools")) == ("The result is: denied.", [])
+    assert ((await chat.texts())[-1], await chat.calls("refunds")) == ("The result is: denied.", [])
 
 
 async def test_approval_after_a_day_is_refused_and_approves_no_later_call(chat: Chat) -> None:
@@ -156,7 +195,7 @@ async def test_approval_after_a_day_is_refused_and_approves_no_later_call(chat: 
     await chat.system.advance(timedelta(days=1))
     assert (await chat.texts())[-1] == "The result is: approval timed out."
     await chat.say("refund")
-    assert (await chat.decide(first, approved=True), await chat.calls("tools")) == (409, [])
+    assert (await chat.decide(first, approved=True), await chat.calls("refunds")) == (409, [])
 
 
 @pytest.mark.parametrize(("limit", "reason"), [("TOKEN_BUDGET", "over budget"), ("CALLS_PER_MINUTE", "rate limit")])
@@ -190,11 +229,8 @@ async def test_model_learns_that_a_tool_has_failed(chat: Chat) -> None:
 
 
 async def test_deletion_cancels_the_model_and_leaves_no_text_in_the_store(chat: Chat) -> None:
-    def has_secret() -> bool:
-        return b"secret".hex().upper() in "".join(chat.system._database.iterdump())
-
     await chat.say("a secret")
-    assert has_secret()
+    assert chat.count_secrets()
     chat.services.is_blocked = True
     await chat.post("more")
     await chat.services.has_blocked.wait()
@@ -203,7 +239,7 @@ async def test_deletion_cancels_the_model_and_leaves_no_text_in_the_store(chat: 
     await chat.system.advance(timedelta(minutes=2))
     assert ((await chat.http.get(chat.path)).status_code, await chat.post("hello")) == (404, 404)
     assert await chat.account() == {"spent": 10, "chats": {}}
-    assert not has_secret()
+    assert not chat.count_secrets()
 
 
 async def test_deletion_right_after_a_message_ends_the_turn(chat: Chat) -> None:
