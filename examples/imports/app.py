@@ -53,3 +53,14 @@ async def cancel(import_id: str) -> None:
 @app.post("/imports/{import_id}/retry")
 async def retry(import_id: str) -> None:
     await system.entity(flows.Import, import_id).retry()
+
+
+@app.post("/batches/{batch:path}/approval")
+async def approve(batch: str, approved: bool) -> None:
+    await system.workflow(flows.Batch, batch).send(approved)
+
+
+@app.get("/batches/{batch:path}/summary")
+async def summary(batch: str) -> str | None:
+    workflow = system.workflow(flows.Batch, batch)
+    return await workflow.result() if await workflow.status() == "completed" else None

@@ -1,4 +1,4 @@
-"""The outside services: documents, an API that allows 20 requests a second, a search index, and reports.
+"""The outside services: documents, an API that allows 20 requests a second, a search index, reports, and emails.
 
 `GET /calls` lists the requests, so that a test can check the limits from outside the workers.
 """
@@ -17,7 +17,7 @@ RATE = int(os.environ.get("API_RATE", "20"))  # requests for labels in any secon
 
 class Call(NamedTuple):
     time: float
-    kind: str  # download, label, refusal, reindex or report
+    kind: str  # download, label, refusal, reindex, report or email
     subject: str  # a document is named `tenant/name`
     agent: str = ""  # the User-Agent of a download
 
@@ -49,6 +49,10 @@ def create_app(clock: Callable[[], float] = time.monotonic) -> FastAPI:
     @app.post("/reports")
     async def report() -> None:
         calls.append(Call(clock(), "report", ""))
+
+    @app.post("/emails")
+    async def email(import_id: str) -> None:
+        calls.append(Call(clock(), "email", import_id))
 
     @app.get("/calls")
     async def list_calls() -> list[Call]:

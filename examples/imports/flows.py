@@ -3,8 +3,10 @@
 from typing import Literal, NamedTuple
 
 from pydantic import BaseModel
+from pydantic_ai import Agent, RunContext
 
 from casty_trio import ClusteredActorSystem, Cron, Entity, Queue, Rate, RetryAfter, StepFailedError, Workflow, step
+from casty_trio.pydantic_ai import CastyDurability
 from casty_trio.sql import Outbox, first_time
 from examples.imports import team
 
@@ -51,10 +53,22 @@ class Document(Workflow[Job, None], queue=Queue(limit=12, limit_per_key=3)):
 
 
 # The parent of some documents. Its cancellation reaches all of them, whether they run or wait in the queue.
-class Batch(Workflow[list[Job], None]):
-    async def run(self, jobs: list[Job]) -> None:
+# Its result is the summary.
+class Batch(Workflow[list[Job], str]):
+    async def run(self, jobs: list[Job]) -> str:
         children = [self.ctx.child(Document, job, key=job.tenant, priority=team.priority(job.tenant)) for job in jobs]
         await self.ctx.gather(*children)
+        return (await agent.run(self.ctx.id.partition("/")[0], deps=self)).output  # the prompt is the id of the import
+
+
+# Each request of the model and each call of a tool is a step.
+agent = Agent(team.model, name="summary", deps_type=Batch, tools=[team.count_documents], capabilities=[CastyDurability()])
+
+
+# This tool is no step, but a part of `Batch.run`. So it can wait a day for the approval, also across restarts.
+@agent.tool(durable=False)
+async def email_customer(run: RunContext[Batch], import_id: str) -> str:
+    return await step(team.email_customer)(import_id) if await run.deps.ctx.receive(bool, timeout=86_400) else "not approved"
 
 
 class Progress(BaseModel):

@@ -1,4 +1,4 @@
-"""The code that the team had before: its tables, its parser and its clients. Nothing here uses casty_trio."""
+"""The code that the team had before: its tables, its parser, its model and its clients. Nothing here uses casty_trio."""
 
 import os
 import time
@@ -7,7 +7,9 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 
 import httpx2
-from sqlalchemy import make_url, text
+from pydantic_ai import ModelMessage, ModelResponse, TextPart, ToolCallPart, ToolReturnPart, UserPromptPart
+from pydantic_ai.models.function import AgentInfo, FunctionModel
+from sqlalchemy import func, make_url, select, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
 
@@ -89,3 +91,27 @@ async def reindex(tenant: str) -> None:
 
 async def send_report() -> None:
     (await http.post("/reports")).raise_for_status()
+
+
+async def count_documents(import_id: str) -> int:
+    """Count the documents of an import that are saved."""
+    async with sessions() as session:
+        return (await session.scalars(select(func.count()).where(DocumentRow.import_id == import_id))).one()
+
+
+async def email_customer(import_id: str) -> str:
+    (await http.post("/emails", params={"import_id": import_id})).raise_for_status()
+    return "sent"
+
+
+async def _respond(messages: list[ModelMessage], _: AgentInfo) -> ModelResponse:
+    """Stands in for a real model: it calls both tools for the import in the prompt, and then reports their results."""
+    parts = [part for message in messages for part in message.parts]
+    [import_id] = [part.content for part in parts if isinstance(part, UserPromptPart)]
+    results = [part.model_response_str() for part in parts if isinstance(part, ToolReturnPart)]
+    if len(results) < 2:
+        return ModelResponse([ToolCallPart(["count_documents", "email_customer"][len(results)], {"import_id": import_id})])
+    return ModelResponse([TextPart(f"Documents imported: {results[0]}. Email to the customer: {results[1]}.")])
+
+
+model = FunctionModel(_respond)

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from casty_trio.sql import Outbox
 from casty_trio.testing import TestSystem
 from examples.imports import fake, flows, team
-from examples.imports.flows import Document, Import, Progress
+from examples.imports.flows import Batch, Document, Import, Progress
 
 pytestmark = pytest.mark.anyio
 
@@ -148,6 +148,24 @@ async def test_document_waits_as_long_as_the_api_demands(service: Service) -> No
     assert (await service.calls("refusal")).count("acme/a.txt") == 1
 
 
+async def test_email_waits_for_its_approval_also_across_a_restart(service: Service) -> None:
+    batch = service.system.workflow(Batch, (await service.begin("1", "acme", ["a.txt", "b.txt"])).batch)
+    await service.system.restart_entities()
+    await service.system.advance(3600)
+    assert (await batch.status(), await service.calls("email")) == ("running", [])
+    await batch.send(True)
+    assert await batch.result() == "Documents imported: 2. Email to the customer: sent."
+    assert await service.calls("email") == ["1"]
+
+
+@pytest.mark.parametrize("is_denied", [True, False], ids=["denied", "no reply for a day"])
+async def test_summary_is_written_without_an_email_that_is_not_approved(service: Service, is_denied: bool) -> None:
+    batch = service.system.workflow(Batch, (await service.begin("1", "acme", ["a.txt"])).batch)
+    await (batch.send(False) if is_denied else service.system.advance(timedelta(days=1)))
+    assert await batch.result() == "Documents imported: 1. Email to the customer: not approved."
+    assert await service.calls("email") == []
+
+
 async def test_quota_is_for_one_tenant_and_one_month(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(team, "MONTHLY_QUOTA", 2)
     await service.begin("1", "acme", ["a.txt"])
@@ -176,8 +194,8 @@ async def test_report_is_sent_each_night_in_berlin(service: Service) -> None:
     assert {f"{time:%H:%M}" for time in times} - {"03:00"} == {"02:00"}  # one night of the year has no 02:00
 
 
-def test_service_has_at_most_124_lines() -> None:
+def test_service_has_at_most_138_lines() -> None:
     folder = Path(flows.__file__).parent
     files = set(folder.glob("*.py")) - {folder / "team.py", folder / "fake.py"}
     lines = [line.strip() for file in files for line in file.read_text(encoding="utf-8").splitlines()]
-    assert len([line for line in lines if line and not line.startswith("#")]) <= 124
+    assert len([line for line in lines if line and not line.startswith("#")]) <= 138

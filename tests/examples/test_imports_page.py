@@ -22,7 +22,7 @@ def start_import(page: Page, tenant: str, count: int, odd: int = 0) -> Locator:
     return card
 
 
-def test_page_shows_progress_failures_the_quota_and_a_cancellation(page: Page, tmp_path: Path) -> None:
+def test_page_shows_progress_failures_the_quota_a_cancellation_and_a_summary(page: Page, tmp_path: Path) -> None:
     with uvicorn("examples.imports.app:app", tmp_path) as server:
         page.goto(server.url)
         failed = start_import(page, "acme", 8, odd=2)
@@ -34,6 +34,9 @@ def test_page_shows_progress_failures_the_quota_and_a_cancellation(page: Page, t
 
         running.get_by_role("button", name="Cancel").click()
         expect(running.locator(".status")).to_have_text("cancelled")
+        failed.get_by_role("button", name="Approve").click()
+        expect(failed.locator(".summary")).to_have_text("Documents imported: 6. Email to the customer: sent.")
+        page.screenshot(path=tmp_path / "summary.png")
         with page.expect_response(re.compile("/retry$")) as retry:
             failed.get_by_role("button", name="Retry the failed").click()
         assert retry.value.ok

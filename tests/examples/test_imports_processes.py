@@ -11,6 +11,7 @@ from itertools import accumulate
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any
+from urllib.parse import quote
 
 import httpx
 import pytest
@@ -63,6 +64,19 @@ def most_requests(calls: list[Call], seconds: float) -> int:
     """The requests for labels in the busiest period of this length, including those that were refused."""
     times = [call.time for call in calls if call.kind in ("label", "refusal")]
     return max(bisect_left(times, start + seconds) - number for number, start in enumerate(times))
+
+
+def test_wait_for_an_approval_survives_a_kill(tmp_path: Path) -> None:
+    with uvicorn(APP, tmp_path) as old, client_of(old) as http:
+        batch = quote(follow_until(http, http.post("/imports?tenant=acme", json=["a.txt"]).json(), status="done")["batch"])
+        assert http.get(f"/batches/{batch}/summary").json() is None
+        old.process.kill()
+    with uvicorn(APP, tmp_path) as new, client_of(new) as http:
+        http.post(f"/batches/{batch}/approval?approved=true").raise_for_status()
+        deadline = time.monotonic() + PATIENCE
+        while (summary := http.get(f"/batches/{batch}/summary").json()) is None:
+            assert time.monotonic() < deadline
+        assert summary == "Documents imported: 1. Email to the customer: sent."
 
 
 def test_import_on_sqlite_survives_a_kill_and_is_retried_after_a_deploy(tmp_path: Path) -> None:
