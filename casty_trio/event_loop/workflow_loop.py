@@ -106,7 +106,13 @@ class OperationWait:
         self.on_cancel: Callable[[bool], None] = on_cancel
         self.is_open_ended: bool = is_open_ended
         self.request: CancelRequest | None = None
-        self._task = cast("WorkflowTask[Any]", asyncio.current_task())
+        task: object = asyncio.current_task()
+        if not isinstance(task, WorkflowTask):  # its cancellation would not reach the operation
+            cast("WorkflowLoop", asyncio.get_running_loop()).refuse(
+                "run waits in a task from asyncio.Task() or asyncio.eager_task_factory(), which its loop cannot control: "
+                "use asyncio.create_task"
+            )
+        self._task: WorkflowTask[Any] = task
         self._future: asyncio.Future[Any] = self._task.get_loop().create_future()
 
     async def wait(self) -> Any:
@@ -822,6 +828,10 @@ class WorkflowLoop(EventLoop):
         self._ready.append(handle)
         return handle
 
+    def call_soon_threadsafe(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
+        """Libraries also call it on the loop itself. `call_soon` records the mistake of any other caller."""
+        return self.call_soon(callback, *args, context=context)
+
     def call_later(self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
         return self.call_at(self.now + delay, callback, *args, context=context)
 
@@ -872,7 +882,7 @@ def _refusing(what: str) -> Callable[..., NoReturn]:
 
 
 _FORBIDDEN: Final = {
-    "a thread": "set_default_executor call_soon_threadsafe",
+    "a thread": "set_default_executor",
     "a subprocess": "subprocess_exec subprocess_shell connect_read_pipe connect_write_pipe",
     "a signal handler": "add_signal_handler remove_signal_handler",
     "a socket": (

@@ -11,7 +11,8 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem
+from casty_trio import ClusteredActorSystem, Workflow
+from casty_trio.testing import TestSystem
 from tests.event_loops import long_on_asyncio
 from tests.workflows.jobs import (
     DAY,
@@ -381,3 +382,18 @@ if sys.platform != "win32":
             assert sorted(plan.attempts) == ["fast", "medium", "report", "slow"]
 
         anyio.run(main, backend="asyncio", backend_options={"use_uvloop": True})
+
+
+class Relay(Workflow[str, str]):
+    async def run(self, text: str) -> str:
+        queue: asyncio.Queue[str] = asyncio.Queue()
+        asyncio.get_running_loop().call_soon_threadsafe(queue.put_nowait, text)
+        return await queue.get()
+
+
+async def test_run_may_schedule_a_callback_as_a_thread_would() -> None:
+    """LangGraph does that for its streams."""
+    async with TestSystem() as system:
+        system.serve(Relay)
+        await system.workflow(Relay, "1").start("hello")
+        assert await system.workflow(Relay, "1").result() == "hello"

@@ -170,6 +170,7 @@ FOREIGN_WAITS: dict[str, tuple[Script, str]] = {
     "socket of asyncio": (lambda job: asyncio.open_connection("127.0.0.1", 9), "a socket.*@step"),
     "thread of anyio": (lambda job: anyio.to_thread.run_sync(int), "a thread.*@step"),
     "thread of asyncio": (lambda job: asyncio.to_thread(int), "a thread.*@step"),
+    "task that the loop has not created": (lambda job: asyncio.Task(job.act("a")), "use asyncio.create_task"),
     "subprocess of anyio": (lambda job: anyio.run_process(["true"]), "a subprocess.*@step"),
     "subprocess of asyncio": (lambda job: asyncio.create_subprocess_exec("true"), "a subprocess.*@step"),
     "nursery": (use_a_nursery, "Trio's own functions.*anyio"),
