@@ -17,12 +17,15 @@ import atexit
 import os
 import threading
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
-from contextvars import Context
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
+from contextvars import Context, copy_context
+from functools import cache
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar
 
 from outcome import Error, Outcome, acapture
+from sniffio import current_async_library_cvar
+from trio import CapacityLimiter, to_thread
 from trio.lowlevel import in_trio_run
 
 T = TypeVar("T")
@@ -60,6 +63,23 @@ def without_forks() -> AbstractContextManager[object]:
     return _Forks.lock
 
 
+async def await_on_asyncio(function: Callable[[], Awaitable[T]]) -> T:
+    """Await a function of a library that needs asyncio. On Trio, it runs in a thread, and a cancellation is passed on."""
+    if not in_trio_run():
+        return await function()
+    with without_forks():
+        loop = _shared_loop(os.getpid())
+    context = copy_context()
+    context.run(current_async_library_cvar.set, None)  # `anyio.run` has set it to Trio
+    return await loop.call_from_trio(function, context)
+
+
+@cache
+def _shared_loop(process_id: int) -> LoopThread:
+    """All calls share a loop, because such a library keeps connections and locks between its calls."""
+    return LoopThread(lambda: asyncio.Event().wait(), nullcontext, LAST_CALLS_TIMEOUT, "casty_trio asyncio")
+
+
 class LoopThread:
     """Runs an async function in a new thread, and beside it the calls of other threads. It stops when the process exits.
 
@@ -75,7 +95,7 @@ class LoopThread:
 
     def __init__(
         self,
-        main: Callable[[], Awaitable[None]],
+        main: Callable[[], Awaitable[object]],
         before_fork: Callable[[], AbstractAsyncContextManager[object]],
         stop_timeout: float,
         name: str,
@@ -107,6 +127,17 @@ class LoopThread:
         try:
             self._schedule(self._start, function, results, context)
             result = self._wait(results)
+        except BaseException:
+            self._schedule(self._cancel, results)
+            raise
+        return result.unwrap()
+
+    async def call_from_trio(self, function: Callable[[], Awaitable[T]], context: Context) -> T:
+        """As `call`, for a task of Trio."""
+        results = SimpleQueue[Outcome[T]]()
+        try:
+            self._schedule(self._start, function, results, context)
+            result = await to_thread.run_sync(self._wait, results, abandon_on_cancel=True, limiter=CapacityLimiter(1))
         except BaseException:
             self._schedule(self._cancel, results)
             raise
@@ -149,7 +180,7 @@ class LoopThread:
 
     # --- In the thread ----------------------------------------------------------------------------------------------------
 
-    def _run(self, main: Callable[[], Awaitable[None]]) -> None:
+    def _run(self, main: Callable[[], Awaitable[object]]) -> None:
         try:
             with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
                 runner.run(self._run_until_stopped(main))
@@ -157,7 +188,7 @@ class LoopThread:
             self.has_ended = True
             _Forks.running.discard(self)
 
-    async def _run_until_stopped(self, main: Callable[[], Awaitable[None]]) -> None:
+    async def _run_until_stopped(self, main: Callable[[], Awaitable[object]]) -> None:
         task, stopping = asyncio.ensure_future(main()), asyncio.create_task(self._stopping.wait())
         await asyncio.wait([task, stopping], return_when=asyncio.FIRST_COMPLETED)
         task.cancel()
@@ -174,9 +205,10 @@ class LoopThread:
         task = self._calls[results] = self._loop.create_task(run(), context=context)
         task.add_done_callback(lambda _: self._calls.pop(results))
 
-    def _cancel(self, results: object) -> None:
+    def _cancel(self, results: SimpleQueue[Outcome[Any]]) -> None:
         if results in self._calls:
             self._calls[results].cancel()
+            results.put(Error(LoopEndedError()))  # for an abandoned thread; a task that has not started puts nothing
 
 
 class _Forks:

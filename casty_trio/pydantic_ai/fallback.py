@@ -7,16 +7,17 @@ all, the request is made again on the first model, as an ordinary step that is r
 
 from __future__ import annotations
 
-from typing import Any
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, Final
 
 import anyio
-from pydantic_ai import ModelResponse, RetryModelRequest, RunContext
-from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, WrapModelRequestHandler
+from pydantic_ai import AgentRunResult, ModelResponse, RetryModelRequest, RunContext
+from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, WrapModelRequestHandler, WrapRunHandler
 from pydantic_ai.models import Model, ModelRequestContext
 
 from casty_trio import current_workflow
 from casty_trio.pydantic_ai.model_errors import can_be_stored, is_outcome, requested_delay
-from casty_trio.pydantic_ai.steps import offers_errors
 
 
 def is_in_run() -> bool:
@@ -24,14 +25,22 @@ def is_in_run() -> bool:
     return (workflow := current_workflow(None)) is not None and not workflow.in_step
 
 
-class _Offer:
-    """The phase of one request."""
+@dataclass
+class Offer:
+    """The phase of the current request of a run.
 
-    def __init__(self, first_model: Model | str, *, is_open: bool) -> None:
-        self.first_model, self.is_open = first_model, is_open
+    Attributes:
+        first_model: the model for the second phase. It is None in that phase, and if the agent has no hooks.
+    """
 
-    def __call__(self) -> bool:
-        return self.is_open
+    first_model: Model | str | None = None
+
+
+current_offer: Final[ContextVar[Offer]] = ContextVar("casty_trio.offer")
+
+
+def offers_errors() -> bool:
+    return current_offer.get(Offer()).first_model is not None
 
 
 class UnhandledErrors(AbstractCapability[Any]):
@@ -44,25 +53,28 @@ class UnhandledErrors(AbstractCapability[Any]):
     def get_serialization_name(cls) -> None:
         return None
 
+    async def wrap_run(self, ctx: RunContext[Any], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
+        token = current_offer.set(Offer())  # here, because a stream is opened outside the context of its request
+        try:
+            return await handler()
+        finally:
+            current_offer.reset(token)
+
     async def wrap_model_request(
         self, ctx: RunContext[Any], *, request_context: ModelRequestContext, handler: WrapModelRequestHandler
     ) -> ModelResponse:
         hooks = {type(each).on_model_request_error for each in ctx.capabilities.values() if each is not self}
-        has_hooks = bool(hooks - {AbstractCapability[Any].on_model_request_error})
-        offer = _Offer(request_context.model_id or request_context.model, is_open=has_hooks and is_in_run())
-        token = offers_errors.set(offer)
-        try:
-            return await handler(request_context)
-        finally:
-            offers_errors.reset(token)
+        if is_in_run() and hooks - {AbstractCapability[Any].on_model_request_error}:
+            current_offer.get(Offer()).first_model = request_context.model_id or request_context.model
+        return await handler(request_context)
 
     async def on_model_request_error(
         self, ctx: RunContext[Any], *, request_context: ModelRequestContext, error: Exception
     ) -> ModelResponse:
-        offer = offers_errors.get()
-        if not (isinstance(offer, _Offer) and offer.is_open and can_be_stored(error)) or is_outcome(error):
+        offer = current_offer.get(Offer())
+        if offer.first_model is None or not can_be_stored(error) or is_outcome(error):
             raise error
-        offer.is_open = False
+        model, offer.first_model = offer.first_model, None
         if delay := requested_delay(error):
             await anyio.sleep(delay)
-        raise RetryModelRequest(offer.first_model)
+        raise RetryModelRequest(model)

@@ -12,9 +12,10 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from copy import copy
 from dataclasses import dataclass, replace
+from functools import partial
 from hashlib import sha256
 from typing import Any, Final, Literal, cast
 from weakref import WeakKeyDictionary
@@ -25,6 +26,7 @@ from pydantic_ai.durable_exec import (
     CapabilityOperationId,
     DurableOperation,
     DurableOperationBackend,
+    DurableOperationId,
     EventStreamHandlerId,
     ModelRequestId,
     ModelRequestParams,
@@ -38,7 +40,9 @@ from pydantic_ai.durable_exec import (
 from pydantic_core import to_json
 
 from casty_trio import NonRetryableError, RetryAfter, StepKeywords, WorkflowContext, current_workflow
+from casty_trio.event_loop.loop_thread import await_on_asyncio
 from casty_trio.pydantic_ai.drafts import Draft, DraftPublisher
+from casty_trio.pydantic_ai.fallback import offers_errors
 from casty_trio.pydantic_ai.history import LoadHistory, after_history
 from casty_trio.pydantic_ai.model_errors import AgentError, can_be_stored, is_outcome, needs_operator, requested_delay
 from casty_trio.pydantic_ai.threads import with_threads
@@ -52,8 +56,10 @@ DEFAULT_ATTEMPTS: Final = 16
 MIN_DELAY: Final = 0.5
 """Seconds after a ``Retry-After`` of 0, which would otherwise cause a busy loop."""
 
-offers_errors: Final[ContextVar[Callable[[], bool]]] = ContextVar("casty_trio.offers_errors", default=lambda: False)
-"""Tells whether the failure of a request goes to the hooks of the agent, instead of being retried; see `fallback.py`."""
+NEEDS_ASYNCIO: Final = (
+    "it needs asyncio, but the node runs on Trio. If it is a tool that runs another agent, give the tool durable=False and "
+    "that agent a CastyDurability. Otherwise, start the node on asyncio"
+)
 
 current_publisher: Final[ContextVar[DraftPublisher | None]] = ContextVar("casty_trio.draft_publisher", default=None)
 
@@ -119,7 +125,7 @@ class BoundStep:
         run: RunContext[Any] = params.ctx if hasattr(params, "ctx") else params.run_context
         defaults = {"model": self._options.requests, "tool": self._options.tools}.get(self.operation.config_role, {})
         options = cast("StepKeywords", defaults if config is None else config)
-        is_offered = isinstance(kind, ModelRequestId) and offers_errors.get()()
+        is_offered = isinstance(kind, ModelRequestId) and offers_errors()
         is_listing = isinstance(kind, ToolsetGetToolsId | ToolsetGetInstructionsId)
         listings, has_run = _listings.setdefault(workflow, {}), False
 
@@ -128,7 +134,9 @@ class BoundStep:
             has_run = True
             try:
                 with with_threads(), durable_unit_scope():
-                    result = await self._perform(params, run)
+                    _defer_emitted_events()
+                    perform = partial(self._perform, params, run)
+                    result = await (await_on_asyncio(perform) if _uses_mcp(kind) else perform())
             except Exception as error:
                 if (failure := _step_failure(error, options, is_offered=is_offered)) is None:
                     raise
@@ -217,12 +225,29 @@ def _record_tokens(usage: RequestUsage | RunUsage) -> None:
         current_workflow().record_usage(input_tokens=usage.input_tokens, output_tokens=usage.output_tokens)
 
 
+def _uses_mcp(kind: DurableOperationId) -> bool:
+    """The client of MCP needs asyncio."""
+    return isinstance(kind, ToolsetGetInstructionsId) or getattr(kind, "toolset_kind", None) == "mcp"
+
+
+def _defer_emitted_events() -> None:
+    """Let the events of ``ctx.emit`` reach ``run`` with the stored result, as they do in a replay.
+
+    pydantic-ai delivers them immediately if the step has inherited this variable. It has no option to prevent that.
+    """
+    for variable in copy_context():
+        if variable.name == "pydantic_ai.unit_bodies_run_here":
+            variable.set(None)
+
+
 def _step_failure(error: Exception, options: StepKeywords, *, is_offered: bool) -> Exception | None:
     """The exception that tells the engine what to do about a failed attempt; None for the usual retry."""
     if can_be_stored(error) and (is_offered or is_outcome(error)):
         return AgentError(error)
     if (delay := requested_delay(error)) is not None:
         return RetryAfter(max(delay, MIN_DELAY))
+    if isinstance(error, RuntimeError) and str(error) == "no running event loop":
+        return NonRetryableError(NEEDS_ASYNCIO)
     is_last = needs_operator(error) or current_workflow().attempt >= options.get("attempts", DEFAULT_ATTEMPTS)
     if is_last and options.get("on_failure") == "raise" and can_be_stored(error):
         return AgentError(error)

@@ -425,8 +425,10 @@ class WorkflowContext:
             return codec.decode(stored)
 
         def fits(stored: bytes) -> bool:
-            if not (is_selected := selects(stored_name(stored))) or not wanted:
-                return is_selected
+            if not selects(stored_name(stored)):
+                return False
+            if not wanted:
+                return True
             try:
                 message = codec.decode(stored)
             except CastyError:
