@@ -24,6 +24,7 @@ nav:
           - Run on a schedule: how-to/run-on-a-schedule.md
           - Start work from your transaction: how-to/start-from-a-transaction.md
           - Use Django: how-to/use-django.md
+          - Run agents: how-to/run-agents.md
           - Use other agent libraries: how-to/other-agent-libraries.md
       - Actors:
           - Write a behaviour: how-to/write-a-behaviour.md

@@ -56,10 +56,17 @@ DEFAULT_ATTEMPTS: Final = 16
 MIN_DELAY: Final = 0.5
 """Seconds after a ``Retry-After`` of 0, which would otherwise cause a busy loop."""
 
-NEEDS_ASYNCIO: Final = (
-    "it needs asyncio, but the node runs on Trio. If it is a tool that runs another agent, give the tool durable=False and "
-    "that agent a CastyDurability. Otherwise, start the node on asyncio"
-)
+LOOP_REMEDIES: Final = {
+    "no running event loop": (
+        "it needs asyncio, but the node runs on Trio. If it is a tool that runs another agent, give the tool durable=False "
+        "and that agent a CastyDurability. Otherwise, start the node on asyncio"
+    ),
+    "must be called from async context": (
+        "it uses an object of Trio on asyncio, which the client of MCP needs. Create the MCPToolset and its transport "
+        "outside the event loop, such as at the top of a module"
+    ),
+}
+"""The remedies for the messages of some `RuntimeError`s."""
 
 current_publisher: Final[ContextVar[DraftPublisher | None]] = ContextVar("casty_trio.draft_publisher", default=None)
 
@@ -246,8 +253,8 @@ def _step_failure(error: Exception, options: StepKeywords, *, is_offered: bool) 
         return AgentError(error)
     if (delay := requested_delay(error)) is not None:
         return RetryAfter(max(delay, MIN_DELAY))
-    if isinstance(error, RuntimeError) and str(error) == "no running event loop":
-        return NonRetryableError(NEEDS_ASYNCIO)
+    if isinstance(error, RuntimeError) and str(error) in LOOP_REMEDIES:
+        return NonRetryableError(LOOP_REMEDIES[str(error)])
     is_last = needs_operator(error) or current_workflow().attempt >= options.get("attempts", DEFAULT_ATTEMPTS)
     if is_last and options.get("on_failure") == "raise" and can_be_stored(error):
         return AgentError(error)

@@ -60,6 +60,7 @@ async def test_retry_after_waits_that_long_and_uses_up_no_attempt(entity_system:
 
 @streamed_or_not
 async def test_wrong_key_pauses_immediately_and_resume_repeats_no_tool(entity_system: TestSystem, drafts: bool) -> None:
+    """F12."""
     refunds = list[None]()
 
     async def refund() -> None:

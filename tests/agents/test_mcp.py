@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 from pydantic_ai import Agent
@@ -22,16 +23,20 @@ class Refunds(Workflow[None, str]):
         return (await self.agent.run("refund both")).output
 
 
-@pytest.mark.slow
-@pytest.mark.anyio
-async def test_parallel_calls_reach_a_server_in_another_process_once(tmp_path: Path) -> None:
+@pytest.fixture
+def toolset(tmp_path: Path) -> Any:
+    """It is created outside the event loop, as at the top of a module."""
     from fastmcp.client.transports import StdioTransport  # slow, so not for each test process
     from pydantic_ai.mcp import MCPToolset
 
     arguments = [str(Path(__file__).with_name("mcp_server.py")), str(tmp_path / "calls")]
-    transport = StdioTransport(sys.executable, arguments, log_file=tmp_path / "log")
+    return MCPToolset(StdioTransport(sys.executable, arguments, log_file=tmp_path / "log"), id="orders", init_timeout=60)
+
+
+@pytest.mark.slow
+@pytest.mark.anyio
+async def test_parallel_calls_reach_a_server_in_another_process_once(tmp_path: Path, toolset: Any) -> None:
     script = Script([*calls("refund", order=1), *calls("refund", order=2)], "done")
-    toolset = MCPToolset[object](transport, id="orders", init_timeout=60)
     agent = Agent(script.model, name="support", toolsets=[toolset], capabilities=[CastyDurability(tools={"attempts": 1})])
     try:
         async with ClusteredActorSystem("shop", store=str(tmp_path / "store.db")) as system:
@@ -39,6 +44,6 @@ async def test_parallel_calls_reach_a_server_in_another_process_once(tmp_path: P
             await system.workflow(Refunds, "r").start()
             assert await system.workflow(Refunds, "r").result() == "done"
     finally:
-        await await_on_asyncio(transport.close)
+        await await_on_asyncio(toolset.client.transport.close)
     assert sorted((tmp_path / "calls").read_text().split()) == ["1", "2"]
     assert "order 2 is refunded" in str(script.requests[-1])

@@ -336,6 +336,12 @@ MUTANTS = [
         ("Ledger._fail", "options.on_failure == 'raise'", "True"),
     ),
     _mutant(
+        "F12",
+        "a wrong key is stored as the outcome of a request, so no resume can get past it",
+        "agents/test_errors.py::test_wrong_key_pauses_immediately_and_resume_repeats_no_tool",
+        ("_step_failure", "is_offered or is_outcome(error)", "True"),
+    ),
+    _mutant(
         "F11",
         "a workflow that crashes its node is never paused",
         "workflows/test_clusters.py::test_workflow_that_ends_its_node_again_and_again_waits_for_resume",
