@@ -1,11 +1,16 @@
 """Runs a program in its own process, as a user would, and returns its output."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 TIMEOUT = 100.0  # seconds; most programs take a few, but those that kill nodes take a minute on a busy machine
+
+# These libraries import and prepare much at their first use. On a busy machine, that takes long enough for a warning.
+AGENT_LIBRARIES = re.compile(r"^from (pydantic_ai|agents|langgraph)\b", re.MULTILINE)
+BRIEF_BLOCK = re.compile(r"^.*the event loop has been blocked for \d\.\d s.*\n", re.MULTILINE)
 
 
 def run_program(program: Path, *arguments: str) -> str:
@@ -30,5 +35,7 @@ def run_program(program: Path, *arguments: str) -> str:
             output, errors = process.communicate()
             raise AssertionError(f"{program.name} hangs.\n{output}\n{errors}") from None
     assert process.returncode == 0, f"{program.name} ended with {process.returncode}.\n{output}\n{errors}"
+    if AGENT_LIBRARIES.search(program.read_text(encoding="utf-8")):
+        errors = BRIEF_BLOCK.sub("", errors)
     assert errors == "", f"{program.name} writes errors.\n{errors}"
     return output

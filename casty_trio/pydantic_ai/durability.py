@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterable, Callable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from datetime import datetime
+from functools import cache
 from typing import Any, ClassVar
 
-from pydantic_ai import AgentRunResult, AgentStreamEvent, RunContext
+from pydantic import ValidationError
+from pydantic_ai import AgentRunResult, AgentStreamEvent, ModelResponse, RunContext
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
 from pydantic_ai.capabilities import AbstractCapability, CombinedCapability, WrapRunHandler
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
     BaseDurabilityCapability,
+    CallToolResult,
     DurabilityEngineSpec,
     DurableOperationBackend,
     ExternalEventWaiter,
@@ -98,6 +101,7 @@ class CastyDurability(BaseDurabilityCapability[AgentDepsT]):
         super().__init__(models=models, event_stream_handler=handler, name=name)
 
     def for_agent(self, agent: AbstractAgent[AgentDepsT, Any]) -> AbstractCapability[AgentDepsT]:
+        _prepare_schemas()
         return CombinedCapability([UnhandledErrors(), super().for_agent(agent)])
 
     @property
@@ -131,6 +135,14 @@ class CastyDurability(BaseDurabilityCapability[AgentDepsT]):
         if self._options.history is None or is_in_run():  # there, the step adds the history
             return await super().prepare_model_request(ctx, request_context)
         return replace(request_context, messages=after_history(await self._options.history(ctx), request_context.messages))
+
+
+@cache
+def _prepare_schemas() -> None:
+    """pydantic needs about half a second for them, in which the first step would block its node."""
+    for annotation in (ModelResponse, CallToolResult):
+        with suppress(ValidationError):
+            JSON_CODEC.load(annotation, None)
 
 
 def _workflow_id(_: RunContext[Any]) -> str:
