@@ -74,7 +74,7 @@ def _is_refusal(error: BaseException) -> bool:
 
 def _members(error: BaseException) -> Iterator[BaseException]:
     if isinstance(error, FallbackExceptionGroup):
-        for member in cast("tuple[BaseException, ...]", error.exceptions):  # pyright: ignore[reportUnknownMemberType] # of Any
+        for member in cast("tuple[BaseException, ...]", error.exceptions):
             yield from _members(member)
     else:
         yield error
@@ -102,7 +102,7 @@ def _restore(fields: dict[str, Any]) -> Exception:
         return FallbackExceptionGroup(fields["message"], [_restore(each) for each in fields["members"]])
     classes = [AgentRunError]
     for cls in classes:
-        classes += cls.__subclasses__()  # noqa: B909, RUF100 - the loop visits them, too
+        classes += cls.__subclasses__()  # the loop visits them, too
     by_name = {_name_of(cls): cls for cls in classes}
     cls = next(by_name[name] for name in fields["classes"] if name in by_name)
     error = cls.__new__(cls)

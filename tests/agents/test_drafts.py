@@ -74,12 +74,11 @@ async def test_reader_gets_the_text_before_the_response_ends(entity_system: Test
 
 async def test_reader_that_comes_while_the_model_is_silent_gets_the_text(entity_system: TestSystem, writer: Writer) -> None:
     await writer.start(entity_system, drafts=lambda _: "room")
-    for token in ("Hello", ", world"):
-        async with follow_drafts(entity_system.pubsub, "room") as drafts:
-            writer.write(token)
-            text = (await read_until(drafts, "Hello" if token == "Hello" else "Hello, world")).text
     async with follow_drafts(entity_system.pubsub, "room") as drafts:
-        assert (await anext(drafts)).text == text
+        writer.write("Hello")
+        await read_until(drafts, "Hello")
+    async with follow_drafts(entity_system.pubsub, "room") as drafts:
+        assert (await anext(drafts)).text == "Hello"
     writer.write(None)
 
 

@@ -30,7 +30,7 @@ from casty_trio import ClusteredActorSystem, Entity, Rate, Workflow, current_wor
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.pydantic_ai import CastyDurability
 from casty_trio.testing import ActorFailures, TestSystem
-from tests.agents.scripts import Script, calls, replayed_result, start
+from tests.agents.scripts import Script, Turn, calls, replayed_result, start
 from tests.event_loops import only_on_asyncio
 
 virtual_time = pytest.mark.usefixtures("autojump_clock")
@@ -226,7 +226,8 @@ async def test_conversation_of_200_turns_stores_at_most_three_times_its_size(tmp
 
     tools = FunctionToolset[object]()
     tools.add_function(look_up, description="Finds an order. " * 500)
-    script = Script(*[each for _ in range(20) for each in (calls("look_up"), *["It was shipped on Monday."] * 10)])
+    ten_turns: list[Turn] = [calls("look_up"), *["It was shipped on Monday."] * 10]
+    script = Script(*ten_turns * 20)
     toolset = DynamicToolset[object](lambda _: tools, id="orders")
     agent = Agent(script.model, name="support", toolsets=[toolset], capabilities=[CastyDurability()])
     async with ClusteredActorSystem("chat", store=str(tmp_path / "store.db")) as system:
