@@ -20,6 +20,7 @@ from casty_trio.pydantic_ai import follow_drafts
 from casty_trio.settings import ShardingSettings
 from examples.chat.agent import ANSWER_TIME, Conversation, Line, NotFound, Tenant, Turn, create_agent
 
+DATABASE_URL = os.environ.get("DATABASE_URL", "chat.db")
 MODEL = os.environ.get("OPENAI_MODEL", "fake")
 MODEL_URL = os.environ.get("OPENAI_BASE_URL", "http://127.0.0.1:8001/v1")
 
@@ -30,12 +31,14 @@ async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
     async with (
         AsyncOpenAI(base_url=MODEL_URL, api_key=os.environ.get("OPENAI_API_KEY", "none"), max_retries=0) as client,
         httpx2.AsyncClient(base_url=os.environ.get("TOOLS_URL", "http://127.0.0.1:8001/tools")) as tools,
-        ClusteredActorSystem("chat", store=os.environ.get("DATABASE_URL", "chat.db"), settings=settings) as system,
     ):
-        system.serve(Tenant)
-        system.serve(Conversation)
-        system.serve(Turn, create_agent(OpenAIChatModel(MODEL, provider=OpenAIProvider(openai_client=client)), tools))
-        yield {"system": system}
+        # This imports modules and blocks the loop, so it runs before the node joins its cluster.
+        agent = create_agent(OpenAIChatModel(MODEL, provider=OpenAIProvider(openai_client=client)), tools)
+        async with ClusteredActorSystem("chat", store=DATABASE_URL, settings=settings) as system:
+            system.serve(Tenant)
+            system.serve(Conversation)
+            system.serve(Turn, agent)
+            yield {"system": system}
 
 
 async def get_system(request: Request) -> ClusteredActorSystem:
