@@ -404,13 +404,18 @@ def _argument_of_as_completed() -> object:
     return None
 
 
+def _is_failure(value: object) -> bool:
+    """The streams and limiters of anyio wait while they handle `WouldBlock`. That is no clean-up."""
+    return isinstance(value, BaseException) and not isinstance(value, anyio.WouldBlock)
+
+
 def _exception_handled_by(coroutine: object) -> BaseException | None:
     """`sys.exception` for a suspended coroutine. CPython lists it last among the objects to which a coroutine refers."""
     handled = None
     while coroutine is not None:
         parts = gc.get_referents(coroutine)
         if inspect.iscoroutine(coroutine) or inspect.isasyncgen(coroutine) or inspect.isgenerator(coroutine):
-            handled = parts[-1] if isinstance(parts[-1], BaseException) else handled
+            handled = parts[-1] if _is_failure(parts[-1]) else handled
             names = ("cr_await", "ag_await", "gi_yieldfrom")
             coroutine = next((getattr(coroutine, name) for name in names if hasattr(coroutine, name)), None)
         else:  # such as the step of an async generator
@@ -767,6 +772,8 @@ class WorkflowLoop(EventLoop):
     def handled_exception(self) -> BaseException | None:
         """`sys.exception`, without the exception that the caller of `run` handles."""
         handled = sys.exception()
+        while handled is not None and handled is not self._outer_exception and not _is_failure(handled):
+            handled = handled.__context__
         return None if handled is self._outer_exception else handled
 
     def current_clean_up(self) -> BaseException | None:

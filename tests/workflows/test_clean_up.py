@@ -34,12 +34,24 @@ async def undo_in_a_group(job: Job) -> None:
         group.start_soon(anyio.sleep, 1)
 
 
+async def undo_through_a_stream(job: Job) -> None:
+    async def send() -> None:
+        await sender.send(await job.act("slow"))
+
+    sender, receiver = anyio.create_memory_object_stream[object]()
+    with sender, receiver:
+        async with anyio.create_task_group() as group:
+            group.start_soon(send)
+            await receiver.receive()
+
+
 CLEAN_UPS: dict[str, Script] = {
     "step": lambda job: job.act("slow"),
     "call": lambda job: job.ledger.add("line", 3),
     "sleep": lambda job: anyio.sleep(3),
     "child": lambda job: job.ctx.child(Job, "child"),
     "group": undo_in_a_group,
+    "stream": undo_through_a_stream,
     "gather": lambda job: asyncio.gather(job.act("slow"), asyncio.sleep(1)),
 }
 
@@ -275,3 +287,19 @@ async def test_error_of_a_task_group_does_not_swallow_the_cancellation(office: O
     await office.job.cancel()
     await office.wait_until_cancelled()
     assert office.plan.attempts == ["card", "apologize"]
+
+
+async def test_wait_for_a_memory_stream_is_no_clean_up(office: Office) -> None:
+    """anyio waits in ``except WouldBlock``."""
+
+    async def script(job: Job) -> None:
+        sender, receiver = anyio.create_memory_object_stream[None]()
+        with sender, receiver:
+            async with anyio.create_task_group() as group:
+                group.start_soon(wait_for_approval, job)
+                await receiver.receive()
+
+    await office.start(script)
+    await office.job.cancel()
+    await office.node.settle()
+    assert await office.job.status() == "cancelled"
