@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Self
+from typing import Any, Final, Self, cast
 
-from pydantic import JsonValue
+from pydantic import JsonValue, TypeAdapter
+from pydantic_ai import DeferredToolRequests, DeferredToolResults, RunContext
+from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, HandleDeferredToolCalls
 from pydantic_ai.durable_exec import ExternalEventError, ExternalEventWaiter
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from casty_trio import current_workflow, message
 from casty_trio.errors import EncodeError
 from casty_trio.pydantic_ai.threads import with_threads
+
+_RESULTS: Final = TypeAdapter(DeferredToolResults)
+
+_pending: Final[ContextVar[DeferredToolRequests | None]] = ContextVar("casty_trio.pending_calls", default=None)
+"""The calls that the next wait of this task has to decide."""
 
 
 @message("casty_trio.pydantic_ai.Answer")
@@ -23,6 +31,9 @@ class Answer:
 
     It serves ``HandleDeferredToolCalls`` with a handler that takes a token, and ``wait_for_external_event``. Only the first
     answer with a token counts. Others become dead letters when the workflow ends.
+
+    For a ``HandleDeferredToolCalls`` of the agent, the payload has to decide exactly the calls that the handler has got.
+    Otherwise, the workflow logs a warning, and waits for another answer with the same token.
 
     Attributes:
         token: identifies the wait.
@@ -60,17 +71,65 @@ class AnswerWaiter(ExternalEventWaiter):
         self._agent_name = agent_name
 
     async def wait(self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None) -> JsonValue:
-        workflow = current_workflow()
+        workflow, pending = current_workflow(), _pending.get()
+        _pending.set(None)
 
         async def hand_out_token() -> tuple[str, Any]:
             with with_threads():
                 return workflow.call_id, await ask(workflow.call_id)  # the same token in each attempt
 
-        token, payload = await workflow.step(f"{self._agent_name}.ask", hand_out_token, key=name)
-        if payload is None:
-            answer = await workflow.receive(Answer, timeout=timeout, where={"token": token})
-            if answer is None or answer.refusal is not None:
-                raise ExternalEventError(f"No answer arrived within {timeout}." if answer is None else answer.refusal)
-            payload = answer.payload
-        result: JsonValue = payload
-        return result
+        # With the calls in the key, no deploy lets the answer about one call decide another one.
+        calls = [] if pending is None else [*pending.approvals, *pending.calls]
+        key = " ".join([name, *sorted(f"{call.tool_name}:{call.tool_call_id}" for call in calls)])
+        token, payload = await workflow.step(f"{self._agent_name}.ask", hand_out_token, key=key)
+        if payload is not None:
+            return cast("JsonValue", payload)
+        deadline = None if timeout is None else workflow.now() + timeout
+        while answer := await workflow.receive(Answer, timeout=deadline, where={"token": token}):
+            if answer.refusal is not None:
+                raise ExternalEventError(answer.refusal)
+            if pending is None or not (mistake := _mistake_in(answer.payload, pending)):
+                return cast("JsonValue", answer.payload)
+            workflow.log.warning("an answer for %s is ignored, so send a correct one with the same token: %s", key, mistake)
+        raise ExternalEventError(f"No answer arrived within {timeout}.")
+
+
+def _mistake_in(payload: object, pending: DeferredToolRequests) -> str:
+    """pydantic-ai would raise an error for it. The answer is in the journal, so each replay would raise that error again."""
+    try:
+        results = _RESULTS.validate_python(payload)
+    except (ValueError, TypeError) as error:
+        return f"it is no DeferredToolResults: {error}"[:1_000]
+    approvals, calls = ({call.tool_call_id for call in each} for each in (pending.approvals, pending.calls))
+    described = {*results.metadata, *results.answered_by}
+    if set(results.approvals) == approvals and set(results.calls) == calls and described <= approvals | calls:
+        return ""
+    return f"it has to name the approvals {sorted(approvals)} and the calls {sorted(calls)}, and no others"
+
+
+class PendingCalls(AbstractCapability[Any]):
+    """Stands directly before a handler that takes a token, and shows its calls to the `AnswerWaiter`."""
+
+    def __init__(self, handler: AbstractCapability[Any], earlier: list[AbstractCapability[Any]]) -> None:
+        self._ordering = CapabilityOrdering(position="innermost", wraps=[handler], wrapped_by=earlier)
+
+    @classmethod
+    def for_handlers_in(cls, root: AbstractCapability[Any]) -> list[Self]:
+        """Only a handler that takes a token has an ordering."""
+        leaves: list[AbstractCapability[Any]] = []
+        root.apply(leaves.append)
+        return [
+            cls(each, leaves[:place])
+            for place, each in enumerate(leaves)
+            if isinstance(each, HandleDeferredToolCalls) and each.get_ordering() is not None
+        ]
+
+    def get_ordering(self) -> CapabilityOrdering:
+        return self._ordering
+
+    @classmethod
+    def get_serialization_name(cls) -> None:
+        return None
+
+    async def handle_deferred_tool_calls(self, ctx: RunContext[Any], *, requests: DeferredToolRequests) -> None:
+        _pending.set(requests)

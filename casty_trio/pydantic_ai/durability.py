@@ -27,7 +27,7 @@ from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.tools import AgentDepsT
 
 from casty_trio import NonRetryableError, StepKeywords, current_workflow, step
-from casty_trio.pydantic_ai.approvals import AnswerWaiter
+from casty_trio.pydantic_ai.approvals import AnswerWaiter, PendingCalls
 from casty_trio.pydantic_ai.fallback import UnhandledErrors, is_in_run
 from casty_trio.pydantic_ai.history import LoadHistory, after_history
 from casty_trio.pydantic_ai.steps import METADATA_KEY, AgentOptions, StepBackend, current_publisher
@@ -102,7 +102,8 @@ class CastyDurability(BaseDurabilityCapability[AgentDepsT]):
 
     def for_agent(self, agent: AbstractAgent[AgentDepsT, Any]) -> AbstractCapability[AgentDepsT]:
         _prepare_schemas()
-        return CombinedCapability([UnhandledErrors(), super().for_agent(agent)])
+        pending_calls = PendingCalls.for_handlers_in(agent.root_capability)
+        return CombinedCapability([UnhandledErrors(), *pending_calls, super().for_agent(agent)])
 
     @property
     def in_durable_context(self) -> bool:
