@@ -14,7 +14,6 @@ from pydantic_ai import AgentRunResult, AgentStreamEvent, ModelResponse, RunCont
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
 from pydantic_ai.capabilities import AbstractCapability, CombinedCapability, WrapRunHandler
 from pydantic_ai.durable_exec import (
-    JSON_CODEC,
     BaseDurabilityCapability,
     CallToolResult,
     DurabilityEngineSpec,
@@ -26,8 +25,9 @@ from pydantic_ai.durable_exec import (
 from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.tools import AgentDepsT
 
-from casty_trio import NonRetryableError, StepKeywords, current_workflow, step
+from casty_trio import StepKeywords, current_workflow, step
 from casty_trio.pydantic_ai.approvals import AnswerWaiter, PendingCalls
+from casty_trio.pydantic_ai.codec import CODEC
 from casty_trio.pydantic_ai.fallback import UnhandledErrors, is_in_run
 from casty_trio.pydantic_ai.history import LoadHistory, after_history
 from casty_trio.pydantic_ai.steps import METADATA_KEY, AgentOptions, StepBackend, current_publisher
@@ -72,8 +72,7 @@ class CastyDurability(BaseDurabilityCapability[AgentDepsT]):
         engine_name="casty_trio",
         durable_unit_noun="step",
         durable_container_noun="workflow",
-        codec=JSON_CODEC,
-        serialization_failure=lambda error: NonRetryableError(f"its result cannot be converted to JSON: {error}"),
+        codec=CODEC,
         # A connection to an MCP server belongs to the loop of the node, so only steps may open one.
         toolset_lifecycles={"function": "enter-always", "mcp": "enter-outside-durable", "dynamic": "enter-never"},
         # They would not be wrapped, so each replay would call their tools again.
@@ -127,7 +126,8 @@ class CastyDurability(BaseDurabilityCapability[AgentDepsT]):
     async def wrap_run(self, ctx: RunContext[AgentDepsT], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
         if not is_in_run():
             return await handler()
-        with without_threads(), replay_scope():
+        workflow = current_workflow()
+        with without_threads(), replay_scope(is_replaying=lambda: workflow.is_replaying):  # so that no span is repeated
             return await super().wrap_run(ctx, handler=handler)
 
     async def prepare_model_request(
@@ -143,7 +143,7 @@ def _prepare_schemas() -> None:
     """pydantic needs about half a second for them, in which the first step would block its node."""
     for annotation in (ModelResponse, CallToolResult):
         with suppress(ValidationError):
-            JSON_CODEC.load(annotation, None)
+            CODEC.load(annotation, None)
 
 
 def _workflow_id(_: RunContext[Any]) -> str:

@@ -35,7 +35,6 @@ from pydantic_ai.durable_exec import (
     ToolsetGetToolsId,
     ToolsetValidateToolArgumentsId,
     durable_unit_scope,
-    record_durable_unit,
 )
 from pydantic_core import to_json
 
@@ -134,11 +133,9 @@ class BoundStep:
         options = cast("StepKeywords", defaults if config is None else config)
         is_offered = isinstance(kind, ModelRequestId) and offers_errors()
         is_listing = isinstance(kind, ToolsetGetToolsId | ToolsetGetInstructionsId)
-        listings, has_run = _listings.setdefault(workflow, {}), False
+        listings = _listings.setdefault(workflow, {})
 
         async def attempt() -> str:
-            nonlocal has_run
-            has_run = True
             try:
                 with with_threads(), durable_unit_scope():
                     _defer_emitted_events()
@@ -158,9 +155,7 @@ class BoundStep:
                 await workflow.step(self._name(params), attempt, key=_key(params, run), returns=str, **options)
             )
         except AgentError as error:
-            record_durable_unit(executed=has_run)
             raise error.restore() from None
-        record_durable_unit(executed=has_run)  # so that a replay repeats no spans
         if is_listing:
             stored = listings[stored] if isinstance(stored, str) else listings.setdefault(_hash_of(stored[0]), stored[0])
         elif isinstance(kind, ToolsetCallToolId) and "usage" in stored:
@@ -212,7 +207,7 @@ class BoundStep:
 
     async def _call_tool(self, params: Any, run: RunContext[Any]) -> object:
         """A tool gets live objects of ``run``, but a replay does not repeat its changes to them."""
-        usage_before, deps_before = copy(run.usage), repr(run.deps)
+        usage_before, before = copy(run.usage), _snapshots(run)
         usage = copy(usage_before)  # a tool passes it to another agent
         try:
             result = await self.operation.handler(replace(params, ctx=replace(run, usage=usage)))
@@ -221,10 +216,17 @@ class BoundStep:
         stored = cast("dict[str, object]", self.operation.result_codec.dump(result))
         if (added := usage - usage_before).has_values():
             stored["usage"] = JSON_CODEC.dump(RunUsage, added)
-        if repr(run.deps) != deps_before:
-            text = "deps has changed during the tool %s, and a replay will lack that: return the data, or use an entity"
-            current_workflow().log.warning(text, params.name)
+        for name, snapshot in _snapshots(run).items():
+            if snapshot != before[name]:
+                text = "%s has changed during the tool %s, and a replay will lack that: return the data, or use an entity"
+                current_workflow().log.warning(text, name, params.name)
         return stored
+
+
+def _snapshots(run: RunContext[Any]) -> dict[str, object]:
+    """The parts of the messages are compared by identity, because a conversation may be large."""
+    parts = [id(part) for each in run.messages for part in each.parts]
+    return {"deps": repr(run.deps), "metadata": repr(run.metadata), "messages": parts}
 
 
 def _record_tokens(usage: RequestUsage | RunUsage) -> None:

@@ -159,6 +159,14 @@ class WorkflowContext:
         return current_step.get() is not None
 
     @property
+    def is_replaying(self) -> bool:
+        """Whether this code of ``run`` has run before, or runs because the workflow leaves the memory; False in a step.
+
+        Use it to leave out spans and metrics, as `log` leaves out lines. The operations of ``run`` must not depend on it.
+        """
+        return not self.in_step and self._execution.is_silent
+
+    @property
     def call_id(self) -> str:
         """The id of the running step. It is the same in each attempt: pass it to other services as their key."""
         if (step := current_step.get()) is None:

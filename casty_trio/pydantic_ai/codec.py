@@ -1,0 +1,35 @@
+"""Converts the results of steps to JSON.
+
+The model gets the stored result of a tool. With the codec of pydantic-ai, it would lack the aliases of fields, and bytes
+would not be Base64. So the model would not see what it sees outside a workflow.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any, Final
+
+from pydantic import ConfigDict, TypeAdapter
+from pydantic_ai.durable_exec import CallToolResult
+
+from casty_trio import NonRetryableError
+
+
+class _Codec:
+    def dump(self, tp: Any, value: Any) -> Any:
+        try:
+            return _adapter(tp).dump_python([value], mode="json", by_alias=tp is CallToolResult or None)[0]
+        except (TypeError, ValueError) as error:  # another attempt would cost as much, and fail in the same way
+            raise NonRetryableError(f"its result cannot be converted to JSON: {error}") from error
+
+    def load(self, tp: Any, payload: Any) -> Any:
+        return _adapter(tp).validate_python([payload])[0]
+
+
+CODEC: Final = _Codec()
+
+
+@cache
+def _adapter(tp: Any) -> TypeAdapter[list[Any]]:
+    """It is one for a list, because pydantic takes no configuration for a dataclass."""
+    return TypeAdapter(list[tp], config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"))
