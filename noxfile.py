@@ -346,7 +346,7 @@ def bench(session: nox.Session) -> None:
 @nox.session(python=newest(), default=False)
 def peers(session: nox.Session) -> None:
     """Compare entities and workflows with other frameworks. `-- --update-docs` writes the documented tables."""
-    install(session, "peers")
+    install(session, "peers", "bench")
     npm = ["npm", "install", "--ignore-scripts", "--prefix", session.virtualenv.location]
     session.run_install(*npm, "@restatedev/restate-server@1", external=True, silent=True)
     micromamba = ["micromamba", "create", "--yes", "--prefix", str(Path(session.virtualenv.location, "temporal").resolve())]

@@ -20,9 +20,8 @@ from pathlib import Path
 from tests.bench.catalog import OPTIONAL_PACKAGES, Row, programs_of, select, with_baseline
 from tests.bench.report import PAGE, as_text, update_page
 from tests.bench.results import Results, collect, load, save, store_run, stored_runs
-from tests.bench.runner import Runner
+from tests.bench.runner import PACKAGE, Runner
 
-PACKAGE = "casty_trio"
 ROUNDS = 7
 QUICK_ROUNDS = 2
 
@@ -80,10 +79,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         publish([load(path) for path in options.update_docs])
         return 0
     rounds = options.rounds or (QUICK_ROUNDS if options.quick else ROUNDS)
-    with tempfile.TemporaryDirectory() as baseline:
+    with tempfile.TemporaryDirectory() as checkouts:
         if options.baseline is not None:  # only its package, because the programs have to be the same
-            Path(baseline, PACKAGE).symlink_to(options.baseline.resolve() / PACKAGE)
-        runner = Runner(options.python, Path(baseline), print_progress)
+            Path(checkouts, "baseline").mkdir()
+            Path(checkouts, "baseline", PACKAGE).symlink_to(options.baseline.resolve() / PACKAGE)
+        runner = Runner(options.python, Path(checkouts), print_progress)
         results = measure(options.rows, runner, rounds, 60 * options.minutes)
     print(as_text(results))
     if options.json:

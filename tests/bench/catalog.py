@@ -23,9 +23,11 @@ __all__ = [
     "BACKLOG_ROWS",
     "CALL_ROWS",
     "CLUSTER_ROWS",
+    "COMMITS",
     "COST_ROWS",
     "CROWD_ROWS",
     "DURABLE_ROWS",
+    "GOAL_ROWS",
     "JOB_ROWS",
     "LOOPS",
     "LOOP_ROWS",
@@ -45,13 +47,28 @@ __all__ = [
 ]
 
 Source = Literal[
-    "casty_trio", "baseline", "asyncio", "uvloop", "limit", "pykka", "xoscar", "casty", "restate", "dbos", "temporal", "ray"
+    "casty_trio",
+    "baseline",
+    "63433097",
+    "f167fcea",
+    "asyncio",
+    "uvloop",
+    "limit",
+    "pykka",
+    "xoscar",
+    "casty",
+    "restate",
+    "dbos",
+    "temporal",
+    "ray",
 ]
-"""``casty_trio`` runs on Trio, and so does ``baseline``, which is another checkout. `LOOPS` run on those event loops."""
+"""``casty_trio`` runs on Trio, and so do `COMMITS` and ``baseline``, another checkout. `LOOPS` run on those loops."""
 
 Unit = Literal["/s", "KiB", "MiB", "s", "ms", "B/s"]
 SOURCES: tuple[Source, ...] = get_args(Source)
 LOOPS: tuple[Source, ...] = ("asyncio", "uvloop")
+COMMITS: tuple[Source, ...] = ("63433097", "f167fcea")
+"""Earlier commits of this repository. Their package runs the programs of today."""
 OPTIONAL_PACKAGES: dict[Source, str] = {
     "uvloop": "uvloop",
     "pykka": "pykka",
@@ -94,8 +111,9 @@ class Row:
         name: the name for `--rows`.
         title: the name in tables.
         unit: ``/s`` for messages, asks or actors per second, where more is better. For all other units, less is better.
-        goal: the promised ratio to the limit, if any: the least one for ``/s``, and the greatest one for other units.
+        goal: the promised ratio to ``base``, if any: the least one for ``/s``, and the greatest one for other units.
         figures: the figure of each source.
+        base: the source that the goal refers to.
     """
 
     name: str
@@ -103,6 +121,7 @@ class Row:
     unit: Unit
     goal: float | None
     figures: Mapping[Source, Figure]
+    base: Source = "limit"
 
 
 OURS_MESSAGES = Program("casty_trio", "local", ("messages", "plain"))
@@ -129,6 +148,7 @@ OURS_DURABLE_POSTGRES = Program("casty_trio", "durable", ("postgres",))
 OURS_DURABLE_CLIENT = Program("casty_trio", "durable", ("sqlite", "client"))
 OURS_DURABLE_POSTGRES_CLIENT = Program("casty_trio", "durable", ("postgres", "client"))
 OURS_DURABLE_READS = Program("casty_trio", "durable_reads")
+OURS_LARGE_STATE = Program("casty_trio", "large_state")
 LIMIT_MESSAGES = Program("limit", "limit_local", ("messages",))
 LIMIT_ACTORS = Program("limit", "limit_local", ("actors",))
 LIMIT_STOPPABLE = Program("limit", "limit_local", ("stoppable",))
@@ -198,6 +218,7 @@ PROGRAMS = (
     OURS_DURABLE_POSTGRES_CLIENT,
     CASTY_DURABLE_POSTGRES_CLIENT,
     OURS_DURABLE_READS,
+    OURS_LARGE_STATE,
     OURS_CALLS_POSTGRES,
     CASTY_CALLS_POSTGRES,
     DBOS_CALLS,
@@ -424,6 +445,7 @@ def call_rows(store: str, ours: Program, *peers: Program) -> list[Row]:
         ("busy_call", "64 callers on one entity", None, peers),
         ("keyed_call", "one caller, with keys", None, with_keys),
         ("keyed_call_64", "64 callers on 64 entities, with keys", None, with_keys),
+        ("keyed_busy_call", "64 callers on one entity, with keys", None, with_keys),
     ]
     rows = []
     for load, title, goal, others in loads:
@@ -455,6 +477,29 @@ WORKFLOW_ROWS = tuple(
     for load, title in (("workflow", "workflows, one caller"), ("workflow_64", "workflows, 64 callers"))
 )
 """Workflows of three steps, from the start to the result, on PostgreSQL. Restate and Temporal have their own stores."""
+
+
+def goal_row(name: str, title: str, ours: Program, key: str, goal: float, other: Program | Source) -> Row:
+    """A rate with a goal for its ratio to another program, or to the same program with the package of a commit."""
+    base = other if isinstance(other, Program) else replace(ours, source=other)
+    figures: dict[Source, Figure] = {"casty_trio": Figure(ours, key), base.source: Figure(base, key)}
+    return Row(f"peers_goal_{name}", title, "/s", goal, figures, base.source)
+
+
+GOAL_ROWS = (
+    goal_row("busy_call", "64 callers on one entity", OURS_CALLS_POSTGRES, "busy_call_per_s", 2.5, CASTY_CALLS_POSTGRES),
+    goal_row("call_64", "64 callers on 64 entities", OURS_CALLS_POSTGRES, "call_64_per_s", 1.1, CASTY_CALLS_POSTGRES),
+    goal_row("call", "one caller of an entity", OURS_CALLS_POSTGRES, "call_per_s", 0.55, CASTY_CALLS_POSTGRES),
+    goal_row("sharded_ask", "sharded behaviour in memory, one caller", OURS_CLIENT, ASK, 0.9, "63433097"),
+    goal_row("sharded_ask_64", "sharded behaviour in memory, 64 callers", OURS_CLIENT, ASK_64, 0.9, "63433097"),
+    goal_row("local_ask", "local ask", OURS_MESSAGES, ASK, 1.2, XOSCAR_LOCAL),
+    goal_row("workflow", "workflows of three steps, one caller", OURS_WORKFLOWS, "workflow_per_s", 1.0, DBOS_WORKFLOWS),
+    goal_row(
+        "workflow_64", "workflows of three steps, 64 callers", OURS_WORKFLOWS, "workflow_64_per_s", 0.8, RESTATE_WORKFLOWS
+    ),
+    goal_row("large_read", "read of a state of 1 MB", OURS_LARGE_STATE, "read_per_s", 3.5, "f167fcea"),
+)
+"""The goals that refer to other frameworks and to earlier commits. Calls and workflows share the runs of their tables."""
 
 COST_ROWS = (
     *(
@@ -622,6 +667,7 @@ ROWS = (
     *DURABLE_ROWS,
     *CALL_ROWS,
     *WORKFLOW_ROWS,
+    *GOAL_ROWS,
     *COST_ROWS,
     *JOB_ROWS,
     *BACKLOG_ROWS,

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from itertools import chain
 from pathlib import Path
 
-from tests.bench.catalog import LOOPS, OPTIONAL_PACKAGES, Source
+from tests.bench.catalog import COMMITS, LOOPS, OPTIONAL_PACKAGES, Source
 from tests.bench.results import Part, Results, RowResult
 from tests.bench.runner import ROOT
 from tests.bench.summary import Ratio, Spread
@@ -41,6 +41,8 @@ CALLS_BEGIN = "<!-- figures of calls: written by python -m tests.bench --update-
 CALLS_END = "<!-- end of figures of calls -->"
 WORKFLOWS_BEGIN = "<!-- figures of workflows: written by python -m tests.bench --update-docs, not by hand -->"
 WORKFLOWS_END = "<!-- end of figures of workflows -->"
+GOALS_BEGIN = "<!-- figures of goals: written by python -m tests.bench --update-docs, not by hand -->"
+GOALS_END = "<!-- end of figures of goals -->"
 COSTS_BEGIN = "<!-- costs of workflows: written by python -m tests.bench --update-docs, not by hand -->"
 COSTS_END = "<!-- end of costs of workflows -->"
 JOBS_BEGIN = "<!-- figures of queues: written by python -m tests.bench --update-docs, not by hand -->"
@@ -61,6 +63,7 @@ HEADINGS = (
     *("asyncio", "of Trio", "uvloop", "of Trio", "baseline", "of the baseline"),
     *PEERS.values(),
     *("to Restate", "to DBOS", "to Temporal"),
+    *("compared with", "its rate", "ratio", "reached"),
 )
 NOTHING = "-"
 
@@ -72,6 +75,7 @@ COLUMNS: dict[Part, tuple[int, ...]] = {
     "durable": (0, 1, 2, 3, 7),
     "calls": (0, 1, 2, 3, 4, 14, 15, 16, 17, 18),
     "workflows": (0, 1, 15, 19, 16, 20, 17, 21),
+    "goals": (0, 1, 22, 23, 24, 4, 25),
     "costs": (0, 1, 2, 3, 4),
     "jobs": (0, 1, 16, 20),
     "backlog": (0, 1, 2, 3, 4),
@@ -87,6 +91,7 @@ COMMENTS: dict[Part, tuple[str, str]] = {
     "durable": (DURABLE_BEGIN, DURABLE_END),
     "calls": (CALLS_BEGIN, CALLS_END),
     "workflows": (WORKFLOWS_BEGIN, WORKFLOWS_END),
+    "goals": (GOALS_BEGIN, GOALS_END),
     "costs": (COSTS_BEGIN, COSTS_END),
     "jobs": (JOBS_BEGIN, JOBS_END),
     "backlog": (BACKLOG_BEGIN, BACKLOG_END),
@@ -134,6 +139,15 @@ def to_peer(row: RowResult, peer: Source) -> str:
     return NOTHING if ratio is None else f"{ratio.of_medians:.{1 if ratio.of_medians >= 2 else 2}f} ×"  # noqa: RUF001
 
 
+def to_base(row: RowResult) -> tuple[str, str, str, str]:
+    """The cells for a goal that does not refer to the limit."""
+    if row.base == "limit":
+        return NOTHING, NOTHING, NOTHING, NOTHING
+    name = f"commit {row.base}" if row.base in COMMITS else PEERS.get(row.base, row.base)
+    reached = {True: "yes", False: "no", None: NOTHING}[row.reached]
+    return name, with_spread(row.spread(row.base), row.unit), with_rounds(row.ratio(row.base)), reached
+
+
 def cells(row: RowResult) -> tuple[str, ...]:
     return (
         row.title,
@@ -151,6 +165,7 @@ def cells(row: RowResult) -> tuple[str, ...]:
         to_peer(row, "restate"),
         to_peer(row, "dbos"),
         to_peer(row, "temporal"),
+        *to_base(row),
     )
 
 

@@ -13,6 +13,7 @@ from tests.bench.catalog import (
     COST_ROWS,
     CROWD_ROWS,
     DURABLE_ROWS,
+    GOAL_ROWS,
     JOB_ROWS,
     LOOP_ROWS,
     MONITORING_ROWS,
@@ -29,7 +30,7 @@ RUNS = Path(__file__).parent / "runs"
 """The runs in docs/reference/performance.md: a file for each part of the page and Python version."""
 
 Part = Literal[
-    "python", "loops", "cluster", "crowd", "durable", "calls", "workflows", "costs", "jobs", "backlog", "monitoring"
+    "python", "loops", "cluster", "crowd", "durable", "calls", "workflows", "goals", "costs", "jobs", "backlog", "monitoring"
 ]
 """A part of docs/reference/performance.md. "python" has a table for each version."""
 
@@ -44,6 +45,7 @@ class RowResult:
     goal: float | None
     series: Mapping[Source, Sequence[float]]
     failures: Mapping[Source, str]
+    base: Source = "limit"
 
     def spread(self, source: Source) -> Spread | None:
         """Median, least and greatest figure, or None if it was not measured."""
@@ -62,11 +64,11 @@ class RowResult:
 
     @property
     def reached(self) -> bool | None:
-        """Whether the ratio to the limit is as promised, or None if there is no goal or no ratio."""
-        to_limit = self.ratio("limit")
-        if self.goal is None or to_limit is None:
+        """Whether the ratio to ``base`` is as promised, or None if there is no goal or no ratio."""
+        to_base = self.ratio(self.base)
+        if self.goal is None or to_base is None:
             return None
-        return to_limit.of_medians <= self.goal if self.unit != "/s" else to_limit.of_medians >= self.goal
+        return to_base.of_medians <= self.goal if self.unit != "/s" else to_base.of_medians >= self.goal
 
 
 @dataclass(frozen=True)
@@ -90,7 +92,7 @@ def collect(row: Row, measured: Measured) -> RowResult:
             series[source] = figures
         elif figure.program in measured.figures:
             failures[source] = f"{figure.program.name} does not print {figure.key}"
-    return RowResult(row.name, row.title, row.unit, row.goal, series, failures)
+    return RowResult(row.name, row.title, row.unit, row.goal, series, failures, row.base)
 
 
 def save(results: Results, path: Path) -> None:
@@ -106,8 +108,8 @@ def save(results: Results, path: Path) -> None:
 
 def load(path: Path) -> Results:
     document = json.loads(path.read_text(encoding="utf-8"))
-    names = ("name", "title", "unit", "goal", "series", "failures")
-    rows = [RowResult(**{name: row[name] for name in names}) for row in document.pop("rows")]
+    names = ("name", "title", "unit", "goal", "series", "failures", "base")
+    rows = [RowResult(**{name: row[name] for name in names if name in row}) for row in document.pop("rows")]
     return Results(**document, rows=rows)
 
 
@@ -124,6 +126,7 @@ def store_run(run: Results) -> list[Part]:
     parts.update(dict.fromkeys((row.name for row in DURABLE_ROWS), "durable"))
     parts.update(dict.fromkeys((row.name for row in CALL_ROWS), "calls"))
     parts.update(dict.fromkeys((row.name for row in WORKFLOW_ROWS), "workflows"))
+    parts.update(dict.fromkeys((row.name for row in GOAL_ROWS), "goals"))
     parts.update(dict.fromkeys((row.name for row in COST_ROWS), "costs"))
     parts.update(dict.fromkeys((row.name for row in JOB_ROWS), "jobs"))
     parts.update(dict.fromkeys((row.name for row in BACKLOG_ROWS), "backlog"))

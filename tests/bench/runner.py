@@ -3,29 +3,45 @@
 A program that fails is left out of the following rounds, and its rows report the failure.
 """
 
+import io
 import json
 import math
 import os
 import signal
 import subprocess
 import time
+import zipfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.bench.catalog import LOOPS, Program
+from tests.bench.catalog import COMMITS, LOOPS, Program
 from tests.bench.programs.measuring import LOOP_VARIABLE
 
-__all__ = ["ROOT", "Measured", "ProgramError", "Runner"]
+__all__ = ["PACKAGE", "ROOT", "Measured", "ProgramError", "Runner"]
 
 ROOT = Path(__file__).parents[2]
+PACKAGE = "casty_trio"
 TIMEOUT = 360.0
 """Seconds for one program. The longest ones write a million workflows, which takes minutes on a busy machine."""
 
 
 class ProgramError(Exception):
     """A program ended without printing its figures."""
+
+
+def extract_package(commit: str, folder: Path) -> None:
+    """Write the package of a commit of this repository into a folder.
+
+    Raises:
+        ProgramError: the repository does not have the commit.
+    """
+    git = subprocess.run(["git", "archive", "--format=zip", commit, PACKAGE], cwd=ROOT, capture_output=True, check=False)
+    if git.returncode:
+        raise ProgramError(f"commit {commit} needs a clone with the whole history: {git.stderr.decode().strip()}")
+    with zipfile.ZipFile(io.BytesIO(git.stdout)) as archive:
+        archive.extractall(folder)
 
 
 @dataclass
@@ -48,13 +64,14 @@ class Runner:
 
     Parameters:
         python: the Python interpreter for the programs.
-        baseline: a folder that contains only the package of another checkout, for the programs of that source.
+        checkouts: a folder for other versions of the package, each in a folder with the name of its source. The runner
+            adds those of `COMMITS`.
         report_progress: called with a line of text for each program and failure.
     """
 
-    def __init__(self, python: str, baseline: Path, report_progress: Callable[[str], None]) -> None:
+    def __init__(self, python: str, checkouts: Path, report_progress: Callable[[str], None]) -> None:
         self._python = python
-        self._baseline = baseline
+        self._checkouts = checkouts
         self._report_progress = report_progress
 
     def machine(self) -> dict[str, Any]:
@@ -85,8 +102,11 @@ class Runner:
     def _variables(self, program: Program) -> dict[str, str]:
         """The environment variables that select the event loop and the package of a program."""
         variables: dict[str, str] = {LOOP_VARIABLE: program.source if program.source in LOOPS else "trio"}
-        if program.source == "baseline":  # with a safe path, the working directory does not come first
-            variables |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{self._baseline}{os.pathsep}{ROOT}"}
+        checkout = self._checkouts / program.source
+        if program.source in COMMITS and not checkout.exists():
+            extract_package(program.source, checkout)
+        if checkout.exists():  # with a safe path, the working directory does not come first
+            variables |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{checkout}{os.pathsep}{ROOT}"}
         return variables
 
     def _run(self, command: list[str], variables: Mapping[str, str] | None = None) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from typing import get_args
 import pytest
 
 from tests.bench import results as results_module
-from tests.bench.catalog import LOOPS, PROGRAMS, ROWS, Source, programs_of, select, with_baseline
+from tests.bench.catalog import COMMITS, LOOPS, PROGRAMS, ROWS, Source, programs_of, select, with_baseline
 from tests.bench.report import (
     BEGIN,
     CLUSTER_BEGIN,
@@ -77,7 +77,7 @@ def test_patterns_select_rows() -> None:
 
 
 def test_every_program_belongs_to_a_row() -> None:
-    assert [program for program in programs_of(ROWS) if program.source not in LOOPS] == list(PROGRAMS)
+    assert [program for program in programs_of(ROWS) if program.source not in LOOPS + COMMITS] == list(PROGRAMS)
     assert len({row.name for row in ROWS}) == len(ROWS)
     assert all("casty_trio" in row.figures for row in ROWS)
 
@@ -111,6 +111,14 @@ def test_table_of_workflows_has_the_ratios_to_the_other_frameworks(results: Resu
     table = as_markdown(dataclasses.replace(results, rows=[row]), "workflows")
     assert "| Restate | to Restate | DBOS | to DBOS |" in table
     assert "| - | - | 200/s (200..200) | 1.50 " in table
+
+
+def test_table_of_goals_has_the_ratio_to_the_base_of_each_row(results: Results) -> None:
+    [row] = select(["peers_goal_large_read"])
+    ours, earlier = (figure.program for figure in row.figures.values())
+    measured = Measured({ours: [{"read_per_s": 90.0}], earlier: [{"read_per_s": 30.0}]})
+    table = as_markdown(dataclasses.replace(results, rows=[collect(row, measured)]), "goals")
+    assert table.endswith("| commit f167fcea | 30/s (30..30) | 3.00 (3.00..3.00..3.00) | at least 3.50 | no |")
 
 
 def test_failed_program_has_a_reason_and_no_figures() -> None:

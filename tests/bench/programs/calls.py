@@ -34,6 +34,7 @@ LOADS = {
     "busy_call": (CALLERS, 1),
     "keyed_call": (1, 1),
     "keyed_call_64": (CALLERS, CALLERS),
+    "keyed_busy_call": (CALLERS, 1),
 }
 """The number of callers and of counters for each figure."""
 
