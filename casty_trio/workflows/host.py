@@ -33,7 +33,7 @@ from casty_trio.held_calls import hold
 from casty_trio.model.deadlines import ScheduledCall
 from casty_trio.model.failures import notify_failure_observers
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.workflow import UNDER_WAY, WorkflowInfo
+from casty_trio.model.workflow import UNDER_WAY, WorkflowInfo, WorkflowStatus
 from casty_trio.queues.records import LAST_TIME, Ticket, end_of_delay
 from casty_trio.serialization.state_codec import encode
 from casty_trio.workflows.attempts import HARMLESS_CRASHES, Attempt, StepAttempts
@@ -144,13 +144,18 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         assert task is not None  # the actor calls the constructor
         self._served = served
         self._cell = cast("ActorCell[Any]", task.cell)
+        self._id = self._cell.context.entity.entity_id
         self._env, self._gateway = self._cell.runtime.env, served.program.gateway
         self._run: LoadedRun | None = None
         self._turn = -1  # the `WorkflowState.turn` that the memory matches
         self._attempts = self._new_attempts()
         self._is_notified = False
         self._idle_timer: ScheduledCall | None = None
-        self._cell.ref.add_watcher(_EndWatcher(self._unload))
+        self._cell.ref.add_watcher(_EndWatcher(self._on_ended))
+
+    def _on_ended(self) -> None:
+        self._served.results.under_way.discard(self._id)
+        self._unload()
 
     def _new_attempts(self) -> StepAttempts:
         return StepAttempts(self._cell, self._gateway.errors, self._served.limits, self._served.type.run_step, self._notify)
@@ -535,7 +540,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             ledger.entries or self._attempts.ended or ledger.has_started_steps or state.phase is not before[0]
         )
         self._turn = state.turn
-        hold(self._on_stored, state.phase, state.crashes)
+        hold(self._on_stored, state.phase, state.status, state.crashes)
         if state.status not in UNDER_WAY:
             hold(self._served.results.publish, self.ctx.id, state)
 
@@ -568,9 +573,14 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
 
     def _on_unchanged(self) -> None:
         """End a method that has not needed the run."""
-        hold(self._on_stored, self.state.phase, self.state.crashes)
+        state = self.state
+        hold(self._on_stored, state.phase, state.status, state.crashes)
 
-    def _on_stored(self, phase: Phase, crashes: int) -> None:
+    def _on_stored(self, phase: Phase, status: WorkflowStatus, crashes: int) -> None:
+        if phase is not Phase.NEW and status in UNDER_WAY and not self._cell.ended:
+            self._served.results.under_way.add(self._id)
+        else:
+            self._served.results.under_way.discard(self._id)
         self._attempts.on_stored(crashes, is_working=phase is Phase.WORKING)
         if self._idle_timer is not None:
             self._idle_timer.close()

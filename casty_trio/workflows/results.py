@@ -1,7 +1,8 @@
 """Answers ``result`` and ``info`` from the store, without starting the entity of the workflow.
 
 A waiting ``result`` is a `ShardQuery` to the owner of the shard, so it delays no move, and is sent again after a crash. The
-entity wakes it after its last commit. It also reads the store now and then, because a former owner may have made it.
+entity wakes it after its last commit. Unless the entity is in memory here, the query also reads the store now and then,
+because another owner may have made that commit.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ SHORTEST_WAIT: Final = 2.0
 """The same, for a workflow that runs."""
 
 LONGEST_WAIT: Final = 30.0
+"""The longest delay. Then the store is also read for a workflow in memory, which may have lost its claim unnoticed."""
 
 
 @message(QUERY_PREFIX + "ReadWorkflow")
@@ -57,9 +59,14 @@ class _Waiter:
 
 
 class WorkflowResults:
-    """The queries for the workflows of one type on this node."""
+    """The queries for the workflows of one type on this node.
+
+    Attributes:
+        under_way: the ids of the workflows in memory whose last commit has neither ended nor paused them.
+    """
 
     def __init__(self, type_name: str, calls: StoreCalls, codec: StateCodec) -> None:
+        self.under_way: set[str] = set()
         self._type_name = type_name
         self._calls = calls
         self._codec = codec
@@ -89,14 +96,17 @@ class WorkflowResults:
     async def _wait(self, workflow_id: str, waiter: _Waiter, *, until_end: bool) -> WorkflowState | None:
         delay = FIRST_LOOK
         while waiter.state is None:
-            state, has_mail = await self._read(workflow_id)
-            if state is None and not has_mail:
-                return None
-            if state is not None and state.has_ended and has_mail:  # the mail may be a start with reuse_id=True
-                state = None
-            if state is not None and not (until_end and state.status in UNDER_WAY):
-                return state
-            delay = min(2 * delay if state is None else max(2 * delay, SHORTEST_WAIT), LONGEST_WAIT)
+            has_started = until_end and workflow_id in self.under_way
+            if not has_started or delay == LONGEST_WAIT:
+                state, has_mail = await self._read(workflow_id)
+                if state is None and not has_mail:
+                    return None
+                if state is not None and state.has_ended and has_mail:  # the mail may be a start with reuse_id=True
+                    state = None
+                if state is not None and not (until_end and state.status in UNDER_WAY):
+                    return state
+                has_started = state is not None
+            delay = min(max(2 * delay, SHORTEST_WAIT) if has_started else 2 * delay, LONGEST_WAIT)
             with anyio.move_on_after(delay):
                 await waiter.woken.wait()
         return waiter.state
