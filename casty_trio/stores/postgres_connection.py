@@ -6,9 +6,9 @@ result before it commits, and waits if the node does not read it.
 
 A pooler such as PgBouncer lends each transaction another session. So the message starts with settings that end with the
 transaction, and nothing is prepared. That doubles the time of a commit. A connection that has a session of its own therefore
-sends the settings once, and prepares its statements.
+sends the settings once, and prepares its statements; see `stores.postgres_statements`.
 
-Only this module imports psycopg at its top, so import it when a `PostgresStore` is used.
+This module imports psycopg at its top, so import it only when a `PostgresStore` is used.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ import psycopg
 from psycopg.abc import Buffer
 from psycopg.adapt import Dumper, Loader
 from psycopg.conninfo import make_conninfo
+
+from casty_trio.stores.postgres_statements import PreparedStatements
 
 SETTINGS: Final = """
 SELECT set_config(name, value, {is_local}) FROM (VALUES
@@ -64,13 +66,14 @@ class PostgresConnection:
         self.schema: str = ""
         mode = "TRANSACTION ISOLATION LEVEL READ COMMITTED" + (", READ ONLY" if read_only else "")
         self._begin = f"SET {mode};" + SETTINGS.format(is_local=True)
+        self._prepared: PreparedStatements | None = None  # None behind a pooler
         self.driver: psycopg.Connection = _connect(parameters)
         try:
             self._move_to_primary(parameters, read_only)
             # A pooler invents the process id that it reports at the start, because it needs it to forward cancellations.
-            self._has_session = self._send("SELECT pg_backend_pid()") == [(self.driver.info.backend_pid,)]
-            if self._has_session:
+            if self._send("SELECT pg_backend_pid()") == [(self.driver.info.backend_pid,)]:
                 self._send(f"SET SESSION CHARACTERISTICS AS {mode};" + SETTINGS.format(is_local=False))
+                self._prepared = PreparedStatements(self.driver)
         except BaseException:
             self.close()
             raise
@@ -80,9 +83,9 @@ class PostgresConnection:
 
     def execute(self, statement: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
         """Run one statement with ``?`` for its arguments, and return its rows."""
-        if self._has_session:  # %b is binary: text takes twice as long for arrays
-            return _rows(self.driver.execute(_query(statement, self.schema, "%b").encode(), arguments, prepare=True))
-        return self._send(_query(statement, self.schema, "%s"), arguments)
+        if self._prepared is not None:
+            return self._prepared.execute(_with_numbers(statement, self.schema), arguments)
+        return self._send(_with_percent_signs(statement, self.schema), arguments)
 
     def execute_script(self, script: str, arguments: Mapping[str, object] | None = None) -> list[tuple[Any, ...]]:
         """Run statements with ``%(name)s`` for their arguments in one transaction, and return the rows of the last one."""
@@ -93,7 +96,7 @@ class PostgresConnection:
         cursor.execute((self._begin + script).encode(), arguments)
         while cursor.nextset():
             pass
-        return _rows(cursor)
+        return [] if cursor.rownumber is None else cursor.fetchall()
 
     def _move_to_primary(self, parameters: Mapping[str, Any], read_only: bool) -> None:
         """If the server is a standby, try the other hosts and addresses.
@@ -139,16 +142,21 @@ def qualify(statement: str, schema: str) -> str:
 
 
 @lru_cache(maxsize=256)
-def _query(statement: str, schema: str, placeholder: str) -> str:
-    return placeholder.join(qualify(part, schema).replace("%", "%%") for part in statement.split("?"))
+def _with_numbers(statement: str, schema: str) -> bytes:
+    """A statement for the server, with ``$1`` for its first argument."""
+    first, *parts = (qualify(part, schema) for part in statement.split("?"))
+    return (first + "".join(f"${number}{part}" for number, part in enumerate(parts, 1))).encode()
 
 
-def _rows(cursor: psycopg.Cursor) -> list[tuple[Any, ...]]:
-    return [] if cursor.rownumber is None else cursor.fetchall()
+@lru_cache(maxsize=256)
+def _with_percent_signs(statement: str, schema: str) -> str:
+    """A statement for psycopg, with ``%s`` for its arguments."""
+    return "%s".join(qualify(part, schema).replace("%", "%%") for part in statement.split("?"))
 
 
 def _connect(parameters: Mapping[str, Any]) -> psycopg.Connection:
-    driver = psycopg.connect(**parameters)
+    # If psycopg had prepared statements of its own, it would deallocate all statements after a rollback.
+    driver = psycopg.connect(**parameters, prepare_threshold=None)
     driver.adapters.register_dumper(bytes, _BytesDumper)
     driver.adapters.register_loader("timestamptz", _TimeLoader)
     return driver

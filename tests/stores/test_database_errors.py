@@ -16,7 +16,7 @@ from casty_trio.events import DeadLetter
 from casty_trio.serialization.state_codec import encode
 from casty_trio.stores import StateClaim, StateCommit, StateStore, StoredMessage
 from tests.event_loops import long_on_asyncio
-from tests.stores.postgres import new_database
+from tests.stores.postgres import new_database, query
 
 pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
@@ -69,6 +69,19 @@ async def test_only_errors_of_postgres_about_data_are_refusals() -> None:
             found[condition] = await is_refused(store)
     await store.close()
     assert found == CONDITIONS
+
+
+@pytest.mark.slow
+async def test_lost_connection_to_postgres_is_no_refusal() -> None:
+    database = new_database()
+    store = PostgresStore(database)
+    await store.open()
+    await store.claim([CLAIM])
+    await store.commit([StateCommit(CLAIM, 1, 1, b"1", 1)])
+    others = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+    query(database, f"SELECT pg_terminate_backend(pid, 30000) {others}")
+    assert [await is_refused(store), await is_refused(store)] == [False, False]
+    await store.close()
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -20,11 +20,12 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from casty_trio import ClusteredActorSystem, PostgresStore, Workflow, step
 from casty_trio.leases import PostgresLease
 from casty_trio.model.member_table import MemberChange, MemberRow
-from casty_trio.stores import StateClaim, StateCommit, StoredMessage, StoredState
+from casty_trio.stores import StateClaim, StateCommit, StoredAnswer, StoredMessage, StoredState
+from casty_trio.stores.postgres_statements import MAX_PREPARED
 from casty_trio.testing import check_state_store
 from tests.event_loops import long_on_asyncio
 from tests.remote.nodes import until
-from tests.stores.postgres import crash, new_database, pgbouncer, query, with_standby
+from tests.stores.postgres import crash, new_database, pgbouncer, query, shared_server, with_standby
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, long_on_asyncio]
 
@@ -82,6 +83,40 @@ async def test_values_do_not_change_on_their_way(database: str) -> None:
         await store.commit([StateCommit(claims[0], 1, 1, bytes(range(256)), 1), event(claims[1], 1)])
         assert await store.claim(claims) == [StoredState(1, 1, bytes(range(256)), 1), StoredState(1, 1)]
         assert [each.at for each in await store.events(None, 0, 10)] == [1_700_000_000.123456]
+
+
+@pytest.mark.parametrize(
+    ("cast", "items"),
+    [
+        ("bigint[]", [None, -(2**63), 2**63 - 1]),
+        ("float8[]", [0.1 + 0.2, 1e-320, -math.inf]),
+        ("bool[]", [True, False]),
+        ("text[]", [None, "", "NULL", "None", '{"é\\,']),
+        ("bytea[]", [None, b"", bytes(range(256))]),
+        ("bytea[]", [None, None]),
+        ("text[]", []),
+    ],
+)
+async def test_arrays_of_prepared_statements_do_not_change_on_their_way(cast: LiteralString, items: list[object]) -> None:
+    with closing(PostgresStore(shared_server().get_uri(), schema="unused").connect(read_only=True)) as connection:
+        assert connection.execute(f"SELECT unnest(?::{cast})", [items]) == [(item,) for item in items]
+
+
+async def test_session_keeps_only_the_last_used_prepared_statements() -> None:
+    with closing(PostgresStore(shared_server().get_uri(), schema="unused").connect(read_only=True)) as connection:
+        for number in [*range(2 * MAX_PREPARED), 0]:
+            assert connection.execute(f"SELECT {number}") == [(number,)]
+        assert connection.execute("SELECT count(*) FROM pg_prepared_statements") == [(MAX_PREPARED,)]
+
+
+async def test_commit_looks_up_each_answer_once() -> None:
+    claims = [StateClaim("ledger", str(number), 1) for number in range(20)]
+    lookups: LiteralString = "SELECT idx_scan FROM pg_stat_xact_user_tables WHERE relid = ?::text::regclass"
+    async with opened(new_database()) as store:
+        await store.claim(claims)
+        await store._execute("BEGIN")  # the server resets the counters after a transaction
+        await store.commit([StateCommit(claim, 0, answers=(StoredAnswer(claim.entity_id, b"1"),)) for claim in claims])
+        assert await store._execute(lookups, "casty_answer") == [(len(claims),)]
 
 
 async def test_commit_waits_for_the_disk_although_the_database_does_not(database: str) -> None:
