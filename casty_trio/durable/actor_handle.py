@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import Any
 
 from casty_trio.actors.cell import ActorCell
+from casty_trio.actors.keyed_asks import AskKey, KeyedMessage
 from casty_trio.actors.mailbox import MESSAGES_WAITING, StoredItem
 from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.durable.outcome import Outcome
@@ -83,6 +85,11 @@ class ActorHandle:
     def queued_asks(self) -> Iterator[ReplySlot]:
         """The asks that wait in the mailbox."""
         return (item.slot for item in self._cell.mailbox.items if type(item) is AskedMessage)
+
+    def queued_keys(self, limit: int) -> list[AskKey]:
+        """The idempotency keys of the asks among the first items of the mailbox."""
+        messages = (item.message for item in islice(self._cell.mailbox.items, limit) if type(item) is AskedMessage)
+        return [message.key for message in messages if type(message) is KeyedMessage]
 
     def watch_stash(self, item: StoredItem | None) -> None:
         """Prepare `was_stashed` before a handler. ``item`` is the stored message that has brought its message."""

@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from casty_trio.actors.refs import ReplySlot
 from casty_trio.durable.outcome import Outcome
 from casty_trio.stores.state_store import (
     UNCHANGED,
@@ -154,6 +155,10 @@ class ChangeQueue(list[Outcome]):
             return self.accepted()
         self.is_lost = stored is None or stored.last_commit != self._last_commit
         return []
+
+    def sent_asks(self) -> list[ReplySlot]:
+        """The asks whose own changes are in the latest commit. Reads and later changes have certainly had no effect."""
+        return [change.asks[0] for change in self[: self._sent] if change.is_caused_by_ask]
 
     def told(self) -> Iterator[tuple[Any, tuple[int, int] | None]]:
         """`Outcome.told` of all changes. Those of an unclear commit come with its number, and with that of the last one."""

@@ -21,7 +21,7 @@ from casty_trio.durable.answers import encode_reply, repeat_reply
 from casty_trio.durable.durable_actor import HARMED_NODE, UNCLEAR, DurableActor
 from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.poison_messages import Attempt, current_attempt
-from casty_trio.durable.store_calls import StoreCalls
+from casty_trio.durable.store_calls import ANSWER_BATCH, StoreCalls
 from casty_trio.durable.transaction import Transaction
 from casty_trio.errors import AskError, CastyError, PoisonMessageError
 from casty_trio.failure_guards import as_failure
@@ -35,6 +35,9 @@ from casty_trio.stores.state_store import StoredAnswer
 MAX_CHANGES: Final = 256
 """Unstored changes at which an actor waits for the store. Replies of messages that change nothing have a similar limit."""
 
+NO_KEYS: Final[set[AskId]] = set()
+"""Most actors share this set, which stays empty."""
+
 Result: TypeAlias = Behavior[Any] | Awaitable[Any] | None
 """The result of a handler for the cell."""
 
@@ -47,7 +50,7 @@ class MessageHandler:
         calls: calls the store.
     """
 
-    __slots__ = ("_actor", "_calls", "_cell", "_inbox", "_storage")
+    __slots__ = ("_actor", "_calls", "_cell", "_inbox", "_storage", "_unused_keys")
 
     def __init__(self, actor: DurableActor, calls: StoreCalls) -> None:
         self._actor = actor
@@ -55,6 +58,7 @@ class MessageHandler:
         self._cell = actor.cell_handle
         self._inbox = actor.inbox
         self._storage = actor.storage
+        self._unused_keys: set[AskId] = NO_KEYS  # of asks in the mailbox; see `_read_answer`
 
     # --- 1. Has the message had an effect already? --------------------------------------------------------------------
 
@@ -74,6 +78,10 @@ class MessageHandler:
         if slot is not None and ask_id is not None:
             if slot.repeated:
                 self._cell.drop_stashed_copy(slot)
+            if ask_id in self._unused_keys:
+                self._unused_keys.remove(ask_id)  # a second ask with this key has to find the reply to this one
+                if not slot.repeated and self._actor.loss is None:
+                    return self._run(message, slot, ask_id)
             answering = self._actor.answering
             if slot.repeated or slot.key is not None or (answering and format_ask_id(ask_id) in answering):
                 return self._answer_again(message, slot, ask_id)
@@ -81,7 +89,7 @@ class MessageHandler:
 
     async def _claim_again(self, message: object) -> Result:
         """Claim an empty row again, because it may have been removed or deleted. Then handle the message."""
-        is_stored = self._inbox.current is not None
+        is_stored, self._unused_keys = self._inbox.current is not None, NO_KEYS
         self._inbox.forget_unhandled()  # another owner may have handled them meanwhile
         self._cell.read_stored_messages_next()
         await self._actor.wait_stored()
@@ -107,8 +115,7 @@ class MessageHandler:
 
     async def _answer_again(self, message: object, slot: ReplySlot, ask_id: AskId) -> Result:
         """Repeat the reply to an ask that was handled before, or handle it now."""
-        await self._actor.wait_stored()
-        stored = await self._storage.read_answer(format_ask_id(ask_id))
+        stored = await self._read_answer(ask_id)
         if slot.closed:  # the asker has given up, or repeats the message once more
             return None
         if self._actor.loss is not None:
@@ -119,6 +126,18 @@ class MessageHandler:
         if slot.key is not None and not slot.repeated:
             return self._run(message, slot, ask_id)
         return await self._repeat_ask(message, slot, ask_id)
+
+    async def _read_answer(self, ask_id: AskId) -> bytes | None:
+        """Read the stored reply to an ask. The same read finds out which keys of the next asks are unused.
+
+        Only this actor uses its keys, and all its changes are stored first. So a key stays unused until its ask is handled.
+        """
+        await self._actor.wait_stored()
+        waiting = {keyed_ask_id(self._actor.key, key) for key in self._cell.queued_keys(ANSWER_BATCH - 1)} - {ask_id}
+        ask_ids = [ask_id, *sorted(waiting)]
+        stored, *others = await self._storage.read_answers([format_ask_id(each) for each in ask_ids])
+        self._unused_keys = {each for each, found in zip(ask_ids[1:], others, strict=True) if found is None} or NO_KEYS
+        return stored
 
     async def _repeat_ask(self, message: object, slot: ReplySlot, ask_id: AskId) -> Result:
         """Handle an ask whose previous attempts have had no effect, or set it aside."""
@@ -153,8 +172,8 @@ class MessageHandler:
     def _run(self, message: object, slot: ReplySlot | None, ask_id: AskId | None) -> Result:
         """Handle a message that has had no effect so far."""
         item = self._inbox.current
-        if self._actor.runner.waits_for_commits:
-            if self._actor.changes:
+        if self._actor.runner.runs_methods:
+            if self._actor.changes and self._actor.runner.waits_for_commits(message):
                 return self._run_after_commits(message, slot, ask_id)
             if slot is not None and slot.closed:  # the caller has gone before the method has started
                 self._cell.count_as(None)
@@ -290,6 +309,7 @@ class MessageHandler:
         newest = self._actor.changes[-1]
         if transaction.slot is not None:
             newest.asks.append(transaction.slot)
+            newest.is_caused_by_ask |= outcome is newest
         elif transaction.item is None and not (outcome.is_stashed or self._cell.has_to_stop):
             # A stashed message moves with the stash, and a stop message stays here.
             newest.told += [transaction.message] if outcome is newest or outcome.held else []
@@ -312,15 +332,19 @@ class MessageHandler:
             self._cell.read_stored_messages_next()
         if outcome.needs_commit:
             self._actor.queue(outcome)
-            if failure is not None and item is None:
-                return self._raise_when_stored(failure)
+        has_to_wait = outcome.needs_commit or (self._actor.runner.runs_methods and self._actor.changes)
+        if has_to_wait and failure is not None and item is None:
+            return self._raise_when_stored(failure)
         try:
             raise error
         finally:
             del error, failure  # their traceback refers to this frame: leave no cycle
 
     async def _raise_when_stored(self, failure: Exception) -> None:
-        """The caller may try again as soon as it has the error. Then any owner has to find the record of this attempt."""
+        """The error may follow from changes that are not stored yet.
+
+        Also, the caller may try again as soon as it has the error. Then any owner has to find the record of this attempt.
+        """
         await self._actor.wait_stored()
         raise failure
 

@@ -47,6 +47,7 @@ class Outcome(msgspec.Struct, eq=False):
         handled: positions of stored messages that were handled.
         failed: the stored messages whose handler has failed.
         asks: the asks whose handlers have seen this state. They fail if the commit is lost.
+        is_caused_by_ask: whether the first of them has made this change. The others have only read it.
         told: the messages from the mailbox, other than asks, whose handlers have seen this state.
         cause: the stored message that was handled. It is set aside if the store refuses the commit.
         span: the ``commit`` span, if the handler belongs to a trace.
@@ -79,6 +80,7 @@ class Outcome(msgspec.Struct, eq=False):
     handled: list[int] = []
     failed: list[FailedMessage] = []
     asks: list[ReplySlot] = []
+    is_caused_by_ask: bool = False
     told: list[object] = []
     cause: StoredItem | None = None
     span: OpenSpan | None = None

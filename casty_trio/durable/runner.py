@@ -19,12 +19,11 @@ class Runner(ABC):
     """Runs the code of the program for the messages of one durable actor.
 
     Attributes:
-        waits_for_commits: whether `run` starts only when the earlier changes are stored. Code that can await may act on
-            the state before its own commit.
+        runs_methods: whether the actor is an entity of the program. It skips calls whose caller has gone.
         time_limit: the seconds after which `run` cancels the code.
     """
 
-    waits_for_commits: bool = False
+    runs_methods: bool = False
     time_limit: float = math.inf
 
     @abstractmethod
@@ -33,6 +32,10 @@ class Runner(ABC):
 
         This raises nothing. A failure or a cancellation is a part of the outcome, because it may have to be recorded.
         """
+
+    def waits_for_commits(self, message: object) -> bool:
+        """Whether `run` starts only when the earlier changes are stored. Code that awaits may act on what it sees."""
+        return False
 
     def check_known(self, message: object) -> None:  # noqa: B027 - optional
         """Raise an `UnknownTypeNameError` for a stored message that only another version of the program can handle."""

@@ -324,7 +324,7 @@ class PersistenceService:
         stored = await self.calls.claim(cell.path, claim)
         actor = DurableActor(
             cell,
-            ActorStorage(cell.path, key, state, self._message_codec, self._answers.get),
+            ActorStorage(cell.path, key, state, self._message_codec, self._answers.get_all),
             self._runner_for(cell, behavior),
             ChangeQueue(claim, stored),
             self.calls,
@@ -797,7 +797,7 @@ def _allow_repetitions(actor: DurableActor, *, is_in_doubt: bool) -> None:
     If the commit of an ask is in doubt, the next owner recognizes the ask only by an idempotency key. Nested calls have one.
     """
     cell, changed = actor.cell, [slot for change in actor.changes for slot in change.asks]
-    in_doubt = {id(slot) for slot in changed if is_in_doubt and slot.key is None}
+    in_doubt = {id(slot) for slot in actor.changes.sent_asks() if is_in_doubt and slot.key is None}
     queued = [item.slot for item in cell.mailbox.items if type(item) is AskedMessage]
     for slot in (*changed, cell.present.slot, *queued):
         if slot is not None and id(slot) not in in_doubt:

@@ -159,14 +159,18 @@ class DurableState:
 
     # --- Changes ------------------------------------------------------------------------------------------------------
 
-    def encode(self, state: object) -> NewState:
+    def encode(self, state: object, *, may_keep: bool = False) -> NewState:
         """Encode a new state. The result contains a copy, as a later start would read it.
+
+        Parameters:
+            state: the state.
+            may_keep: whether the object itself may stay if its encoding is unchanged. The copy costs most of a read.
 
         Raises:
             EncodeError: the state cannot be stored, or the actor could not start with it.
         """
         self._check_class(state)
-        encoded, copy = self._codec.encode_with_copy(state)
+        encoded, copy = self._codec.encode_with_copy(state, self._encoded if may_keep else None)
         return NewState(copy, encoded)
 
     def with_unknown_fields(self, encoded: bytes) -> bytes:

@@ -188,14 +188,23 @@ class BatchedCalls(Generic[A, R]):
         Raises:
             StoreUnavailableError: the store keeps refusing this argument.
         """
-        request = _Request[A, R](argument, ParkingLot())
-        self._waiting[request] = 0
+        return (await self.get_all([argument]))[0]
+
+    async def get_all(self, arguments: list[A]) -> list[R]:
+        """As `get`, for several arguments."""
+        waiting, results = ParkingLot(), list[R]()
+        requests = [_Request[A, R](argument, waiting) for argument in arguments]
+        for request in requests:
+            self._waiting[request] = 0
         try:
-            while request.result is None:
-                await (request.waiting.park() if self._is_calling else self._take_turn())
-            return request.result.unwrap()
+            for request in requests:
+                while request.result is None:
+                    await (waiting.park() if self._is_calling else self._take_turn())
+                results.append(request.result.unwrap())
+            return results
         finally:
-            self._waiting.pop(request, None)
+            for request in requests:
+                self._waiting.pop(request, None)
             if self._waiting and not self._is_calling:  # the oldest caller makes the next call
                 next(iter(self._waiting)).waiting.unpark()
 

@@ -30,14 +30,14 @@ class ActorStorage(NamedTuple):
     Attributes:
         path: the path of the actor, for errors.
         codec: encodes messages and replies.
-        read_answer: reads the stored answer with an id, if there is one.
+        read_answers: reads the stored answers with some ids. An id without one gets None.
     """
 
     path: str
     key: Key
     state: DurableState
     codec: StateCodec
-    read_answer: Callable[[str], Awaitable[bytes | None]]
+    read_answers: Callable[[list[str]], Awaitable[list[bytes | None]]]
 
 
 class Transaction:

@@ -36,6 +36,8 @@ class Entity(EntityBase[S]):
         num_shards: the number of groups in which the entities move between nodes; 100 by default.
         role: only nodes with this role run the entities.
         mailbox: limits the calls that wait for one entity.
+        pipelined: whether methods with ``await`` also start before the earlier changes are stored, and share their commit.
+            That is faster for one busy entity. But such a method may act on a change that a crash then loses.
 
     Raises:
         SettingsError: an option is unknown, or its value is not allowed.

@@ -29,7 +29,7 @@ from casty_trio.entities.application_errors import application_error_in, fields_
 from casty_trio.entities.context import EntityContext
 from casty_trio.entities.django_connections import close_broken_async_connections
 from casty_trio.entities.entity_object import EntityObject, ObjectClass
-from casty_trio.entities.entity_type import EntityType, Method, may_suspend
+from casty_trio.entities.entity_type import EntityType, Method, may_assign, may_suspend
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Call, Refused, Reply, Returned, Tick, stored_reply
 from casty_trio.entities.nested_calls import NestedCalls
@@ -88,7 +88,7 @@ class EntityHost(Runner):
         runtime: ActorRuntime,
     ) -> None:
         self.time_limit: float = entity_type.options.timeout
-        self.waits_for_commits: bool = not object_class.manages_itself
+        self.runs_methods: bool = not object_class.manages_itself
         self._type = entity_type
         self._has_private_events = object_class.manages_itself
         self._actor = actor
@@ -105,6 +105,12 @@ class EntityHost(Runner):
     def instance(self) -> object:
         """The object of the entity class."""
         return self._object.instance
+
+    def waits_for_commits(self, message: object) -> bool:
+        """All effects of a method without ``await`` are held until its commit, which includes the earlier changes (E1)."""
+        if self._type.options.pipelined or not isinstance(message, Call) or message.method not in self._type.methods:
+            return False
+        return self._needs_task(message.method)
 
     def check_known(self, message: object) -> None:
         if isinstance(message, Call):
@@ -141,10 +147,13 @@ class EntityHost(Runner):
         )
         run.planned = call.planned
         invocation = Invocation(transaction, call, method, arguments, run, transaction.key is not None)
-        if may_suspend(self._object.instance, method.name) or not (self._resources is None or self._resources.is_open):
+        if self._needs_task(method.name):
             return self._run_in_task(invocation)
         copy_context().run(next, self._await_method(invocation).__await__(), None)  # it ends in its first step
         return self._end(invocation, run.error)
+
+    def _needs_task(self, method_name: str) -> bool:
+        return may_suspend(self._object.instance, method_name) or not (self._resources is None or self._resources.is_open)
 
     def _on_tick(self, transaction: Transaction, tick: Tick) -> Outcome:
         start_holding(transaction.outcome.held)
@@ -264,7 +273,7 @@ class EntityHost(Runner):
         if not (run.has_used_state or run.events or is_referred_to):
             return False
         self._type.check_state(run.state)
-        new_state = state.encode(run.state)
+        new_state = state.encode(run.state, may_keep=not may_assign(self._type.cls, method.name))
         if is_referred_to:
             new_state = NewState(run.state, new_state.encoded)
         is_created = run.has_assigned_state and not state.is_stored and run.state is not None
@@ -369,7 +378,7 @@ def _failure_record_id(storage: ActorStorage, call_id: str) -> str:
 
 
 async def _read_failure_record(storage: ActorStorage, call_id: str) -> bytes | None:
-    return await storage.read_answer(_failure_record_id(storage, call_id))
+    return (await storage.read_answers([_failure_record_id(storage, call_id)]))[0]
 
 
 def _encode_result(method: Method, result: object) -> bytes:

@@ -14,7 +14,16 @@ from casty_trio.model.address import check_name
 from casty_trio.model.class_options import inherit_options
 from casty_trio.model.context import Mailbox
 from casty_trio.model.entity import Passivation
-from casty_trio.validation import MOST_SHARDS, check_count, check_instance, check_role, check_seconds, check_text, refuse
+from casty_trio.validation import (
+    MOST_SHARDS,
+    check_count,
+    check_flag,
+    check_instance,
+    check_role,
+    check_seconds,
+    check_text,
+    refuse,
+)
 
 S = TypeVar("S")
 
@@ -30,6 +39,7 @@ class EntityOptions(msgspec.Struct, frozen=True):
     num_shards: int = 100
     role: str | None = None
     mailbox: Mailbox | None = None
+    pipelined: bool = False
 
     def check(self) -> None:
         """Raise a `SettingsError` for a value that is not allowed."""
@@ -43,6 +53,7 @@ class EntityOptions(msgspec.Struct, frozen=True):
         check_count("num_shards", self.num_shards, 1, MOST_SHARDS)
         check_role("role", self.role)
         check_instance("mailbox", self.mailbox, Mailbox)
+        check_flag("pipelined", self.pipelined)
 
 
 class EntityKeywords(TypedDict, total=False):
@@ -56,6 +67,7 @@ class EntityKeywords(TypedDict, total=False):
     num_shards: int
     role: str | None
     mailbox: Mailbox | None
+    pipelined: bool
 
 
 _options: Final[WeakKeyDictionary[type, EntityOptions]] = WeakKeyDictionary()

@@ -156,17 +156,22 @@ class StateCodec:
         """
         return self.encode_with_copy(value)[0] if check else self._row(*self._encode_body(as_builtin(value)))
 
-    def encode_with_copy(self, value: object) -> tuple[bytes, Any]:
-        """Encode and check a value as `encode` does. Also return the copy that `decode` would return."""
+    def encode_with_copy(self, value: object, checked: bytes | None = None) -> tuple[bytes, Any]:
+        """Encode and check a value as `encode` does. Also return the copy that `decode` would return.
+
+        If the encoding equals ``checked``, which has passed the check before, the value itself stands for its copy.
+        """
         value = as_builtin(value)
         name, body = self._encode_body(value)
+        if (row := self._row(name, body)) == checked:
+            return row, value
         try:
             copy = self.codec.decode(name, body, self.read_ref, stored=True)
         except DecodeError as error:
             text = f"{name_of(class_of(value))} cannot be stored, because it could not be read again: {error}"
             raise EncodeError(text) from error
         self.codec.check_copy(value, name, copy)
-        return self._row(name, body), copy
+        return row, copy
 
     def encode_message(self, message: object) -> bytes:
         """Encode and check a message as `encode` does. It may be a `TracedMessage`.

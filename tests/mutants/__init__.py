@@ -961,6 +961,29 @@ MUTANTS = [
         ("EntityHost._await_method", "run.is_open and running_task() is task", "False"),
     ),
     _mutant(
+        "E1-shared",
+        "a method that runs ahead of an earlier commit replies before the shared commit",
+        "entities/test_shared_commits.py::test_no_reply_leaves_before_the_changes_that_it_has_seen_are_stored",
+        (
+            "MessageHandler._accept",
+            "self._actor.queue(outcome)",
+            "(self._actor.changes and (self._actor.make_calls(outcome.held), outcome.held.clear()), "
+            "self._actor.queue(outcome))",
+        ),
+    ),
+    _mutant(
+        "E1-await",
+        "a method with await acts on a change that is not stored",
+        "entities/test_shared_commits.py::test_method_with_await_waits_for_earlier_commits_unless_its_class_is_pipelined",
+        ("EntityHost.waits_for_commits", "self._needs_task(message.method)", "False"),
+    ),
+    _mutant(
+        "E3-together",
+        "two waiting calls with one key both take effect",
+        "entities/test_shared_commits.py::test_waiting_calls_with_keys_share_a_read_and_take_effect_once",
+        ("MessageHandler.handle", "self._unused_keys.remove(ask_id)", "pass"),
+    ),
+    _mutant(
         "E2",
         "a nested call gets a new id when its method runs again",
         "entities/test_keys.py::test_nested_call_of_a_tell_or_timer_takes_effect_once",
@@ -1246,7 +1269,7 @@ SIMULATED = "tests/sim/test_methods.py::test_methods_keep_their_guarantees_under
 MUTANTS += [
     mutant._replace(name=f"{mutant.name}-simulated", test=SIMULATED)
     for mutant in MUTANTS
-    if mutant.name in ("E1", "E2", "E3-arguments", "E5-late")
+    if mutant.name in ("E1", "E1-shared", "E2", "E3-arguments", "E5-late")
 ]
 
 SIMULATED_WORKFLOWS = "sim/test_workflows.py::test_workflows_keep_their_guarantees_under_faults"
