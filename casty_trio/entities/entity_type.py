@@ -278,30 +278,6 @@ def _needs_task(code: CodeType) -> bool:
     return any("YIELD" in instruction.opname for instruction in dis.get_instructions(code))
 
 
-@lru_cache(maxsize=10_000)
-def may_assign(cls: type, name: str) -> bool:
-    """Whether a method, or a member of its class that it names, assigns an attribute or an item.
-
-    An assignment can change a state without changing its encoding. For example, it may replace an empty list by one that
-    other entities share. Only a decoded copy removes such a change.
-    """
-    names, codes = {name}, _code_of(cls, name)
-    for code in codes:  # the loop adds further ones
-        if any(each.opname in ("STORE_ATTR", "STORE_SUBSCR", "STORE_SLICE") for each in dis.get_instructions(code)):
-            return True
-        codes += [each for each in code.co_consts if isinstance(each, CodeType)]
-        codes += [found for each in {*code.co_names} - names - {"state", "ctx"} for found in _code_of(cls, each)]
-        names.update(code.co_names)
-    return not codes
-
-
-def _code_of(cls: type, name: str) -> list[CodeType]:
-    member = inspect.getattr_static(cls, name, None)
-    function = getattr(member, "fget", None) or getattr(member, "__func__", member)
-    code = getattr(inspect.unwrap(function), "__code__", None) if isinstance(function, FunctionType) else None
-    return [] if code is None else [code]
-
-
 def _state_type(cls: type) -> Any:
     found = _find_state_type(cls)
     if isinstance(found, TypeVar):

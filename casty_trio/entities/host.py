@@ -26,10 +26,11 @@ from casty_trio.durable.runner import DurableMethods, Runner
 from casty_trio.durable.state import DELETED_STATE, NewState
 from casty_trio.durable.transaction import ActorStorage, Transaction
 from casty_trio.entities.application_errors import application_error_in, fields_of
+from casty_trio.entities.contained_methods import is_contained
 from casty_trio.entities.context import EntityContext
 from casty_trio.entities.django_connections import close_broken_async_connections
 from casty_trio.entities.entity_object import EntityObject, ObjectClass
-from casty_trio.entities.entity_type import EntityType, Method, may_assign, may_suspend
+from casty_trio.entities.entity_type import EntityType, Method, may_suspend
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Call, Refused, Reply, Returned, Tick, stored_reply
 from casty_trio.entities.nested_calls import NestedCalls
@@ -273,7 +274,7 @@ class EntityHost(Runner):
         if not (run.has_used_state or run.events or is_referred_to):
             return False
         self._type.check_state(run.state)
-        new_state = state.encode(run.state, may_keep=not may_assign(self._type.cls, method.name))
+        new_state = state.encode(run.state, may_keep=not run.held and is_contained(self._object.instance, method.name))
         if is_referred_to:
             new_state = NewState(run.state, new_state.encoded)
         is_created = run.has_assigned_state and not state.is_stored and run.state is not None
