@@ -1093,7 +1093,7 @@ MUTANTS = [
         "E3-concurrent",
         "an ask looks for its answer before earlier changes are stored",
         "durable/test_idempotency_keys.py::test_concurrent_asks_with_one_key_take_effect_once",
-        ("MessageHandler._answer_again", "await self._actor.wait_stored()", "None"),
+        ("MessageHandler._read_answer", "await self._actor.wait_stored()", "None"),
     ),
     _mutant(
         "E3-stash",
