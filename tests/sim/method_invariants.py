@@ -51,7 +51,7 @@ class Ledger(Invariant):
         self.stored_twice: Callable[[str, str], None] = lambda kind, label: None
         self._server = server
         self._revisions: dict[tuple[str, str], int] = {}
-        self._last_event = self._last_message = 0
+        self._last_event = self._last_message = self._shared_commits = 0
         self._waiting: dict[str, str] = {}  # the labels of tells and timers that have to arrive, with their senders
 
     def on_store_changed(self) -> None:
@@ -88,18 +88,18 @@ class Ledger(Invariant):
         before = (self.versions[kind, entity_id][-1].state or Book()).labels
         self.versions[kind, entity_id].append(Version(self.commits, state))
         if state is None:
-            label = self._deleted(entity_id, messages)
-        elif state.labels[:-1] != before or not state.labels:
+            labels = [self._deleted(entity_id, messages)]
+        elif state.labels[: len(before)] != before or not (labels := state.labels[len(before) :]):
             return self.fail(f"{kind}/{entity_id} has stored {state.labels} after {before}")
-        else:
-            label = state.labels[-1]
-        if (kind, label) in self.results:
-            self.stored_twice(kind, label)
-        self.results[kind, label] = len(before) + 1
-        if is_sold_out(label) if kind == "Stock" else state and ending_of(label) in ("refuses", "fails"):
-            self.fail(f"{kind}/{entity_id} has stored {label!r}, whose method raises")
+        self._shared_commits += len(labels) > 1
+        for place, label in enumerate(labels, len(before) + 1):
+            if (kind, label) in self.results:
+                self.stored_twice(kind, label)
+            self.results[kind, label] = place
+            if is_sold_out(label) if kind == "Stock" else state and ending_of(label) in ("refuses", "fails"):
+                self.fail(f"{kind}/{entity_id} has stored {label!r}, whose method raises")
         if kind == "Till":
-            self._check_effects(entity_id, label, events.pop(entity_id, []), messages)
+            self._check_effects(entity_id, labels, events.pop(entity_id, []), messages)
         return None
 
     def _deleted(self, till: str, messages: dict[str, str]) -> str:
@@ -112,19 +112,21 @@ class Ledger(Invariant):
         following = TILLS[TILLS.index(till) - 1]
         return f"close {next((number_of(label) for label, to in messages.items() if to == following), 0)}"
 
-    def _check_effects(self, till: str, label: str, events: list[tuple[int, Line]], messages: dict[str, str]) -> None:
-        if [line for _, line in events] != ([] if label.startswith("close") else events_of(label)):
-            self.fail(f"{till} has stored {label!r} with the events {events}")
+    def _check_effects(self, till: str, labels: list[str], events: list[tuple[int, Line]], messages: dict[str, str]) -> None:
+        expected = [line for label in labels if not label.startswith("close") for line in events_of(label)]
+        if [line for _, line in events] != expected:
+            self.fail(f"{till} has stored {labels} with the events {events}")
         self.events[till] += events
-        if label.startswith(("copy", "reminder")) and self._waiting.pop(label, None) is None:
-            self.fail(f"{till} has stored {label!r}, which no commit has sent, or whose timer was deleted")
-        for message in messages_of(label):
-            if messages.pop(message, None) is None:
-                self.fail(f"{till} has stored {label!r} without its message {message!r}")
-            self._waiting[message] = till
+        for label in labels:
+            if label.startswith(("copy", "reminder")) and self._waiting.pop(label, None) is None:
+                self.fail(f"{till} has stored {label!r}, which no commit has sent, or whose timer was deleted")
+            for message in messages_of(label):
+                if messages.pop(message, None) is None:
+                    self.fail(f"{till} has stored {label!r} without its message {message!r}")
+                self._waiting[message] = till
 
     def began(self, kind: str, entity_id: str, state: Book) -> None:
-        """A method begins. A former owner may have an earlier state, but never one that was not stored."""
+        """A method with ``await`` starts. A previous owner may have an earlier state, but never one that was not stored."""
         if not any((version.state or Book()) == state for version in reversed(self.versions[kind, entity_id])):
             self.fail(f"a method of {kind}/{entity_id} begins with {state}, which was never stored")
 
@@ -142,7 +144,8 @@ class Ledger(Invariant):
         return (f"{label!r} has not arrived" for label in self._waiting if ending_of(label) != "refuses")
 
     def report(self) -> Mapping[str, float]:
-        return Counter(f"stored {label.split()[0]}" for kind, label in self.results if kind == "Till")
+        stored = Counter(f"stored {label.split()[0]}" for kind, label in self.results if kind == "Till")
+        return {**stored, "shared commits": self._shared_commits}
 
 
 class NestedCalls(Invariant):

@@ -69,6 +69,7 @@ class Request(NamedTuple):
     till: str
     label: str
     has_key: bool
+    is_note: bool = False
 
 
 class Traffic(Invariant):
@@ -117,7 +118,15 @@ class Traffic(Invariant):
             if self._repeats:
                 nursery.start_soon(self._call, access, host, self._repeats.pop(0))
             if self.observer.healed_at == inf:
-                nursery.start_soon(self._call, access, host, self._new_request())
+                for request in self._new_notes() if self._rng.random() < 0.25 else [self._new_request()]:
+                    nursery.start_soon(self._call, access, host, request)
+
+    def _new_notes(self) -> list[Request]:
+        """Calls that arrive together. Their till is never deleted, because `Ledger` cannot see that in a shared commit."""
+        till, first = self._rng.choice([each for each in TILLS if each != CLOSED]), 1 + len(self._requests)
+        labels = [f"sale {first + self._bench.plan.seed + place}" for place in range(5)]
+        self._requests |= {label: Request(till, label, self._rng.random() < 0.6, is_note=True) for label in labels}
+        return [self._requests[label] for label in labels]
 
     def _new_request(self) -> Request:
         number, closes = 1 + len(self._requests) + self._bench.plan.seed, self._rng.random() < 0.06
@@ -128,7 +137,7 @@ class Traffic(Invariant):
     async def _call(self, access: Access, host: str, request: Request) -> None:
         label, has_answer = request.label, False
         till = access.entity(Till, request.till, timeout=6.0, idempotency_key=label if request.has_key else None)
-        method = till.close if label.startswith("close") else till.record
+        method = till.close if label.startswith("close") else till.note if request.is_note else till.record
         try:
             if label in self._keys.answers and self._rng.random() < 0.2:
                 with suppress(KeyReusedError):

@@ -14,7 +14,7 @@ FIGURES = ("stored sale", "stored copy", "stored reminder", "repeated nested cal
 def test_simulation_uses_all_features_of_methods(seed: int) -> None:
     """E1, E2, E3, E4, E5."""
     figures = run_plan(methods, SWARM.plan(seed)).figures
-    assert [name for name in (*FIGURES, "searches") if not figures.get(name)] == []
+    assert [name for name in (*FIGURES, "searches", "shared commits") if not figures.get(name)] == []
 
 
 @pytest.mark.long

@@ -87,7 +87,6 @@ class Recorder(Entity[Book], num_shards=6, timeout=8, passivation=Passivation(id
     def _begin(self, label: str) -> int:
         """Add a label to the state. Returns how often a method has begun for it."""
         kind = type(self).__name__
-        self._witness.began(kind, self.ctx.id, self.state)
         self._witness.runs[kind, label] += 1
         self.state.labels.append(label)
         self.state.phase = len(self.state.labels) % PHASES
@@ -105,14 +104,27 @@ class Stock(Recorder):
 class Till(Recorder, index=["phase"]):
     async def record(self, label: str) -> int:
         """The method of calls, tells and timers. Returns the number of labels."""
-        run, ending = self._begin(label), ending_of(label)
-        self._send(label)
-        for line in events_of(label):
-            self.ctx.emit(line)
+        self._witness.began(type(self).__name__, self.ctx.id, self.state)
+        run = self._write(label)
         await self._take(label)
         if number_of(label) % 4 == 0:
             await self._take(f"{label} again")
         await trio.sleep((0.0, 0.0, 0.1, 0.0, 0.0, 0.6)[number_of(label) % 6])
+        return self._end(label, run)
+
+    async def note(self, label: str) -> int:
+        """As `record`, without a stock. It has no ``await``, so its calls share their commits."""
+        return self._end(label, self._write(label))
+
+    def _write(self, label: str) -> int:
+        run = self._begin(label)
+        self._send(label)
+        for line in events_of(label):
+            self.ctx.emit(line)
+        return run
+
+    def _end(self, label: str, run: int) -> int:
+        ending = ending_of(label)
         if ending == "refuses":
             raise RefusedError(run)
         if ending == "fails" or (ending == "fails once" and run == 1):
