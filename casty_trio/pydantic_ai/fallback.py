@@ -26,7 +26,7 @@ def is_in_run() -> bool:
 
 
 @dataclass
-class Offer:
+class ErrorOffer:
     """The phase of the current request of a run.
 
     Attributes:
@@ -36,11 +36,11 @@ class Offer:
     first_model: Model | str | None = None
 
 
-current_offer: Final[ContextVar[Offer]] = ContextVar("casty_trio.offer")
+current_offer: Final[ContextVar[ErrorOffer]] = ContextVar("casty_trio.offer")
 
 
 def offers_errors() -> bool:
-    return current_offer.get(Offer()).first_model is not None
+    return current_offer.get(ErrorOffer()).first_model is not None
 
 
 class UnhandledErrors(AbstractCapability[Any]):
@@ -54,7 +54,7 @@ class UnhandledErrors(AbstractCapability[Any]):
         return None
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
-        token = current_offer.set(Offer())  # here, because a stream is opened outside the context of its request
+        token = current_offer.set(ErrorOffer())  # here, because a stream is opened outside the context of its request
         try:
             return await handler()
         finally:
@@ -65,13 +65,13 @@ class UnhandledErrors(AbstractCapability[Any]):
     ) -> ModelResponse:
         hooks = {type(each).on_model_request_error for each in ctx.capabilities.values() if each is not self}
         if is_in_run() and hooks - {AbstractCapability[Any].on_model_request_error}:
-            current_offer.get(Offer()).first_model = request_context.model_id or request_context.model
+            current_offer.get(ErrorOffer()).first_model = request_context.model_id or request_context.model
         return await handler(request_context)
 
     async def on_model_request_error(
         self, ctx: RunContext[Any], *, request_context: ModelRequestContext, error: Exception
     ) -> ModelResponse:
-        offer = current_offer.get(Offer())
+        offer = current_offer.get(ErrorOffer())
         if offer.first_model is None or not can_be_stored(error) or is_outcome(error):
             raise error
         model, offer.first_model = offer.first_model, None

@@ -264,7 +264,7 @@ def _step_failure(error: Exception, options: StepKeywords, *, is_offered: bool) 
 
 
 def _key(params: object, run: RunContext[Any]) -> str:
-    """Runs with the same key are told apart by their order, like all equal steps."""
+    """The key of a step. If two runs have the same keys, a replay matches them by their order."""
     prompt = [run.prompt] if isinstance(run.prompt, str) else [each for each in run.prompt or () if isinstance(each, str)]
     subject = run.deps if isinstance(run.deps, str | int) else None  # other deps have clients and secrets, which change
     key = f"{sha256(ascii((prompt, subject)).encode()).hexdigest()[:12]} #{run.run_step}"

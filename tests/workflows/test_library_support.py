@@ -81,6 +81,18 @@ async def test_in_step_tells_a_step_from_run(start: Start) -> None:
     assert await (await start(body)).result() == "(False, True)"
 
 
+async def test_is_replaying_is_true_only_for_code_that_has_run_before(start: Start, entity_system: TestSystem) -> None:
+    async def body(ctx: WorkflowContext) -> object:
+        before = ctx.is_replaying
+        await ctx.receive(Verdict)
+        return before, ctx.is_replaying
+
+    workflow = await start(body)
+    await entity_system.restart_entities()
+    await workflow.send(Verdict(1, "go on"))
+    assert await workflow.result() == "(True, False)"
+
+
 async def test_each_task_receives_the_message_with_its_values(start: Start, entity_system: TestSystem) -> None:
     async def body(ctx: WorkflowContext) -> object:
         return [each.text for each in await ctx.gather(*(ctx.receive(Verdict, where={"order": n}) for n in (1, 2)))]
