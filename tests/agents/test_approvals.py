@@ -111,6 +111,7 @@ async def test_wait_survives_the_restart_of_all_nodes_on_a_file(tmp_path: Path) 
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "form", [with_token, *(pytest.param(each, marks=pytest.mark.long) for each in (with_receive, with_waiting_tool))]
 )
