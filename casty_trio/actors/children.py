@@ -254,8 +254,9 @@ class Children(Generic[C]):
             self.tell_stop(current_time())
             raise
         finally:  # the children were cancelled as well, if their parent was
-            with anyio.CancelScope(shield=True):
-                await self._done.wait()
+            if not self._done.is_set():
+                with anyio.CancelScope(shield=True):
+                    await self._done.wait()
 
     def tell_stop(self, stop_at: float) -> None:
         """Request all children to stop, and accept no new ones. No recursion: trees may be deeper than the stack."""

@@ -122,6 +122,7 @@ class OperationWait:
             return await self._future
         finally:
             self._task.outcome = None
+            del self.on_cancel  # it refers to the owner of this object: leave no cycle
 
     def set(self, value: object) -> None:
         """Continue the task with a value. A cancellation comes at its next wait."""

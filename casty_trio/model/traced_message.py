@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from casty_trio.model.keyed_message import without_key
+from casty_trio.model.keyed_message import KeyedMessage, without_key
 
 LAST_TIME: Final = 2**33
 """The latest time in a `TraceContext`, in seconds since 1970. Spans count nanoseconds in 64 bits."""
@@ -66,4 +66,4 @@ def split_context(message: Any) -> tuple[TraceContext | None, Any]:
 
 def bare_message(message: Any) -> Any:
     """A message as its sender has written it: without an idempotency key, and without a context."""
-    return split_context(without_key(message))[1]
+    return split_context(without_key(message))[1] if isinstance(message, (KeyedMessage, TracedMessage)) else message

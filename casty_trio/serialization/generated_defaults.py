@@ -6,14 +6,15 @@ Such a value would be another one after the next start. So an entity stores it, 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, cast
 
 import attrs
 import msgspec
 
 from casty_trio.errors import UsageError
-from casty_trio.serialization.field_defaults import defaults_of
+from casty_trio.serialization.field_defaults import FieldDefault, defaults_of
 from casty_trio.serialization.pydantic_models import is_model
 
 
@@ -34,7 +35,8 @@ def _is_generated_kind(value: object) -> bool:
     return isinstance(value, str | bytes | int | float) or type(value).__module__ in ("uuid", "datetime")
 
 
-def _field_names(cls: Any) -> list[str]:
+@lru_cache(maxsize=1024)
+def _field_names(cls: Any) -> Sequence[str]:
     if issubclass(cls, msgspec.Struct):
         return list(cls.__struct_fields__)
     if dataclasses.is_dataclass(cls):
@@ -62,8 +64,9 @@ def generated_values(state: object, second: object, stored: bytes | None = None)
 def _generated(value: object, second: object, stored_names: Collection[object]) -> Iterator[object]:
     cls: Any = type(value)
     fields = _field_names(cls)
+    defaults: Mapping[str, FieldDefault] = defaults_of(cls) if fields else {}
     for name in fields:
-        part, default = getattr(value, name, None), defaults_of(cls).get(name)
+        part, default = getattr(value, name, None), defaults.get(name)
         has_factory = default is not None and default.factory is not None
         if has_factory and name not in stored_names and part and _is_single(part):
             yield part

@@ -281,6 +281,8 @@ class StepAttempts:
             if attempt.is_admitted:
                 count_attempt(cell, attempt.name, _outcome_of(attempt.result), current_time() - task.began)
                 await self._linger(attempt)
+        current_step.set(None)  # both refer to the attempt, and that to this task: leave no cycle
+        current_method.set(None)
         del self.active[attempt.number]
         if self.lingering.pop(attempt.number, None) is not None:
             self.freed.append(attempt.number)

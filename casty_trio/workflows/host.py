@@ -117,6 +117,8 @@ INTERNAL_METHODS: Final = (
 
 ADVANCE: Final = PipedResult(Call("advance", {}, id="advance"))
 WAKE: Final = PipedResult(Call("wake", {}, id="wake"))
+ON_ALARM: Final = Call("on_alarm", {}, id="on_alarm")
+ON_REVIEW: Final = Call("review", {}, id="review")
 
 
 class ServedType(NamedTuple):
@@ -175,7 +177,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         """Start for a parent, which gets the outcome as the reply to its call."""
         if self.state.run_id:
             text = (
-                f"the workflow {self._served.type.options.name}/{self.ctx.id} exists: leave id= out, or choose another one"
+                f"the workflow {self._served.type.options.name}/{self._id} exists: leave id= out, or choose another one"
             )
             self._reply(parent, self._gateway.errors.encode(WorkflowExistsError(text)))
         elif refusal := self._served.places.refusal(parent.queues):
@@ -218,7 +220,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             return False
         if len(state.inbox) >= MAX_MESSAGES or len(message) + sum(len(each.encoded) for each in state.inbox) > MAX_BYTES:
             raise WorkflowInboxFullError(
-                f"the workflow {self.ctx.id!r} has not received {len(state.inbox)} messages, and keeps at most "
+                f"the workflow {self._id!r} has not received {len(state.inbox)} messages, and keeps at most "
                 f"{MAX_MESSAGES} or {MAX_BYTES} bytes: send this one later, or let run receive them"
             )
         now = self._env.wall_time()
@@ -288,13 +290,13 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         """Reply to another workflow with the outcome, now or at the end."""
         state, errors = self.state, self._gateway.errors
         if not state.run_id:
-            self._reply(watcher, errors.encode(unknown_workflow(self._served.type.options.name, self.ctx.id)))
+            self._reply(watcher, errors.encode(unknown_workflow(self._served.type.options.name, self._id)))
         elif state.outcome is not None:
             self._reply(watcher, state.outcome)
         elif state.phase is Phase.QUEUED and (refusal := self._served.places.refusal(watcher.queues)):
             self._reply(watcher, Refused(refusal))
         elif len(state.watchers) >= MAX_WATCHERS:
-            text = f"{MAX_WATCHERS} workflows wait for the result of {self.ctx.id!r} already: let an entity pass it on"
+            text = f"{MAX_WATCHERS} workflows wait for the result of {self._id!r} already: let an entity pass it on"
             self._reply(watcher, errors.encode(WorkflowInboxFullError(text)))
         else:
             state.watchers.append(watcher)
@@ -376,7 +378,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
 
     def _started_state(self) -> WorkflowState:
         if not self.state.run_id:
-            raise unknown_workflow(self._served.type.options.name, self.ctx.id)
+            raise unknown_workflow(self._served.type.options.name, self._id)
         return self.state
 
     def _start(self, start: PendingStart, parent: Caller | None) -> None:
@@ -394,7 +396,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         """Ask for a place from the end of the delay. Without a queue, the workflow waits only for that end."""
         state = self.state
         options = replace(start.options, delay=0.0, not_before=state.timer)
-        state.place = self._served.places.enqueue(self._env, self.ctx.id, options)
+        state.place = self._served.places.enqueue(self._env, self._id, options)
         if state.place is not None:
             self._wait_in_queue(replace(start, options=PLAIN_START))
         elif state.timer:
@@ -424,7 +426,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
     def _new_ledger(self, run: LoadedRun) -> Ledger:
         self._turn = -1
         effects = Effects(
-            self.ctx.id,
+            self._id,
             self._served.type.options.journal_limit,
             self._gateway.errors,
             self._send,
@@ -438,7 +440,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
     def _new_execution(self, run: LoadedRun) -> Execution:
         run.close()
         actor = self._cell.context
-        run.execution = self._served.program.new_execution(self.ctx.id, run.journal, actor.log, lambda: actor.system)
+        run.execution = self._served.program.new_execution(self._id, run.journal, actor.log, lambda: actor.system)
         return run.execution
 
     def _is_other_process(self) -> bool:
@@ -520,7 +522,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
 
     def _commit(self, ledger: Ledger, end: End | None = None, *, is_review: bool = False) -> None:
         """Let ``run`` respond to all that waits, and store the entries, the phase and the timers."""
-        state, run, before = self.state, ledger.run, self._review_reasons()
+        state, run, before = ledger.state, ledger.run, _review_reasons(ledger.state)
         self._take_results(ledger)
         ledger.respond()
         must_retry = self._enter_next_phase(ledger, end)
@@ -534,7 +536,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             running_method(self.ctx, type(self), "emit").events.append(self._gateway.codec.encode(entry, check=False))
         self._set_status()
         self._set_alarm()
-        if is_review or must_retry or before != self._review_reasons():
+        if is_review or must_retry or before != _review_reasons(state):
             self._schedule_review(SOON if must_retry else math.inf)
         state.turn += bool(
             ledger.entries or self._attempts.ended or ledger.has_started_steps or state.phase is not before[0]
@@ -542,7 +544,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         self._turn = state.turn
         hold(self._on_stored, state.phase, state.status, state.crashes)
         if state.status not in UNDER_WAY:
-            hold(self._served.results.publish, self.ctx.id, state)
+            hold(self._served.results.publish, self._id, state)
 
     def _enter_next_phase(self, ledger: Ledger, end: End | None) -> bool:
         """End or pause the workflow, or start its steps. Returns the result of `_start_steps`."""
@@ -560,7 +562,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
 
     def _start_steps(self, ledger: Ledger) -> bool:
         """Start the steps that are ready, and enter the phase. Returns whether they have to wait for a possible move."""
-        state, policy, ready = self.state, self._cell.policy, ledger.ready_steps()
+        state, policy, ready = ledger.state, self._cell.policy, ledger.ready_steps()
         assert isinstance(policy, HostedActor)  # it is an entity
         if ready and state.place is not None and state.lacks_place:  # one step is paused, and another one is due
             self._served.places.come_back(state.place)
@@ -607,14 +609,10 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         alarm = min(filter(None, times), default=0.0) if state.phase not in (Phase.PAUSED, Phase.ENDED) else 0.0
         if alarm and alarm != state.alarm:
             with untraced():
-                self.ctx.schedule(ALARM, DelayUntil(min(alarm, LAST_TIME), self._env.wall_time()), self.on_alarm)
+                self._cell.context.timers.once(ALARM, DelayUntil(min(alarm, LAST_TIME), self._env.wall_time()), ON_ALARM)
         elif state.alarm and not alarm:
-            self.ctx.unschedule(ALARM)
+            self._cell.context.timers.cancel(ALARM)
         state.alarm = alarm
-
-    def _review_reasons(self) -> tuple[Phase, bool]:
-        state = self.state
-        return state.phase, state.phase is not Phase.WORKING and bool(state.calls or state.paused_on)
 
     def _schedule_review(self, latest: float = math.inf) -> None:
         state, delay = self.state, math.inf
@@ -627,9 +625,9 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             delay = min(max(FIRST_REVIEW, idle), MAX_WAITING_DELAY)
         if delay < math.inf:
             with untraced():
-                self.ctx.schedule(REVIEW, delay, self.review)
+                self._cell.context.timers.once(REVIEW, delay, ON_REVIEW)
         else:
-            self.ctx.unschedule(REVIEW)
+            self._cell.context.timers.cancel(REVIEW)
 
     # --- Pauses and the end -------------------------------------------------------------------------------------------
 
@@ -664,7 +662,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
             state.set_aside = False
         elif state.set_aside and not was_set_aside:
             hold(self._report_pause, PauseReason(self._set_aside_reason()))
-            hold(self._served.results.publish, self.ctx.id, state)
+            hold(self._served.results.publish, self._id, state)
         for call in [] if state.set_aside else state.open:
             waited = self._env.wall_time() - call.started
             if call.kind == "call" and waited >= LONG_CALL and self._cell.runtime.repeat_log.allows(topic):
@@ -685,7 +683,8 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
     def _end(self, end: End) -> None:
         state = self.state
         state.enter(Phase.ENDED)
-        state.status, state.outcome, state.reason = end.status, end.outcome, short_text(end.reason)
+        state.status, state.reason = end.status, short_text(end.reason)
+        state.result, state.error = (end.outcome, None) if isinstance(end.outcome, Returned) else (None, end.outcome)
         for caller in filter(None, [state.parent, *state.watchers]):
             self._reply(caller, end.outcome)
         for message in state.inbox:
@@ -703,7 +702,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         if operation.kind == "call":
             message = Call(work.method, work.arguments, self._cell.context.self, call_id)
         else:
-            caller = Caller(self._served.type.options.name, self.ctx.id, call_id, self.state.held_queues)
+            caller = Caller(self._served.type.options.name, self._id, call_id, self.state.held_queues)
             if operation.target is not None and work.queue is not None:
                 ticket = new_ticket(self._env, work.queue, *operation.target, work.start)
             child = {"parent": caller, "options": replace(work.start, ticket=ticket)}
@@ -747,6 +746,10 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
         with suppress(CastyError):
             message = self._gateway.codec.decode(encoded)
         self._cell.runtime.dead_letter(message, self._cell.ref, "the workflow has ended without receiving it")
+
+
+def _review_reasons(state: WorkflowState) -> tuple[Phase, bool]:
+    return state.phase, state.phase is not Phase.WORKING and bool(state.calls or state.paused_on)
 
 
 _CRASHED: Final = PauseReason(

@@ -286,7 +286,8 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
         has_attempts: whether steps may run now.
         crashes: how often steps were interrupted since the last progress.
         paused_on: the uid of the node that has paused it, or one of its steps. Another node tries again, unless it is 0.
-        outcome: the result or the error, after the end.
+        result: the result, after a successful end.
+        error: the error, after any other end. One field for both would be a union, which makes each commit slower.
         trace: the span of the start; None outside a trace.
         pending: its start, in `Phase.QUEUED`. Then ``timer`` is the end of its delay.
         place: its place in its queue; None without a queue, and after the end.
@@ -317,7 +318,8 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
     has_attempts: bool = False
     crashes: int = 0
     paused_on: int = 0
-    outcome: Returned | Raised | None = None
+    result: Returned | None = None
+    error: Raised | None = None
     trace: TraceContext | None = None
     pending: PendingStart | None = None
     place: Place | None = None
@@ -326,6 +328,10 @@ class WorkflowState(msgspec.Struct):  # with omit_defaults, the index would lack
     def enter(self, phase: Phase) -> None:
         assert phase in NEXT_PHASES[self.phase], (self.phase, phase)
         self.phase = phase
+
+    @property
+    def outcome(self) -> Returned | Raised | None:
+        return self.result or self.error
 
     @property
     def has_ended(self) -> bool:
