@@ -20,6 +20,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 import anyio
+import trio
 from trio.lowlevel import in_trio_task
 
 from casty_trio.event_loop.asyncio_loop import NurseryTask, awaited_tasks, nursery_task_of
@@ -148,14 +149,16 @@ class StopScope:
     def __init__(self, deadline: float = math.inf) -> None:
         self._deadline = deadline
         self._is_cancelled = False
-        self._scope: anyio.CancelScope | None = None
+        self._scope: anyio.CancelScope | trio.CancelScope | None = None
         self._task: asyncio.Task[Any] | None = None  # only on asyncio, and only inside the block
         self._outer_block: AsyncioCleanUp | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def __enter__(self) -> Self:
-        self._scope = anyio.CancelScope().__enter__()
-        if not in_trio_task():
+        if in_trio_task():
+            self._scope = trio.CancelScope().__enter__()
+        else:
+            self._scope = anyio.CancelScope().__enter__()
             self._task = asyncio.current_task()
             self._outer_block = _innermost_block(nursery_task_of(self._task))
         if self._is_cancelled:

@@ -294,7 +294,12 @@ class Execution:
         if entry.number and self.phase is REPLAYING:
             self._skip_waits(partial(self._is_behind, entry))
         self.loop.now = at
-        self._settle(partial(self._change, entry))
+        if not entry.number or entry.kind == "refused":
+            self._settle(partial(self._change, entry))
+        elif self.phase in (REPLAYING, RUNNING):
+            self._early[entry.number] = self._applied, entry
+            self._offer(entry.number)
+            self._settle(self._next_change())
 
     def _is_behind(self, entry: JournalEntry) -> bool:
         """Whether only a timer keeps ``run`` from taking the end of an operation."""
@@ -321,9 +326,6 @@ class Execution:
             self._cancels += 1
             if loop.cancel_all(interrupts_clean_up=self._cancels > 1) and not self.is_silent:
                 self.warnings.append("cancel() was called again, and has interrupted the clean-up of run")
-        elif entry.number and entry.kind != "refused":
-            self._early[entry.number] = self._applied, entry
-            self._offer(entry.number)
 
     def _offer(self, number: int) -> None:
         """Queue the end of an operation, if its task can take it. Only a cancelled task takes a cancellation."""

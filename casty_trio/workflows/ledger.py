@@ -137,7 +137,8 @@ class Ledger:
             entry.usage = failure.usage
         self.run.startable.pop(number, None)
         self.run.receives.pop(number, None)
-        hold(self._attempts.unstarted.discard, number)
+        if number in self._attempts.unstarted:
+            hold(self._attempts.unstarted.discard, number)
         self.record(entry)
 
     def open_wanted(self, entry: JournalEntry) -> None:

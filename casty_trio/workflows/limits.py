@@ -205,7 +205,7 @@ class Admission(ExitStack):
         self.has_waited: bool = False
         self.use_permit: Callable[[], bool] = lambda: True
         self._limits, self._meter, self._since, self._on_wait = limits, meter, since, on_wait
-        self._place_on_node = self.enter_context(ExitStack())
+        self._has_place_on_node = False
 
     async def pass_own_limits(self, step: str, options: StepOptions) -> None:
         """Wait for ``limit_per_node`` and ``rate``. Raises the `UsageError` of `NodeRates.define`."""
@@ -240,11 +240,14 @@ class Admission(ExitStack):
         places = self._limits.steps
         if not places.take_if_free():
             await self.wait("max_steps", "max_steps of its node", partial(places.wait, self._since))
-        self._place_on_node.callback(places.release)
+        self._has_place_on_node = True
+        self.callback(self.leave_place_on_node)
 
     def leave_place_on_node(self) -> None:
-        """The attempt waits for a workflow, whose steps may need the place."""
-        self._place_on_node.close()
+        """The attempt has ended, or waits for a workflow, whose steps may need the place."""
+        if self._has_place_on_node:
+            self._has_place_on_node = False
+            self._limits.steps.release()
 
     async def wait(self, label: str, description: str, until: Callable[[], Awaitable[object]]) -> None:
         """Await a function, and show the wait in the metrics and in `waits_for`."""
