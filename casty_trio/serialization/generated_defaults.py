@@ -77,7 +77,8 @@ def _generated(value: object, second: object, stored_names: Collection[object]) 
 
 
 def _is_single(value: object) -> bool:
-    return isinstance(value, str | bytes) or not (_field_names(type(value)) or isinstance(value, Collection))
+    cls: Any = type(value)
+    return isinstance(value, str | bytes) or not (_field_names(cls) or isinstance(value, Collection))
 
 
 def _names_in(plain: object) -> Iterator[object]:

@@ -176,9 +176,7 @@ class WorkflowHost(Entity[WorkflowState], index=["status"]):
     async def start_child(self, argument: bytes, parent: Caller, options: StartOptions = PLAIN_START) -> None:
         """Start for a parent, which gets the outcome as the reply to its call."""
         if self.state.run_id:
-            text = (
-                f"the workflow {self._served.type.options.name}/{self._id} exists: leave id= out, or choose another one"
-            )
+            text = f"the workflow {self._served.type.options.name}/{self._id} exists: leave id= out, or choose another one"
             self._reply(parent, self._gateway.errors.encode(WorkflowExistsError(text)))
         elif refusal := self._served.places.refusal(parent.queues):
             self._reply(parent, Refused(refusal))
