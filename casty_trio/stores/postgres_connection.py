@@ -25,7 +25,7 @@ from psycopg.abc import Buffer
 from psycopg.adapt import Dumper, Loader
 from psycopg.conninfo import make_conninfo
 
-from casty_trio.stores.postgres_statements import PreparedStatements
+from casty_trio.stores.postgres_statements import PreparedStatements, SentStatement
 
 SETTINGS: Final = """
 SELECT set_config(name, value, {is_local}) FROM (VALUES
@@ -48,7 +48,7 @@ TABLE_NAME: Final = re.compile(r'"[^"\n]*"|(?<!INDEX )(?<!INDEX IF NOT EXISTS )(
 
 
 class PostgresConnection:
-    """An open connection to a server that is not a standby. Its methods block.
+    """An open connection to a server that is not a standby. Its methods block, except `start`.
 
     Statements name tables without a schema, and run with the isolation level READ COMMITTED: they wait for a locked row, and
     then check their conditions again.
@@ -86,6 +86,10 @@ class PostgresConnection:
         if self._prepared is not None:
             return self._prepared.execute(_with_numbers(statement, self.schema), arguments)
         return self._send(_with_percent_signs(statement, self.schema), arguments)
+
+    def start(self, statement: str, arguments: Sequence[object]) -> SentStatement | None:
+        """Start a statement as for `execute`, without blocking. Returns None and does nothing unless it is prepared."""
+        return None if self._prepared is None else self._prepared.start(_with_numbers(statement, self.schema), arguments)
 
     def execute_script(self, script: str, arguments: Mapping[str, object] | None = None) -> list[tuple[Any, ...]]:
         """Run statements with ``%(name)s`` for their arguments in one transaction, and return the rows of the last one."""

@@ -1,7 +1,7 @@
 """Runs prepared statements with libpq, through the module ``pq`` of psycopg.
 
 A cursor of psycopg takes several times as long. It adapts each item of an array in Python, and parses a long statement
-again for each call. It also takes the GIL several times per statement, and each time it waits for the busy event loop.
+again for each call. It also cannot start a statement without waiting for its end, which the event loop has to do.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from itertools import count
+from selectors import EVENT_READ, EVENT_WRITE, DefaultSelector
 from typing import Any, Final
 
 import psycopg
@@ -16,7 +17,7 @@ from psycopg.abc import Buffer
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.errors import error_from_result
 from psycopg.pq import DiagnosticField, ExecStatus, Format
-from psycopg.pq.abc import PGresult
+from psycopg.pq.abc import PGconn, PGresult
 
 MAX_PREPARED: Final = 100
 """The server keeps a plan for each prepared statement, and the parts of a commit have many combinations."""
@@ -43,26 +44,37 @@ class PreparedStatements:
         self._names: dict[tuple[bytes, tuple[int, ...]], bytes] = {}  # by statement and types; the last used one is last
 
     def execute(self, statement: bytes, arguments: Sequence[object]) -> list[tuple[Any, ...]]:
-        """Run one statement with ``$1`` for its first argument, and return its rows. This blocks, and releases the GIL.
+        """Run one statement with ``$1`` for its first argument, and return its rows. This blocks.
 
         A list needs a cast, such as ``$1::int[]``. Apart from None, it contains only numbers, strings or bytes.
         """
-        types, formats, values = zip(*map(self._dump, arguments), strict=True) if arguments else ((), (), ())
-        key = statement, types
-        name = self._names[key] = self._names.pop(key, None) or self._prepare(statement, types)
-        result = _checked(self._connection.exec_prepared(name, values, formats))
-        self._adapters.set_pgresult(result)
-        try:
-            return self._adapters.load_rows(0, result.ntuples, tuple)
-        finally:
-            self._adapters.set_pgresult(None)  # the result may be large
+        types, formats, values = self._dump_all(arguments)
+        if (statement, types) not in self._names:
+            self._prepare(statement, types)
+        return self._send(statement, types, formats, values).result()
 
-    def _prepare(self, statement: bytes, types: Sequence[int]) -> bytes:
+    def start(self, statement: bytes, arguments: Sequence[object]) -> SentStatement | None:
+        """Start a statement as for `execute`, without blocking. Returns None if it is not prepared for these types."""
+        types, formats, values = self._dump_all(arguments)
+        return self._send(statement, types, formats, values) if (statement, types) in self._names else None
+
+    def _send(
+        self, statement: bytes, types: tuple[int, ...], formats: Sequence[Format], values: Sequence[Buffer | None]
+    ) -> SentStatement:
+        name = self._names[statement, types] = self._names.pop((statement, types))
+        self._connection.send_query_prepared(name, values, formats)
+        return SentStatement(self._connection, self._adapters)
+
+    def _prepare(self, statement: bytes, types: tuple[int, ...]) -> None:
         if len(self._names) >= MAX_PREPARED:
             _checked(self._connection.exec_(b"DEALLOCATE " + self._names.pop(next(iter(self._names)))))
         name = b"casty_%d" % next(self._numbers)
         _checked(self._connection.prepare(name, statement, types))
-        return name
+        self._names[statement, types] = name
+
+    def _dump_all(self, arguments: Sequence[object]) -> tuple[tuple[Any, ...], ...]:
+        """The three columns of `_dump`."""
+        return tuple(zip(*map(self._dump, arguments), strict=True)) or ((), (), ())
 
     def _dump(self, value: Any) -> tuple[int, Format, Buffer | None]:
         """The OID of the type of an argument, its format, and its bytes."""
@@ -72,6 +84,47 @@ class PreparedStatements:
             return INFERRED, *_dump_array(value)
         dumper = self._adapters.get_dumper(value, PyFormat.BINARY)
         return dumper.oid, Format.BINARY, dumper.dump(value)
+
+
+class SentStatement:
+    """A statement that the server runs; see `SentCall`. The connection is busy until `result` has returned."""
+
+    def __init__(self, connection: PGconn, adapters: Transformer) -> None:
+        self._connection = connection
+        self._adapters = adapters
+        self._results: list[PGresult] = []
+        self._has_ended = False
+        self.socket: int = connection.socket
+        self.is_sent: bool = not connection.flush()
+
+    def poll(self) -> bool:
+        """Continue to send and to receive, without blocking. Returns whether the transaction has ended."""
+        try:
+            self.is_sent = self.is_sent or not self._connection.flush()
+            self._connection.consume_input()
+        except psycopg.OperationalError:
+            for result in self._results:  # the server may have sent the reason why it has closed the connection
+                _checked(result)
+            raise
+        while not (self._has_ended or self._connection.is_busy()):
+            if (next_result := self._connection.get_result()) is None:  # only after the commit
+                self._has_ended = True
+            else:
+                self._results.append(next_result)
+        return self._has_ended
+
+    def result(self) -> list[tuple[Any, ...]]:
+        """Block until the transaction has ended, and return the rows."""
+        while not (self._has_ended or self.poll()):
+            with DefaultSelector() as selector:
+                selector.register(self.socket, EVENT_READ if self.is_sent else EVENT_READ | EVENT_WRITE)
+                selector.select()
+        [rows] = map(_checked, self._results)  # if the commit fails, its error follows the rows
+        self._adapters.set_pgresult(rows)
+        try:
+            return self._adapters.load_rows(0, rows.ntuples, tuple)
+        finally:
+            self._adapters.set_pgresult(None)  # the result may be large
 
 
 def _dump_array(items: list[Any]) -> tuple[Format, bytes]:

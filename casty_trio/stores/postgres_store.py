@@ -1,7 +1,8 @@
 """Keeps the state of durable actors in PostgreSQL, for clusters. Needs the extra ``postgres``.
 
-psycopg has no support for Trio, so its blocking functions run in threads. Each batch is one statement that commits by
-itself; `stores.postgres_connection` has the reason, and the rules for statements.
+psycopg has no support for Trio, so its blocking functions run in a thread. The event loop itself sends the statements that
+are prepared. Each batch is one statement that commits by itself; `stores.postgres_connection` has the reason, and the rules
+for statements.
 """
 
 from __future__ import annotations
@@ -878,7 +879,10 @@ class PostgresStore(SqlStore):
         return int(examined)
 
     async def _execute(self, statement: LiteralString, *arguments: object) -> list[tuple[Any, ...]]:
-        return await self._connection.run(lambda connection: connection.execute(statement, arguments))
+        return await self._connection.run(
+            lambda connection: connection.execute(statement, arguments),
+            lambda connection: connection.start(statement, arguments),
+        )
 
     async def _execute_script(self, script: LiteralString, **arguments: object) -> list[tuple[Any, ...]]:
         return await self._connection.run(lambda connection: connection.execute_script(script, arguments))

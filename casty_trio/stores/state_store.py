@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import weakref
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from hashlib import blake2b
@@ -52,6 +52,7 @@ from casty_trio.stores.state_index import (
 )
 
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 
 MOST_KEY_BYTES: Final = 1_000
 """The length of ids and tags in UTF-8. PostgreSQL has no index for texts of more than 2 704 bytes."""
@@ -1233,6 +1234,26 @@ class Closable(Protocol):
 C = TypeVar("C", bound=Closable)
 
 
+class SentCall(Protocol[T_co]):
+    """A call that was started without blocking. The connection is busy until `result` has returned.
+
+    Attributes:
+        socket: becomes readable when the database replies.
+        is_sent: whether the whole request has been sent.
+    """
+
+    socket: int
+    is_sent: bool
+
+    def poll(self) -> bool:
+        """Read what has arrived, and return whether `result` would return without blocking."""
+        ...
+
+    def result(self) -> T_co:
+        """Block until the call has ended, and return its result."""
+        ...
+
+
 class DatabaseConnection(Generic[C]):
     """Calls the library of a database in a thread, one call at a time. Several event loops may use it one after the other.
 
@@ -1287,8 +1308,13 @@ class DatabaseConnection(Generic[C]):
                 await self.close()
                 raise
 
-    async def run(self, work: Callable[[C], T]) -> T:
+    async def run(self, work: Callable[[C], T], start: Callable[[C], SentCall[T] | None] | None = None) -> T:
         """Call a function with the connection.
+
+        Parameters:
+            work: the function; called in the thread.
+            start: starts the same work without blocking, or returns None if it cannot; called in the event loop. This
+                saves two switches between threads.
 
         Raises:
             ConnectionError: there is no connection.
@@ -1297,6 +1323,9 @@ class DatabaseConnection(Generic[C]):
         async with self._turn():
             if self._connection is None:
                 raise ConnectionError(f"{self._name} {self._problem}")
+            assert self._thread is not None  # there is a connection
+            if start is not None and not self._thread.unanswered and (sent := start(self._connection)) is not None:
+                return await self._in_time(self._thread.finish(sent))
             return await self._call(partial(work, self._connection))
 
     def _turn(self) -> anyio.Lock:
@@ -1307,8 +1336,11 @@ class DatabaseConnection(Generic[C]):
 
     async def _call(self, function: Callable[[], T]) -> T:
         assert self._thread is not None  # the callers have checked it
+        return await self._in_time(self._thread.call(function))
+
+    async def _in_time(self, call: Awaitable[T]) -> T:
         with anyio.move_on_after(self._timeout, shield=self._may_write):
-            return await self._thread.call(function)
+            return await call
         self._stop_thread(f"has not answered for {self._timeout:g} s")
         raise TimeoutError(f"{self._name} {self._problem}")
 
@@ -1352,13 +1384,29 @@ class DatabaseThread:
 
     async def call(self, function: Callable[[], T]) -> T:
         """Call a function in the thread. If the caller is cancelled, the function runs nevertheless."""
-        results: list[Outcome[T]] = []
-        self._calls.put((function, results))
-        self.unanswered += 1
+        results = self._submit(function)
         while self.unanswered:  # the calls of cancelled callers come first
             await anyio.wait_readable(self._signals)
             self.unanswered -= len(self._signals.recv(self.unanswered))
         return results.pop().unwrap()
+
+    async def finish(self, sent: SentCall[T]) -> T:
+        """Wait for the result of a call. The thread takes over if request or reply are large, or the caller is cancelled."""
+        if sent.is_sent:
+            try:
+                await anyio.wait_readable(sent.socket)
+            except BaseException:
+                self._submit(sent.result)
+                raise
+            if sent.poll():
+                return sent.result()
+        return await self.call(sent.result)
+
+    def _submit(self, function: Callable[[], T]) -> list[Outcome[T]]:
+        results: list[Outcome[T]] = []
+        self._calls.put((function, results))
+        self.unanswered += 1
+        return results
 
 
 def _serve(calls: SimpleQueue[ThreadCall | None], sender: socket, resources: ExitStack) -> None:

@@ -109,6 +109,43 @@ async def test_session_keeps_only_the_last_used_prepared_statements() -> None:
         assert connection.execute("SELECT count(*) FROM pg_prepared_statements") == [(MAX_PREPARED,)]
 
 
+async def test_prepared_statement_may_be_larger_than_the_buffers_of_the_socket() -> None:
+    async with opened(new_database()) as store:
+        for value in (b"prepares", bytes(range(256)) * 20_000, b"small"):
+            assert await store._execute("SELECT ?::bytea", value) == [(value,)]
+
+
+async def test_result_of_a_cancelled_read_does_not_reach_the_next_caller() -> None:
+    database = new_database()
+    statement: LiteralString = "SELECT ?::text FROM pg_advisory_xact_lock_shared(1)"
+    async with opened(database) as reader:
+        await reader.open_read_only()
+        await reader._execute(statement, "prepares")
+        with psycopg.connect(database) as other:
+            other.execute("SELECT pg_advisory_xact_lock(1)")
+            async with anyio.create_task_group() as nursery:
+                nursery.start_soon(reader._execute, statement, "cancelled")
+                await until(lambda: bool(other.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount))
+                nursery.cancel_scope.cancel()
+        assert [await reader._execute(statement, text) for text in ("a", "b")] == [[("a",)], [("b",)]]
+
+
+FAIL_AT_THE_END = """
+CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE NOTICE 'sends the rows'; RAISE 'no'; END $$;
+CREATE CONSTRAINT TRIGGER fail AFTER UPDATE ON casty_entity INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION fail()
+"""
+
+
+async def test_commit_that_fails_after_its_rows_were_sent_is_not_accepted(database: str) -> None:
+    async with opened(database) as store:
+        await store.claim([ANN])
+        await store.commit([event(ANN, 1)])
+        query(database, FAIL_AT_THE_END)
+        with pytest.raises(psycopg.errors.RaiseException):
+            await store.commit([event(ANN, 2)])
+        assert await store.read("ledger", "ann") == StoredState(1, 1)
+
+
 async def test_commit_looks_up_each_answer_once() -> None:
     claims = [StateClaim("ledger", str(number), 1) for number in range(20)]
     lookups: LiteralString = "SELECT idx_scan FROM pg_stat_xact_user_tables WHERE relid = ?::text::regclass"
