@@ -10,9 +10,9 @@ import struct
 from collections.abc import Sequence
 from itertools import count
 from selectors import EVENT_READ, EVENT_WRITE, DefaultSelector
-from typing import Any, Final
+from typing import Any, Final, cast
 
-import psycopg
+import psycopg.abc
 from psycopg.abc import Buffer
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.errors import error_from_result
@@ -39,7 +39,7 @@ class PreparedStatements:
 
     def __init__(self, driver: psycopg.Connection) -> None:
         self._connection = driver.pgconn
-        self._adapters = Transformer(driver)
+        self._adapters: psycopg.abc.Transformer = Transformer(driver)
         self._numbers = count(1)
         self._names: dict[tuple[bytes, tuple[int, ...]], bytes] = {}  # by statement and types; the last used one is last
 
@@ -68,7 +68,7 @@ class PreparedStatements:
     def _prepare(self, statement: bytes, types: tuple[int, ...]) -> None:
         if len(self._names) >= MAX_PREPARED:
             _checked(self._connection.exec_(b"DEALLOCATE " + self._names.pop(next(iter(self._names)))))
-        name = b"casty_%d" % next(self._numbers)
+        name = b"statement_%d" % next(self._numbers)
         _checked(self._connection.prepare(name, statement, types))
         self._names[statement, types] = name
 
@@ -81,7 +81,7 @@ class PreparedStatements:
         if value is None:
             return INFERRED, Format.BINARY, None
         if isinstance(value, list):
-            return INFERRED, *_dump_array(value)
+            return INFERRED, *_dump_array(cast("list[object]", value))
         dumper = self._adapters.get_dumper(value, PyFormat.BINARY)
         return dumper.oid, Format.BINARY, dumper.dump(value)
 
@@ -89,13 +89,13 @@ class PreparedStatements:
 class SentStatement:
     """A statement that the server runs; see `SentCall`. The connection is busy until `result` has returned."""
 
-    def __init__(self, connection: PGconn, adapters: Transformer) -> None:
+    def __init__(self, connection: PGconn, adapters: psycopg.abc.Transformer) -> None:
         self._connection = connection
         self._adapters = adapters
         self._results: list[PGresult] = []
         self._has_ended = False
-        self.socket: int = connection.socket
         self.is_sent: bool = not connection.flush()
+        self.socket: int = connection.socket
 
     def poll(self) -> bool:
         """Continue to send and to receive, without blocking. Returns whether the transaction has ended."""

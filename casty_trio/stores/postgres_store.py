@@ -225,27 +225,25 @@ UPDATE casty_entity e SET claim = 0 FROM ended w WHERE (e.kind, e.id) = (w.kind,
 LIST_ANSWERS: Final = """
 WITH answered AS MATERIALIZED (
     SELECT * FROM unnest(?::int[], ?::text[], ?::bytea[], ?::bigint[], ?::bigint[]) AS a(n, ask, reply, keep, message)
-), repeated AS (
-    SELECT ARRAY(SELECT n FROM answered a WHERE (SELECT true FROM casty_answer x WHERE x.ask = a.ask)) AS actors
+), repeated AS MATERIALIZED (
+    SELECT n FROM answered a WHERE (SELECT true FROM casty_answer x WHERE x.ask = a.ask)
 )
 """
 """The first part of the statement of a commit. ``n`` is the place of an actor in the batch. The second part is
 `CHANGE_ONE_ROW` or `CHANGE_ROWS`, which returns the actors that are ``accepted``. Further parts store something only for
 these actors.
 
-``repeated`` has the actors with an ask that is answered already. As an array, it is computed once: in a join, the server
-would look up all answers of the batch again for each actor."""
-
-NO_ANSWERS: Final = "WITH repeated AS (SELECT '{}'::int[] AS actors)"
-"""Takes the place of `LIST_ANSWERS` in a commit without answers."""
+``repeated`` has the actors with an ask that is answered already. It is materialized, because the server would otherwise
+look up all answers of the batch again for each actor."""
 
 ROW_COLUMNS: Final = "n, kind, id, claim, revision, number, state, state_revision, last_commit, member, index_fields"
 
 MAY_COMMIT: Final = f"""
 (e.kind, e.id, e.claim) = (w.kind, w.id, w.claim) AND w.last_commit IN (-1, e.last_commit) AND {IS_NOT_DOWN}
-AND w.n <> ALL((SELECT actors FROM repeated)::int[])
+AND NOT EXISTS (SELECT FROM repeated r WHERE r.n = w.n)
 """
-"""Whether the change ``w`` of the row ``e`` is accepted."""
+"""Whether the change ``w`` of the row ``e`` is accepted. Keep ``NOT EXISTS``, also without answers: with other
+conditions, the server plans a join that reads all rows of ``casty_entity``."""
 
 UPDATE_ROW: Final = f"""
 UPDATE casty_entity e
@@ -776,8 +774,8 @@ class PostgresStore(SqlStore):
         changes = [(n, *_row_change(commit)) for n, commit in enumerate(commits)]
         answers = _answer_rows(commits, replaces=False)
         change_rows, values = (CHANGE_ONE_ROW, changes[0]) if len(commits) == 1 else (CHANGE_ROWS, _columns(11, changes))
-        statement = LIST_ANSWERS + change_rows + ADD_ANSWERS if answers else NO_ANSWERS + change_rows
-        arguments: list[Any] = [*_columns(5, answers), *values] if answers else [*values]
+        statement = LIST_ANSWERS + change_rows + (ADD_ANSWERS if answers else "")
+        arguments: list[Any] = [*_columns(5, answers), *values]
         if replacing := _answer_rows(commits, replaces=True):
             statement += REPLACE_ANSWERS
             arguments += _columns(5, replacing)

@@ -130,6 +130,16 @@ async def test_result_of_a_cancelled_read_does_not_reach_the_next_caller() -> No
         assert [await reader._execute(statement, text) for text in ("a", "b")] == [[("a",)], [("b",)]]
 
 
+async def test_prepared_statement_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    statement: LiteralString = "SELECT pg_sleep(?)"
+    async with opened(new_database()) as store:
+        await store._execute(statement, 0.0)
+        monkeypatch.setattr(store._connection, "_timeout", 0.01)
+        for error in (TimeoutError, ConnectionError):  # the connection is not used again
+            with pytest.raises(error, match="PostgreSQL has not answered"):
+                await store._execute(statement, 5.0)
+
+
 FAIL_AT_THE_END = """
 CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE NOTICE 'sends the rows'; RAISE 'no'; END $$;
 CREATE CONSTRAINT TRIGGER fail AFTER UPDATE ON casty_entity INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION fail()
