@@ -198,8 +198,7 @@ class RealEnv(Env):
     def rng(self) -> random.Random:
         return self._rng
 
-    def now(self) -> float:
-        return _monotonic_time()
+    now = staticmethod(_monotonic_time)  # without a Python call, because it runs for each message to an entity
 
     def wall_time(self) -> float:
         return time.time()

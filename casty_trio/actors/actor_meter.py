@@ -131,9 +131,13 @@ class ActorMeter:
 
     def end(self) -> None:
         """End the present call, if there is one."""
-        method, self.method = self.method, None
+        method = self.method
         if method is not None:
-            method.waiting.add(self._began - self._arrived)
+            self.method = None
+            if self._began == self._arrived:  # an ask of an idle actor
+                method.waiting.counts[0] += 1
+            else:
+                method.waiting.add(self._began - self._arrived)
             method.handling.add(self._clock() - self._began)
             if self.outcome == "ok":
                 method.ok += 1

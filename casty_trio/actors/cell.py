@@ -367,8 +367,8 @@ class ActorCell(Generic[R]):
         kind: object = type(message)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
         if kind is NoMessage:
             return message.pending  # type: ignore[no-any-return] # it is a `NoMessage`
-        slot, behavior = self.present.slot, self.behavior
-        if self.mailbox.meter is not None:
+        slot, behavior, is_metered = self.present.slot, self.behavior, self.mailbox.meter is not None
+        if is_metered:
             self.meter.begin(self.present.message, has_waited=ask is None)
         if kind is WatchNotice:
             result = behavior.handle_signal(message.signal)
@@ -379,7 +379,7 @@ class ActorCell(Generic[R]):
         pending = None if result is None or result is SAME else self._apply(result)
         if slot is not None and slot.closed and self.extras.used_stash is not None:
             self.extras.used_stash.detach(slot)  # the handler may have stashed the message before it answered
-        if pending is None:
+        if pending is None and is_metered:
             self.meter.end()
         return pending
 

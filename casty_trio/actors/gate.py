@@ -6,6 +6,10 @@ continue.
 
 The gate adds up the time that actors take. After `TURN` seconds it closes, and their tasks wait in a queue. It stays closed
 for some rounds of the scheduler, in which only other tasks run. Then the waiting tasks continue, the oldest first.
+
+Closing is expensive, because each ask then needs the mailbox and two task switches. So the gate counts the rounds of the
+scheduler in the second half of a turn. If there are enough, the other tasks have had their turn, and the first half does not
+count any more.
 """
 
 from __future__ import annotations
@@ -26,6 +30,8 @@ TURN: Final = 0.05
 FREE_ROUNDS: Final = 10
 """The most rounds of the scheduler without actors. A heartbeat needs several from the socket to its answer."""
 
+HALF_TURN: Final = TURN / 2
+
 
 class HandlerGate:
     """Limits the time that the actors of a node take before its other tasks run.
@@ -38,15 +44,15 @@ class HandlerGate:
     def __init__(self) -> None:
         self.time_left: float = math.inf  # the gate is always open while its own task does not run
         self.closes_at: float = math.inf
-        self._until_closed = ParkingLot()
+        self._until_half_turn = ParkingLot()
         self._waiting: deque[Callable[[], object]] = deque()  # functions that continue the tasks
 
     @delay_ctrl_c
     def charge(self, began: float) -> None:
         """Count the time for which an actor has run since a `real_time`."""
         self.time_left -= real_time() - began
-        if self.time_left <= 0:
-            self._until_closed.unpark()
+        if self.time_left <= HALF_TURN:
+            self._until_half_turn.unpark()
 
     def guard(self, run: Callable[..., Coroutine[Any, Any, None]], *args: object) -> Coroutine[Any, Any, None]:
         """Call the function of a task. The resulting coroutine passes the gate before each of its steps."""
@@ -62,14 +68,19 @@ class HandlerGate:
         return yielded
 
     async def run(self) -> None:
-        """Open the gate again whenever it has closed, until cancelled."""
+        """Give the actors new time whenever the other tasks have had their turn, until cancelled."""
         try:
+            self.time_left = TURN
             while True:
-                self.time_left = TURN
-                await self._serve_queue()
+                if self.time_left > HALF_TURN:
+                    await self._until_half_turn.park()
+                await self._wait_rounds_while_open()
                 if self.time_left > 0:
-                    await self._until_closed.park()
-                await self._let_others_run()
+                    self.time_left += HALF_TURN
+                else:
+                    await self._let_others_run()
+                    self.time_left = TURN
+                    await self._serve_queue()
         finally:
             self.time_left = math.inf
             self._release(len(self._waiting))
@@ -81,6 +92,11 @@ class HandlerGate:
             self._release(count)
             count *= 2
             await checkpoint()
+
+    async def _wait_rounds_while_open(self) -> None:
+        for _ in range(FREE_ROUNDS):
+            if self.time_left > 0:
+                await checkpoint()
 
     async def _let_others_run(self) -> None:
         ends = real_time() + TURN

@@ -251,7 +251,7 @@ class ClientRegionRef(ClusterRef[ShardEnvelope[M]]):
         if not isinstance(message, ShardEnvelope):
             raise UsageError(f"{self.path} takes ShardEnvelope(entity_id, message), not {type(message).__name__}")
         num_shards = self.runtime.num_shards[self.shard_type]
-        envelope = cast("ShardEnvelope[object]", message)
+        envelope: ShardEnvelope[Any] = message  # pyright: ignore[reportUnknownVariableType] # `cast` would cost a call
         return _entity_frame(self.refs, self.shard_type, num_shards, envelope.entity_id, envelope.message, ask, timeout)
 
     def route(self, message: Any, ask: ClientAsk | None) -> Stream:

@@ -20,7 +20,7 @@ import anyio
 from anyio.abc import ByteStream, Listener, SocketAttribute
 
 from casty_trio.errors import HandshakeError, SettingsError
-from casty_trio.event_loop import current_time
+from casty_trio.event_loop import running_loop
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.statistics import AccessStatistics
 from casty_trio.settings import AccessSettings
@@ -49,12 +49,13 @@ class RateLimiter:
     def __init__(self, rate: int, on_limited: Callable[[], None]) -> None:
         self._rate = rate
         self._level = 0.0
-        self._updated = current_time()
+        self._clock = running_loop().clock
+        self._updated = self._clock()
         self._on_limited = on_limited
 
     def __call__(self, size: int) -> float:
         """Count received bytes. Returns the seconds to wait before receiving more."""
-        now = current_time()
+        now = self._clock()
         self._level = max(0.0, self._level - (now - self._updated) * self._rate) + size
         self._updated = now
         if self._level <= self._rate:

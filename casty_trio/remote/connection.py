@@ -26,6 +26,7 @@ from casty_trio.actors.ask import budget_of, fail_unsent
 from casty_trio.actors.meters import outcome_of
 from casty_trio.actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk, WatchableRef, Watcher
 from casty_trio.actors.runtime import ActorRuntime
+from casty_trio.env import running_thread
 from casty_trio.errors import (
     AskError,
     DecodeError,
@@ -139,7 +140,8 @@ class RemoteReplyRef(ReplySlot):
         if self.closed:
             connection.runtime.dead_letter(message, self, late_reply_reason(self), late=True)
             return
-        connection.runtime.check_thread()
+        if running_thread() != connection.runtime.thread:
+            connection.runtime.check_thread()
         try:
             connection.link.write(FrameKind.REPLY, self._encode(message))
         except (LinkClosedError, LinkFullError, PeerLimitError) as error:

@@ -28,7 +28,6 @@ from typing import Final
 import anyio
 import msgspec
 from anyio.abc import ByteStream
-from anyio.lowlevel import checkpoint
 
 from casty_trio.env import Env, limit_unsent
 from casty_trio.errors import (
@@ -369,7 +368,7 @@ class Link:
                 tasks.cancel_scope.cancel()
 
     async def _read(self, on_frame: Callable[[int, memoryview], None], pace: Callable[[int], float] | None) -> None:
-        stream, session = self._stream, self.session
+        stream, session, loop = self._stream, self.session, running_loop()
         data = b""  # the session may have messages that arrived with the end of the handshake
         while True:
             size = len(data)
@@ -378,11 +377,11 @@ class Link:
             del data  # the session may have copied it, to join it with the bytes before
             self._frames_in += len(frames)
             part_size = min(max(len(frames) // PARTS, PART_LEAST), PART_MOST)
-            part_start, began = 0, anyio.current_time()
+            part_start, began = 0, loop.clock()
             for start in range(0, len(frames) or 1, PART_LEAST):  # also without messages, there may be answers to send
-                if start - part_start >= part_size or anyio.current_time() - began > PART_TIME:
-                    await checkpoint()
-                    part_start, began = start, anyio.current_time()
+                if start - part_start >= part_size or (start and loop.clock() - began > PART_TIME):
+                    await loop.checkpoint()
+                    part_start, began = start, loop.clock()
                 if not self._handle(frames[start : start + PART_LEAST], on_frame):
                     break
             if pace is not None and (pause := pace(size)) > 0:
