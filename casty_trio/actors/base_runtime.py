@@ -57,6 +57,7 @@ class BaseRuntime(ABC):
         loop: the event loop; unset before the block is entered.
         clock: returns the scheduler's time.
         thread: the thread that has entered the block, and no other, may use the system; 0 before that.
+        running: whether the system is inside its block.
         gate: keeps busy actors from delaying heartbeats; None without a cluster, and in simulations.
         tracer: creates spans while the system runs; None if it makes no traces.
         meters: the counters for the report.
@@ -102,7 +103,8 @@ class BaseRuntime(ABC):
         self._numbered_asks: WeakValueDictionary[int, ReplySlot] = WeakValueDictionary()
         self.deadlines: Deadlines[Expiring] = Deadlines()
         self.clock: Callable[[], float] = current_time
-        self._was_entered = self._closed = False
+        self.running: bool = False
+        self._closed = False
         self.thread: int = 0
         self.tracer: Tracer | None = None
         self._incarnation = self._retired_sent = self._retired_handled = 0
@@ -110,11 +112,6 @@ class BaseRuntime(ABC):
         self.stopped_at: float = 0.0
         self._throttled_log = ThrottledLogger(self.log, self.env.now)
         self.dead_letters: ActorRef[Any] = DeadLetterRef(self.address_of, self.check_thread, self.dead_letter)
-
-    @property
-    def running(self) -> bool:
-        """Whether the system is inside its block."""
-        return self._was_entered and not self._closed
 
     @property
     def has_ended(self) -> bool:
@@ -166,7 +163,7 @@ class BaseRuntime(ABC):
     def check_loop(self) -> None:
         """Refuse a wait in another thread, or in another event loop of this one: the actors do not run meanwhile."""
         self.check_thread()
-        if not self.loop.is_running:
+        if not self.loop.is_running():
             raise UsageError(
                 f"the block of {self.name} was entered in another event loop: enter a system or client in this one, or run "
                 "both in one loop (pytest-asyncio: the same loop_scope for the fixture and the tests)"

@@ -81,6 +81,7 @@ class ActorRuntime(BaseRuntime):
     # `open` sets these attributes of the base class. Without the annotations, type checkers might infer other types.
     uid: int
     thread: int
+    running: bool
     loop: EventLoop
     clock: Callable[[], float]
     started_at: float
@@ -123,7 +124,7 @@ class ActorRuntime(BaseRuntime):
         Raises:
             SystemClosedError: the block was entered before.
         """
-        if self._was_entered:
+        if self.running or self._closed:
             raise SystemClosedError(f"{self.name} was entered before: make a new system for a new block")
 
     def require_persistence(self) -> PersistenceView:
@@ -146,7 +147,7 @@ class ActorRuntime(BaseRuntime):
         self.check_can_open()
         if os.getpid() != self._process:  # other forks of the process may enter their copies, too
             self.uid = self.env.uid()
-        self.thread, self._was_entered = running_thread(), True
+        self.thread, self.running = running_thread(), True
         entered.add(self)
         enable_loggers()
         self.loop = running_loop()
@@ -169,7 +170,7 @@ class ActorRuntime(BaseRuntime):
         self.repeat_log.log_omitted()
         if self.clustered:
             self.log.info("stopped")
-        self._closed, self.stopped_at = True, self.clock()
+        self.running, self._closed, self.stopped_at = False, True, self.clock()
         self._watchdog.stop()
         self.deadlines.close()
         for slot in self.asks.close():
@@ -306,7 +307,7 @@ class ActorRuntime(BaseRuntime):
             if isinstance(ref, BroadcastRef):
                 return await ref.ask_each(msg_factory, timeout=timeout, watch=watch)
             self._check_plain_ref(ref, watch, idempotency_key)
-        if self._closed or running_thread() != self.thread or not self.loop.is_running:
+        if self._closed or running_thread() != self.thread or not self.loop.is_running():
             self.check_running()
             self.check_loop()
         if type(timeout) is not float or not timeout >= 0.0:  # a fast check of the usual values

@@ -87,14 +87,6 @@ class ClientRefs:
         check_entity_message(shard_type, entity_id)
         return ClientEntityRef[Any](self, shard_type, entity_id)
 
-    def encode(self, message: Any) -> tuple[str, bytes]:
-        """The wire name and the bytes of a message.
-
-        Raises:
-            EncodeError: the message cannot be encoded.
-        """
-        return self.codec.encode(message, self.write_ref)
-
     def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
         """Encode a ref in a message.
 
@@ -315,7 +307,7 @@ def _entity_frame(
     refs: ClientRefs, shard_type: str, num_shards: int, entity_id: str, message: Any, ask: int, timeout: float | None
 ) -> tuple[int, bytes]:
     check_entity_message(shard_type, entity_id, message)
-    name, body = refs.encode(message)
+    name, body = refs.codec.encode(message, refs.write_ref)
     return FrameKind.ENTITY, messages.pack_entity(ask, timeout, shard_type, num_shards or 1, entity_id, name, body)
 
 
@@ -337,7 +329,7 @@ class ClientRef(ClusterRef[Any]):
         return None if ref_codec.is_reply(self._address.path) else self.runtime.actors.tracer
 
     def frame(self, message: Any, ask: int, timeout: float | None) -> tuple[int, bytes]:
-        name, body = self.refs.encode(message)
+        name, body = self.refs.codec.encode(message, self.refs.write_ref)
         address = self._address
         target = (address.path, address.incarnation)
         return FrameKind.ACTOR, messages.pack_actor(ask, timeout, target, name, body, address.uid)
@@ -378,7 +370,7 @@ class PathRef(ClusterRef[Any]):
         return ActorAddress(self.runtime.system_name, path)
 
     def frame(self, message: Any, ask: int, timeout: float | None) -> tuple[int, bytes]:
-        name, body = self.refs.encode(message)
+        name, body = self.refs.codec.encode(message, self.refs.write_ref)
         fields = (ask, timeout, self._delivery, self._receptionist, self._target, name, messages.raw(body))
         return FrameKind.SEND, messages.pack(fields)
 

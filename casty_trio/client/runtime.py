@@ -198,7 +198,7 @@ class ClientRuntime:
         idempotency_key: str | None = None,
     ) -> Coroutine[Any, Any, Any]:
         """See `ClusterClient.ask`. Another thread may create the coroutine, so the thread is checked when it runs."""
-        if not self.is_open:
+        if not self.actors.running or self.failure:
             raise self._closed_error()
         if getattr(ref, "runtime", None) is not self and not self.is_local(ref):
             raise UsageError(f"{ref!r} is not a ref of this client")

@@ -261,7 +261,6 @@ class AsyncioLoop(EventLoop):
         self.checkpoint_if_cancelled: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled
         self.new_parking: Callable[[], Parking] = AsyncioParking
 
-    @property
     def is_running(self) -> bool:
         return self._loop.is_running()
 

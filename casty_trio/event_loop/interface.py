@@ -89,10 +89,9 @@ class EventLoop(ABC):
     checkpoint_if_cancelled: Callable[[], Awaitable[None]]
     new_parking: Callable[[], Parking]
 
-    @property
     @abstractmethod
     def is_running(self) -> bool:
-        """Whether the event loop runs. Read it only in the thread of the loop."""
+        """Whether the event loop runs. Call it only in the thread of the loop."""
 
     @abstractmethod
     def call_from_thread(self, function: Callable[[*Ts], object], *args: *Ts) -> None:

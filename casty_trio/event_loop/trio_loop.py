@@ -59,7 +59,6 @@ class TrioLoop(EventLoop):
         self._token = trio.lowlevel.current_trio_token()
         self._root: Any = trio.lowlevel.current_root_task()
 
-    @property
     def is_running(self) -> bool:
         return self._root.coro.cr_frame is not None  # Trio runs until this task ends
 

@@ -52,7 +52,7 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.remote.admission import AdmissionControl
 from casty_trio.remote.watches import RemoteWatches, Target
 from casty_trio.serialization.codec import KEYED, TRACED, Codec
-from casty_trio.serialization.refs import EncodedMessage
+from casty_trio.serialization.refs import REPLY, EncodedMessage, unpack_reply
 from casty_trio.transport import messages
 from casty_trio.transport.connection import Link
 from casty_trio.transport.frames import RUNNING_KINDS, FrameKind
@@ -220,12 +220,13 @@ class RemoteReplyRef(ReplySlot):
         self.closed: bool = True
         self.held_by = self.callee = None
         self.sent: SentAsk | None = None
-        slots = self.connection.incoming_asks
-        if slots.get(self.number) is self:
-            del slots[self.number]
-            if self.connection.peer is None and self.number not in self.connection.queries:  # a node counts its own asks
-                self.connection.runtime.meters.asks[self._outcome] += 1
-            self.connection.queries.discard(self.number)
+        connection, number = self.connection, self.number
+        if connection.incoming_asks.get(number) is self:
+            del connection.incoming_asks[number]
+            if number in connection.queries:
+                connection.queries.remove(number)
+            elif connection.peer is None:  # a node counts its own asks
+                connection.runtime.meters.asks[self._outcome] += 1
         if self.carrier is not None:  # the reply may have come in another way
             self.carrier.ask_ended(self)
 
@@ -537,6 +538,9 @@ class PeerConnection:
 
     def read_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
         """Decode a ref of the other end."""
+        if code == REPLY:
+            number = unpack_reply(payload)
+            return self.incoming_asks.get(number) or RemoteReplyRef(self, number, math.inf)
         return self._node.read_ref_of(self, code, payload)
 
     def has_permission(self, granted: bool | tuple[str, ...]) -> bool:

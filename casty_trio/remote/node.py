@@ -517,10 +517,7 @@ class Node:
         return written
 
     def read_ref_of(self, connection: PeerConnection, code: int, payload: memoryview) -> ActorRef[Any]:
-        """Decode a ref of the other end of a connection."""
-        if code == refs.REPLY:
-            number = refs.unpack_reply(payload)
-            return connection.incoming_asks.get(number) or RemoteReplyRef(connection, number, math.inf)
+        """Decode a ref of the other end of a connection. The connection decodes the reply refs of its asks itself."""
         if code == refs.ADDRESS:
             return self.resolve_sent(refs.unpack_address(payload), connection)
         if code != refs.ENTITY and connection.peer is None:

@@ -587,12 +587,13 @@ class ShardingService:
         if problem is not None:
             self._remote.refuse_message(connection, frame, slot, problem)
             return
-        is_forwarded = from_client and (region is None or not region.is_here(frame.entity_id))
+        assert region is not None  # that would be a problem
+        is_forwarded = from_client and not region.is_here(frame.entity_id)
         is_accepted = slot is None and frame.is_accepted
-        has_to_wait = is_accepted and region is not None and not region.entities.has_room(frame.entity_id)
-        limit = None if region is None else region.entities.memory_limit
+        has_to_wait = is_accepted and not region.entities.has_room(frame.entity_id)
+        limit = region.entities.memory_limit
         message = self._remote.decode(connection, frame, slot, forward=is_forwarded or has_to_wait, limit=limit)
-        if region is not None and message is not REFUSED:
+        if message is not REFUSED:
             message = AcceptedMessage(message) if is_accepted else message
             region.deliver_remote(frame.entity_id, message, slot, from_client=from_client)
 
