@@ -198,7 +198,8 @@ class RealEnv(Env):
     def rng(self) -> random.Random:
         return self._rng
 
-    now = staticmethod(_monotonic_time)  # without a Python call, because it runs for each message to an entity
+    def now(self) -> float:
+        return _monotonic_time()
 
     def wall_time(self) -> float:
         return time.time()

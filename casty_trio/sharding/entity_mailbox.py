@@ -67,7 +67,7 @@ class EntityActorRef(LocalRef[Any]):
         if slot is None or kind is AcceptedMessage or kind is RoomQuery:
             self.admit(message, slot, self._mailbox.put)
         else:
-            LocalRef.deliver(self, message, slot)  # `super` is slow before Python 3.12
+            super().deliver(message, slot)
 
     def admit(self, message: Any, slot: ReplySlot | None, put: Callable[[Any], None]) -> None:
         """Apply the table of this module to a message. If it is taken, ``put`` gets it as an item of a mailbox."""

@@ -1,5 +1,6 @@
 """Link over an in-memory stream, on Trio and asyncio: writing, queue limits, and the end of the link."""
 
+import time
 from collections.abc import Callable
 from functools import partial
 
@@ -10,6 +11,7 @@ import sniffio
 
 from casty_trio.errors import LinkClosedError, LinkFullError, MessageTooLargeError, ProtocolError
 from casty_trio.settings import LinkSettings
+from casty_trio.transport.connection import PART_LEAST, PART_TIME
 from casty_trio.transport.frames import FrameKind, encode_frame, pack_header
 from tests.transport.streams import open_links, running_links
 
@@ -58,16 +60,18 @@ async def test_first_replies_are_sent_before_all_requests_are_read() -> None:
         assert len(one.bodies) == 64
 
 
-async def test_other_tasks_run_between_messages_that_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_other_tasks_run_between_messages_that_take_long() -> None:
+    def answer_slowly() -> None:
+        time.sleep(1.5 * PART_TIME / PART_LEAST)
+        other.link.write(FrameKind.REPLY, b"answer")
+
     async with running_links() as (one, other):
-        now = anyio.current_time()
-        monkeypatch.setattr(anyio, "current_time", lambda: now + len(other.bodies) * 0.01)  # each message takes 10 ms
-        other.on_frame = lambda: other.link.write(FrameKind.REPLY, b"answer")
-        for _ in range(1000):
+        other.on_frame = answer_slowly
+        for _ in range(160):  # without the time limit, a part would have 48 messages
             one.link.write(FrameKind.ACTOR, b"question")
         await anyio.wait_all_tasks_blocked()
         assert max(len(frames_in(sent)) for sent in other.pipe.sends) <= 32
-        assert len(one.bodies) == 1000
+        assert len(one.bodies) == 160
 
 
 async def test_control_frames_overtake_messages_and_their_pieces() -> None:
