@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import takewhile
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -16,6 +15,10 @@ from casty_trio.stores.state_store import (
     StateCommit,
     StoredState,
 )
+
+MAX_SHARED_BYTES: Final = 8 * 1024 * 1024
+"""Bytes that further changes of an actor may add to a commit. A larger commit could reach the time limit of the store in
+each attempt, although each of its changes would pass."""
 
 
 def combine(changes: list[Outcome]) -> Outcome:
@@ -97,7 +100,12 @@ class ChangeQueue(list[Outcome]):
             at: time in seconds since 1970.
             number: random number of the commit.
         """
-        changes = [self[0], *takewhile(lambda change: not (self._singles or change.erases_until), self[1:])]
+        changes, size = self[:1], 0
+        for change in self[1:]:
+            size += change.added_bytes
+            if self._singles or change.erases_until or size > MAX_SHARED_BYTES:
+                break
+            changes.append(change)
         self._number, self._sent, self.is_unclear = number, len(changes), True
         change = combine(changes)
         return StateCommit(

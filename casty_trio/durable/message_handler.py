@@ -181,7 +181,8 @@ class MessageHandler:
             if self._actor.loss is not None:
                 self._give_up(slot, self._actor.loss)
                 return None
-        transaction = Transaction(self._storage, self._actor.changes.revision, message, slot, ask_id, item)
+        revision = self._actor.changes.revision
+        transaction = Transaction(self._storage, revision, message, slot, ask_id, item, self._actor.wait_stored)
         if item is not None and isinstance(item.message, CastyError):  # it cannot be decoded
             if stored_name(item.stored.message):
                 return self._accept(transaction, transaction.roll_back(item.message))
@@ -248,7 +249,7 @@ class MessageHandler:
         """Queue an outcome for the store, and keep its calls until all changes that it has seen are stored."""
         slot, item = transaction.slot, transaction.item
         if outcome.failure is not None:
-            return self._fail(outcome, item)
+            return self._fail(outcome, slot, item)
         if outcome.verdict != "ok":
             self._cell.count_as(outcome.verdict)
         if outcome.refusal:
@@ -319,7 +320,7 @@ class MessageHandler:
             return self._actor.wait_stored(min(len(self._actor.changes), MAX_CHANGES) - 1)
         return outcome.then
 
-    def _fail(self, outcome: Outcome, item: StoredItem | None) -> Result:
+    def _fail(self, outcome: Outcome, slot: ReplySlot | None, item: StoredItem | None) -> Result:
         """Store what has to be known about a failed attempt, and raise its failure in the cell."""
         error, outcome.failure = outcome.failure, None
         assert error is not None
@@ -334,19 +335,21 @@ class MessageHandler:
             self._actor.queue(outcome)
         has_to_wait = outcome.needs_commit or (self._actor.runner.runs_methods and self._actor.changes)
         if has_to_wait and failure is not None and item is None:
-            return self._raise_when_stored(failure)
+            return self._raise_when_stored(failure, slot)
         try:
             raise error
         finally:
             del error, failure  # their traceback refers to this frame: leave no cycle
 
-    async def _raise_when_stored(self, failure: Exception) -> None:
+    async def _raise_when_stored(self, failure: Exception, slot: ReplySlot | None) -> None:
         """The error may follow from changes that are not stored yet.
 
         Also, the caller may try again as soon as it has the error. Then any owner has to find the record of this attempt.
         """
         await self._actor.wait_stored()
-        raise failure
+        if self._actor.loss is None or slot is None:
+            raise failure
+        self._give_up(slot, self._actor.loss)
 
     async def _refuse(self, outcome: Outcome, message: object, item: StoredItem | None) -> None:
         """Set a message aside whose method has refused it, because no caller would see that."""
@@ -357,6 +360,9 @@ class MessageHandler:
             return
         try:
             await self._actor.wait_stored()
+            if self._actor.loss is not None:  # the refusal may follow from a change that was never stored
+                self._give_up(None, self._actor.loss)
+                return
             await self._calls.retry(
                 partial(self._actor.attempts.set_aside, self._actor, item.stored.position, outcome.refusal)
             )

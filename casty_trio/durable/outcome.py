@@ -95,6 +95,16 @@ class Outcome(msgspec.Struct, eq=False):
         )
 
     @property
+    def added_bytes(self) -> int:
+        """The bytes that it adds to a shared commit. The state does not count, because a commit has only the last one."""
+        size = sum(map(len, self.events))
+        for stored in (*self.messages, *filter(None, self.timers.values())):
+            size += len(stored.message)
+        for answer in self.answers:
+            size += len(answer.reply)
+        return size
+
+    @property
     def deletes_state(self) -> bool:
         """Whether the state is deleted."""
         return self.state is None and self.state_revision != UNCHANGED

@@ -49,10 +49,11 @@ class Transaction:
         slot: the ask that has brought the message; None for other messages.
         ask_id: the id of that ask, if it may come again.
         item: the stored message that has brought the message; None for other messages.
+        wait_stored: waits until the changes of earlier messages are stored, or lost.
         outcome: the changes and sends so far.
     """
 
-    __slots__ = ("_new_state", "_revision", "ask_id", "item", "message", "outcome", "slot", "storage")
+    __slots__ = ("_new_state", "_revision", "ask_id", "item", "message", "outcome", "slot", "storage", "wait_stored")
 
     def __init__(
         self,
@@ -62,12 +63,14 @@ class Transaction:
         slot: ReplySlot | None,
         ask_id: AskId | None,
         item: StoredItem | None,
+        wait_stored: Callable[[], Awaitable[None]],
     ) -> None:
         self.storage: ActorStorage = storage
         self.message: object = message
         self.slot: ReplySlot | None = slot
         self.ask_id: AskId | None = ask_id
         self.item: StoredItem | None = item
+        self.wait_stored: Callable[[], Awaitable[None]] = wait_stored
         self.outcome: Outcome = Outcome(revision)
         self._revision = revision
         self._new_state: NewState | None = None

@@ -2,7 +2,8 @@
 
 The decoded copy after a method protects against two things that an encoding does not show. The method may have put an equal
 but shared object into the state, or have given a part of the state to other code. Either needs an assignment, or a
-name from outside the method. The test is conservative: a method that fails it is only slower.
+name from outside the method, or code of the state's own classes, such as a cached property.
+The test is conservative: a method that fails it is only slower.
 """
 
 from __future__ import annotations
@@ -11,18 +12,50 @@ import dis
 import inspect
 from functools import lru_cache
 from types import CodeType, FunctionType
-from typing import Final
+from typing import Any, Final, Literal, get_args, get_origin
 
 from casty_trio.entities.entity_object import PLAIN
+from casty_trio.errors import UnsupportedTypeError
+from casty_trio.model.message_types import strip_annotation
+from casty_trio.serialization.type_inspection import fields_of, is_data, subclasses
 
 WAYS_OUT: Final = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_SLICE", "STORE_GLOBAL", "IMPORT_NAME"})
 
+STANDARD_MODULES: Final = frozenset({"builtins", "collections", "collections.abc", "types", "typing"})
+"""The modules of containers and unions, whose methods keep nothing that an encoding does not show."""
 
-def is_contained(instance: object, name: str) -> bool:
-    """Whether a method assigns nothing, and uses only the state, its arguments, classes, constants and such methods."""
+
+def is_contained(instance: object, name: str, state_members: frozenset[str] | None) -> bool:
+    """Whether a method assigns nothing, and uses only the state, its arguments, classes, constants and such methods.
+
+    Parameters:
+        instance: the object of the entity class.
+        name: the name of the method.
+        state_members: the result of `members_of_classes` for the type of the state.
+    """
     cls: type = type(instance)
     names = _used_names(cls, getattr(cls, name, None))
-    return names is not None and names.isdisjoint(vars(instance)) and name not in vars(instance)
+    if names is None or state_members is None:
+        return False
+    return names.isdisjoint(state_members) and names.isdisjoint(vars(instance)) and name not in vars(instance)
+
+
+def members_of_classes(state_type: Any) -> frozenset[str] | None:
+    """The names of all members, other than fields, of the classes in a state. None if a class cannot be inspected."""
+    annotations, names = [state_type], set[str]()
+    for annotation in annotations:  # the loop adds further ones
+        try:
+            stripped = strip_annotation(annotation)
+            cls = get_origin(stripped) or stripped
+            fields = fields_of(stripped) if is_data(cls) else ()
+        except (UnsupportedTypeError, NameError, TypeError):
+            return None
+        parts = [] if cls is Literal else [*get_args(stripped), *(field.annotation for field in fields)]
+        if isinstance(cls, type) and cls.__module__ not in STANDARD_MODULES and not issubclass(cls, PLAIN):
+            names |= set(dir(cls)) - {field.name for field in fields}
+            parts += subclasses(cls)
+        annotations += [part for part in parts if part not in annotations]
+    return frozenset(names)
 
 
 @lru_cache(maxsize=10_000)
@@ -39,6 +72,9 @@ def _used_names(cls: type, method: object) -> frozenset[str] | None:
         used = {name for code in codes for name in code.co_names}
         if "system" in used or not all(isinstance(function.__globals__.get(name), (*PLAIN, type)) for name in used):
             return None
+        classes = [value for name in used if isinstance(value := function.__globals__.get(name), type)]
+        if not all(isinstance(inspect.getattr_static(each, name, None), PLAIN) for each in classes for name in used):
+            return None  # all entities share the attributes of a class
         found = (inspect.getattr_static(cls, name, None) for name in used - names)
         members += [each for each in found if not isinstance(each, PLAIN)]
         names |= used

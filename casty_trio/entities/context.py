@@ -270,7 +270,9 @@ class EntityContext:
             >>> return [line async for _, line in self.ctx.history(Line)]
         """
         own = new_proxy(self._gateway, self._cls, self.id, None, None)
-        return EntityEvents(target_of(own), event_types, after, follows=False)
+        method = current_method.get()
+        wait_stored = method.wait_stored if method is not None and method.owner is self else None
+        return EntityEvents(target_of(own), event_types, after, follows=False, wait_stored=wait_stored)
 
     def delete(self) -> None:
         """Remove the state, the events and the timers of this entity when the method returns.

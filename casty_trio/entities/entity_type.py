@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar, get_args, get_origin
 
 import msgspec
 
+from casty_trio.entities.contained_methods import members_of_classes
 from casty_trio.entities.index import EntityIndex
 from casty_trio.entities.options import EntityBase, EntityOptions, options_of
 from casty_trio.entities.resources import resource, resources_of
@@ -231,6 +232,11 @@ class EntityType:
                 f"{name} begins with the state {name_of(self.state_type)}(), so give each field a default, or begin with "
                 f"None by adding '| None' to Entity[...]: {describe_error(error)}"
             ) from error
+
+    @cached_property
+    def state_members(self) -> frozenset[str] | None:
+        """The names of the methods and properties of the classes in the state; see `members_of_classes`."""
+        return members_of_classes(self.state_type)
 
     def check_state(self, state: object) -> None:
         """Raise an `EncodeError` if a method has assigned another class to ``self.state``, or an attribute that is lost."""

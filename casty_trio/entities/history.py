@@ -9,7 +9,7 @@ The numbers skip, so they do not show that events are missing. Each page has the
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Self, TypeVar
 
 from anyio.lowlevel import checkpoint
@@ -33,10 +33,18 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
         after: the number of the last event that the program has; 0 for none.
         follows: whether it waits for new events. Otherwise, it ends with those that were stored at its first step.
         reports_deletion: whether it raises `EventsDeletedError` for a deleted entity also if it has returned all its events.
+        wait_stored: awaited before the first read. A method of a pipelined entity starts before earlier events are stored.
     """
 
     def __init__(
-        self, target: EntityTarget, types: tuple[type[T], ...], after: int, *, follows: bool, reports_deletion: bool = False
+        self,
+        target: EntityTarget,
+        types: tuple[type[T], ...],
+        after: int,
+        *,
+        follows: bool,
+        reports_deletion: bool = False,
+        wait_stored: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         check_event_classes(types)
         check_count("after", after, 0, LAST_POSITION)
@@ -44,6 +52,7 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
         self._classes = EventClasses(target.gateway.codec, types)
         self._follows = follows
         self._reports_deletion = reports_deletion
+        self._wait_stored = wait_stored
         self._after = after  # the number up to which all events were returned or skipped
         self._until = LAST_POSITION
         self._events: deque[tuple[int, bytes]] = deque()
@@ -84,6 +93,8 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
         """Ask for the next events. A cancellation or an error changes nothing."""
         if not self._follows and (self._end_revision is not None or self._after >= self._until):
             raise StopAsyncIteration
+        if self._wait_stored is not None and not self._has_read:
+            await self._wait_stored()
         target, after, seen = self._target, self._after, self._end_revision
         try:
             page: StoredHistory = await target.gateway.query(

@@ -146,7 +146,7 @@ class EntityHost(Runner):
         run = RunningMethod(
             self._context, state.value, transaction.outcome.held, partial(self._nested_calls, transaction, call)
         )
-        run.planned = call.planned
+        run.planned, run.wait_stored = call.planned, transaction.wait_stored
         invocation = Invocation(transaction, call, method, arguments, run, transaction.key is not None)
         if self._needs_task(method.name):
             return self._run_in_task(invocation)
@@ -274,7 +274,8 @@ class EntityHost(Runner):
         if not (run.has_used_state or run.events or is_referred_to):
             return False
         self._type.check_state(run.state)
-        new_state = state.encode(run.state, may_keep=not run.held and is_contained(self._object.instance, method.name))
+        may_keep = not run.held and is_contained(self._object.instance, method.name, self._type.state_members)
+        new_state = state.encode(run.state, may_keep=may_keep)
         if is_referred_to:
             new_state = NewState(run.state, new_state.encoded)
         is_created = run.has_assigned_state and not state.is_stored and run.state is not None

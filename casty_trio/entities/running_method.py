@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from datetime import datetime
 from typing import Any, Final
@@ -23,6 +23,7 @@ class RunningMethod:
         held_for_rollback: the tells that are stored with a rollback, the newest first.
         ticks: the recurring timers that it has set, or has cancelled (None), by name.
         planned: see `Call`.
+        wait_stored: see `Transaction`; None in a step of a workflow.
         events: the emitted events, encoded.
         items: see `StateCommit`. The method has to change its state, too.
         has_used_state: whether the method has read or assigned ``self.state``.
@@ -55,6 +56,7 @@ class RunningMethod:
         "result",
         "state",
         "ticks",
+        "wait_stored",
     )
 
     def __init__(self, owner: object, state: Any, held: list[HeldCall], new_nested: Callable[[], NestedCalls]) -> None:
@@ -64,6 +66,7 @@ class RunningMethod:
         self.held_for_rollback: list[HeldCall] = []
         self.ticks: dict[str, Tick | None] = {}
         self.planned: datetime | None = None
+        self.wait_stored: Callable[[], Awaitable[None]] | None = None
         self._new_nested = new_nested
         self._nested: NestedCalls | None = None
         self.events: list[bytes] = []
