@@ -46,16 +46,20 @@ def members_of_classes(state_type: Any) -> frozenset[str] | None:
     for annotation in annotations:  # the loop adds further ones
         try:
             stripped = strip_annotation(annotation)
-            cls = get_origin(stripped) or stripped
+            cls: Any = get_origin(stripped) or stripped
             fields = fields_of(stripped) if is_data(cls) else ()
         except (UnsupportedTypeError, NameError, TypeError):
             return None
-        parts = [] if cls is Literal else [*get_args(stripped), *(field.annotation for field in fields)]
-        if isinstance(cls, type) and cls.__module__ not in STANDARD_MODULES and not issubclass(cls, PLAIN):
+        parts = [] if get_origin(stripped) is Literal else [*get_args(stripped), *(field.annotation for field in fields)]
+        if _may_have_own_code(cls):
             names |= set(dir(cls)) - {field.name for field in fields}
             parts += subclasses(cls)
         annotations += [part for part in parts if part not in annotations]
     return frozenset(names)
+
+
+def _may_have_own_code(cls: object) -> bool:
+    return isinstance(cls, type) and cls.__module__ not in STANDARD_MODULES and not issubclass(cls, PLAIN)
 
 
 @lru_cache(maxsize=10_000)

@@ -7,6 +7,7 @@ would not be Base64. So the model would not see what it sees outside a workflow.
 from __future__ import annotations
 
 from functools import cache
+from types import GenericAlias
 from typing import Any, Final
 
 from pydantic import ConfigDict, TypeAdapter
@@ -32,4 +33,5 @@ CODEC: Final = _Codec()
 @cache
 def _adapter(tp: Any) -> TypeAdapter[list[Any]]:
     """It is one for a list, because pydantic takes no configuration for a dataclass."""
-    return TypeAdapter(list[tp], config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"))
+    list_type: Any = GenericAlias(list, (tp,))
+    return TypeAdapter(list_type, config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"))
