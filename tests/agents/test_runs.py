@@ -165,16 +165,18 @@ async def test_toolset_of_one_run_pauses_before_its_tool_runs(
 
 @virtual_time
 async def test_runs_with_other_deps_keep_their_results_in_another_order(entity_system: TestSystem) -> None:
-    agent = Agent(Script("for ann", "for bob").model, name="reports", deps_type=str, capabilities=[CastyDurability()])
-    tenants = ["ann", "bob"]
+    agent = Agent(Script("one", "two").model, name="reports", deps_type=str, capabilities=[CastyDurability()])
+    tenants, seen = ["ann", "bob"], list[str]()
 
     async def body() -> str:
         results = await current_workflow().gather(*(agent.run("report", deps=each) for each in tenants))
-        return results[tenants.index("ann")].output
+        seen.append(results[tenants.index("ann")].output)
+        return seen[-1]
 
     workflow = await start(entity_system, body)
+    [first] = seen  # either run may have reached the model first
     tenants.reverse()
-    assert await replayed_result(entity_system, workflow) == "for ann"
+    assert await replayed_result(entity_system, workflow) == first
 
 
 @virtual_time
