@@ -295,7 +295,7 @@ def planted(session: nox.Session) -> None:
 def hostile(session: nox.Session) -> None:
     """Attack a node over real sockets. Other clients must get replies within 100 ms, so the machine must be idle."""
     install(session, "test")
-    session.env["CASTY_LONGEST_ASK"] = "0.1"
+    session.env["CASTY_MAX_ASK_SECONDS"] = "0.1"
     session.run("pytest", "-rP", "tests/remote/test_attacks.py", *session.posargs)
 
 

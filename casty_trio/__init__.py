@@ -57,6 +57,7 @@ from casty_trio.model.address import ActorAddress
 from casty_trio.model.allocation import AllocationStrategy, ExplicitShards, LeastShards, RendezvousHash, ShardHost
 from casty_trio.model.behavior import Behaviors, SnapshotEvery
 from casty_trio.model.context import ActorContext, Behavior, Mailbox, System
+from casty_trio.model.cron_and_intervals import Cron, Every
 from casty_trio.model.entity import EntityInfo, Passivation, ShardEnvelope, daemon_id
 from casty_trio.model.events import ActorStopped, ClusterState, EventStream, Lagged, Signal, Terminated, TopologySnapshot
 from casty_trio.model.lease import Lease
@@ -64,7 +65,6 @@ from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.projection import PersistedEvent
 from casty_trio.model.pubsub import ClientReceptionist, Delivery, PubSub, Topic
 from casty_trio.model.rate import Rate
-from casty_trio.model.recurrence import Cron, Every
 from casty_trio.model.ref import ActorRef, BroadcastRef, DaemonsRef
 from casty_trio.model.restart_strategies import (
     AllForOneStrategy,
@@ -89,7 +89,7 @@ from casty_trio.model.services import (
 )
 from casty_trio.model.shared_data import SharedCounter, SharedData, SharedFlag, SharedMap, SharedRegister, SharedSet
 from casty_trio.model.workflow import WorkflowHandle, WorkflowInfo
-from casty_trio.queues.queue import Queue, QueueInfo
+from casty_trio.queues.queue_options import Queue, QueueInfo
 from casty_trio.receive_channel import MailboxReceiveChannel
 from casty_trio.schedules.access import Schedules
 from casty_trio.serialization.codec import Serializer, as_converter
@@ -100,7 +100,7 @@ from casty_trio.stores.sqlite_store import MemoryStore, SqliteStore
 from casty_trio.stores.state_store import StateStore
 from casty_trio.system import ActorSystem, ClusteredActorSystem, shutdown_on_signals
 from casty_trio.workflows.context import WorkflowContext, current_workflow
-from casty_trio.workflows.steps import StepKeywords, step
+from casty_trio.workflows.step_decorator import StepKeywords, step
 from casty_trio.workflows.workflow import Workflow, WorkflowCancelled
 
 __all__ = [

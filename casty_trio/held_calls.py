@@ -78,7 +78,7 @@ method_calls: Final[ContextVar[HeldMethodCalls | None]] = ContextVar("casty_trio
 
 
 @contextmanager
-def leaving_methods_at_once() -> Generator[None]:
+def leaving_methods_immediately() -> Generator[None]:
     """Do not hold the calls of the block if the caller is the method of an entity."""
     before = method_calls.set(None)
     try:

@@ -34,7 +34,7 @@ the former holder has stopped before the lease expires."""
 TIMEOUT: Final = 5
 """Seconds to wait for a connection to PostgreSQL, and for its answer."""
 
-MOST_ATTEMPTS: Final = 20
+MAX_ATTEMPTS: Final = 20
 """How often a call reads a lease of Kubernetes again because somebody else has changed it at the same time."""
 
 BEGIN: Final = f"SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = '{TIMEOUT}s';"
@@ -308,7 +308,7 @@ class KubernetesLease(Lease):
         Parameters:
             changes: returns the fields to write, from the present ``spec`` and the time of the server.
         """
-        for _ in range(MOST_ATTEMPTS):
+        for _ in range(MAX_ATTEMPTS):
             found = await self._call("GET", self._name, accepted=(404,))
             exists = found.status != 404
             lease: dict[str, Any] = msgspec.json.decode(found.body) if exists else {"metadata": {"name": self._name}}
@@ -323,7 +323,7 @@ class KubernetesLease(Lease):
                 written = await self._call("POST", "", lease, accepted=(409,))
             if written.status < 300:
                 return spec
-        raise OSError(f"the lease {self._name} has changed during each of {MOST_ATTEMPTS} attempts to write it")
+        raise OSError(f"the lease {self._name} has changed during each of {MAX_ATTEMPTS} attempts to write it")
 
     async def _call(self, method: str, name: str, body: object = None, *, accepted: tuple[int, ...]) -> ApiResponse:
         """Call the API. ``accepted`` has the statuses of failures that the caller handles."""

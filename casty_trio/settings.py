@@ -20,8 +20,8 @@ from typing import Any, Final, Literal, cast, get_args
 
 from casty_trio.errors import SettingsError
 from casty_trio.validation import (
-    LONGEST_ROLE,
-    LONGEST_TIME,
+    MAX_DURATION,
+    MAX_ROLE_LENGTH,
     FiniteSeconds,
     Interval,
     NonNegativeInt,
@@ -248,7 +248,7 @@ class ClusterSettings(SettingsSection):
         for name in ("stable_after", "removal_margin"):
             value = getattr(self, name)
             if value != "auto":
-                check_number(f"ClusterSettings.{name}", value, "seconds, 0 or more, or 'auto'", 0, LONGEST_TIME)
+                check_number(f"ClusterSettings.{name}", value, "seconds, 0 or more, or 'auto'", 0, MAX_DURATION)
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,8 +295,8 @@ class ReceptionistSettings(SettingsSection):
 
     def __post_init__(self) -> None:
         check_fields(self)
-        if type(self.role) is not str or len(self.role) > LONGEST_ROLE:
-            allowed = f'a role of at most {LONGEST_ROLE} characters, or "" for every node'
+        if type(self.role) is not str or len(self.role) > MAX_ROLE_LENGTH:
+            allowed = f'a role of at most {MAX_ROLE_LENGTH} characters, or "" for every node'
             refuse("ReceptionistSettings.role", self.role, allowed)
 
 
@@ -313,7 +313,7 @@ class ShardingSettings(SettingsSection):
         leave_timeout: time that a leaving node has to move its shards. Open work is cancelled five seconds before its end,
             or after four fifths of it if that is later. The default fits into the 30 s that Kubernetes gives a pod.
         rebalance_interval: time between two calls of the allocation strategy, and the delay after a change of the members.
-        longest_stay: longest pause between moves of the same shard while the members stay the same. The pause starts at
+        max_stay: longest pause between moves of the same shard while the members stay the same. The pause starts at
             ``rebalance_interval`` and doubles with each move. With 0, it does not grow.
         buffer: maximum number of messages of one type that a node keeps while the owner of their shard is unknown, or while
             the ids of remembered entities are being stored. Further ones become dead letters.
@@ -324,7 +324,7 @@ class ShardingSettings(SettingsSection):
     drain_timeout: FiniteSeconds = 10.0
     leave_timeout: FiniteSeconds = 25.0
     rebalance_interval: Interval = 1.0
-    longest_stay: FiniteSeconds = 60.0
+    max_stay: FiniteSeconds = 60.0
     buffer: PositiveInt = 10_000
 
     def __post_init__(self) -> None:
@@ -340,23 +340,27 @@ class EntitySettings(SettingsSection):
             any actor, within `ActorSettings.grace`. Passivation waits as long for the tasks of ``ctx.start_soon``.
         revive_rate: maximum number of remembered entities or daemons of one type that a node starts per second;
             ``math.inf`` for all at once.
-        restart_least: delay before a remembered entity or a daemon that has failed starts again. It doubles each time.
-        restart_most: longest such delay.
+        min_restart_delay: delay before a remembered entity or a daemon that has failed starts again. It doubles each time.
+        max_restart_delay: longest such delay.
         keep_deleted: time for which the store keeps the row of a durable actor without a state, for example after a
             deletion; less than 10 s count as 10 s. The row keeps out former owners, such as a node that was paused.
     """
 
     stop_timeout: Seconds = 10.0
     revive_rate: float = 1_000.0
-    restart_least: Interval = 1.0
-    restart_most: Interval = 60.0
+    min_restart_delay: Interval = 1.0
+    max_restart_delay: Interval = 60.0
     keep_deleted: Seconds = 86_400.0
 
     def __post_init__(self) -> None:
         check_fields(self)
         check_number("EntitySettings.revive_rate", self.revive_rate, "a number, 1 or more", 1)
-        if self.restart_least > self.restart_most:
-            refuse("EntitySettings.restart_least", self.restart_least, f"at most restart_most, {self.restart_most:g} s")
+        if self.min_restart_delay > self.max_restart_delay:
+            refuse(
+                "EntitySettings.min_restart_delay",
+                self.min_restart_delay,
+                f"at most max_restart_delay, {self.max_restart_delay:g} s",
+            )
 
 
 @dataclass(frozen=True, slots=True)

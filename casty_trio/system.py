@@ -59,8 +59,8 @@ from casty_trio.serialization import refs
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.settings import ASK_TIMEOUT, AccessSettings, LinkSettings, Settings, SettingsSection, merge_settings
-from casty_trio.stores.locations import parse_store
 from casty_trio.stores.state_store import StateStore
+from casty_trio.stores.store_urls import parse_store
 from casty_trio.tls import Config
 from casty_trio.transport.connection import Connector
 from casty_trio.transport.session import Secrets, StoredSecret

@@ -17,12 +17,12 @@ from typing import Annotated, Any, Final, NoReturn, cast, get_origin, get_type_h
 from casty_trio.connection_strings import may_contain_password, safe_repr
 from casty_trio.errors import SettingsError, UsageError
 
-ROLES_MOST: Final = 64
-LONGEST_ROLE: Final = 64
-MOST_SHARDS: Final = 65_536
-LONGEST_HOST: Final = 255
-LONGEST_TEXT: Final = 255
-LONGEST_TIME: Final = sys.float_info.max
+MAX_ROLES: Final = 64
+MAX_ROLE_LENGTH: Final = 64
+MAX_SHARDS: Final = 65_536
+MAX_HOST_LENGTH: Final = 255
+MAX_TEXT_LENGTH: Final = 255
+MAX_DURATION: Final = sys.float_info.max
 """The longest finite time, in seconds."""
 
 
@@ -61,7 +61,7 @@ def check_number(what: str, value: Any, allowed: str, least: float, most: float 
 def check_seconds(what: str, value: Any, *, positive: bool = False, finite: bool = False) -> None:
     """Check for a time in seconds, 0 or more. ``math.inf`` is allowed unless the time must be finite."""
     allowed = f"seconds, {'more than 0' if positive else '0 or more'}{' and finite' if finite else ''}"
-    check_number(what, value, allowed, 0, LONGEST_TIME if finite else math.inf)
+    check_number(what, value, allowed, 0, MAX_DURATION if finite else math.inf)
     if positive and not value > 0:
         refuse(what, value, allowed)
 
@@ -139,14 +139,14 @@ def check_event_classes(event_types: tuple[object, ...]) -> None:
 def check_text(what: str, value: Any) -> None:
     """Check for a name that can be sent to other nodes: 1 to 255 characters that can be encoded as UTF-8."""
     is_text = isinstance(value, str) and value.encode(errors="ignore").decode() == value
-    if not is_text or not 0 < len(value) <= LONGEST_TEXT:
-        refuse(what, value, f"a text of 1 to {LONGEST_TEXT} characters")
+    if not is_text or not 0 < len(value) <= MAX_TEXT_LENGTH:
+        refuse(what, value, f"a text of 1 to {MAX_TEXT_LENGTH} characters")
 
 
 def check_host(what: str, value: object) -> None:
     """Check for a host name or IP address, without looking it up."""
-    if not isinstance(value, str) or len(value) > LONGEST_HOST:
-        refuse(what, value, f"a text of at most {LONGEST_HOST} characters")
+    if not isinstance(value, str) or len(value) > MAX_HOST_LENGTH:
+        refuse(what, value, f"a text of at most {MAX_HOST_LENGTH} characters")
     if may_contain_password(value):
         refuse(what, value, "a host name or IP address")
     if value.startswith("["):  # as in a URL; resolvers would take it for an unknown name
@@ -195,10 +195,10 @@ def check_roles(what: str, value: Iterable[object] | None) -> tuple[str, ...]:
     value = () if value is None else value
     roles = [value] if isinstance(value, str | bytes) or not isinstance(value, Iterable) else [*value]
     for role in roles:
-        if role is value or not isinstance(role, str) or not 0 < len(role) <= LONGEST_ROLE:
-            refuse(what, role, f"an iterable of names of at most {LONGEST_ROLE} characters")
-    if len(set(roles)) > ROLES_MOST:
-        refuse(what, roles, f"at most {ROLES_MOST} names")
+        if role is value or not isinstance(role, str) or not 0 < len(role) <= MAX_ROLE_LENGTH:
+            refuse(what, role, f"an iterable of names of at most {MAX_ROLE_LENGTH} characters")
+    if len(set(roles)) > MAX_ROLES:
+        refuse(what, roles, f"at most {MAX_ROLES} names")
     return tuple(sorted({str(role) for role in roles}))
 
 
@@ -206,8 +206,8 @@ def check_role(what: str, value: object) -> str:
     """Return the role in an argument; "" for None."""
     if value is None:
         return ""
-    if not isinstance(value, str) or not 0 < len(value) <= LONGEST_ROLE:
-        refuse(what, value, f"None or a name of at most {LONGEST_ROLE} characters")
+    if not isinstance(value, str) or not 0 < len(value) <= MAX_ROLE_LENGTH:
+        refuse(what, value, f"None or a name of at most {MAX_ROLE_LENGTH} characters")
     return str(value)
 
 

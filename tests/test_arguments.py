@@ -142,10 +142,10 @@ def distributed_behaviors() -> Iterator[Row]:
     allowed, bad = "a number, 1 or more", [*NO_NUMBERS, None, 0.9]
     yield "EntitySettings.revive_rate", keyword(EntitySettings, "revive_rate"), allowed, bad
     finite = f"{POSITIVE[0]} and finite"
-    for name in ("restart_least", "restart_most"):
+    for name in ("min_restart_delay", "max_restart_delay"):
         yield f"EntitySettings.{name}", keyword(EntitySettings, name), finite, [*POSITIVE[1], math.inf]
-    least = lambda value: EntitySettings(restart_least=value, restart_most=1.0)  # noqa: E731 - short like the other rows
-    yield "EntitySettings.restart_least", least, "at most restart_most, 1 s", [1.5, 60.0]
+    least = lambda value: EntitySettings(min_restart_delay=value, max_restart_delay=1.0)  # noqa: E731 - short like the other rows
+    yield "EntitySettings.min_restart_delay", least, "at most max_restart_delay, 1 s", [1.5, 60.0]
     yield "EntitySettings.stop_timeout", keyword(EntitySettings, "stop_timeout"), *REQUIRED
 
 

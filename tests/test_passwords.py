@@ -22,7 +22,7 @@ from casty_trio import ActorSystem, ClusterClient, ClusteredActorSystem, Postgre
 from casty_trio.cli.commands import main
 from casty_trio.connection_strings import SECRET_KEYS, parse_dsn
 from casty_trio.errors import SettingsError
-from casty_trio.stores.locations import parse_store
+from casty_trio.stores.store_urls import parse_store
 from tests.stores.postgres import new_database
 
 WORDS = ("Xyzzy", "plugh", "48213")

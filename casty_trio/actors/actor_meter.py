@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Any, final
 
-from casty_trio.actors.mailbox import MessagesWaiting
+from casty_trio.actors.mailbox_items import MessagesWaiting
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -125,7 +125,7 @@ class ActorMeter:
         if not has_waited:
             self._arrived = self._began
 
-    def begin_again(self) -> None:
+    def start_again(self) -> None:
         """Count the time of the present call so far as waiting."""
         self._began = self._clock()
 

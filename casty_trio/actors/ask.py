@@ -29,10 +29,10 @@ from casty_trio.held_calls import (
 )
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.deadlines import ScheduledCall
-from casty_trio.model.delay import timeout_error
 from casty_trio.model.failures import after_repetition
 from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import describe_recipient
+from casty_trio.model.timeout_reason import timeout_error
 
 if TYPE_CHECKING:
     from casty_trio.actors.base_runtime import BaseRuntime

@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 
 from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetterReporter
 from casty_trio.actors.deadline_task import Deadlines
-from casty_trio.actors.gate import HandlerGate
+from casty_trio.actors.fairness_gate import HandlerGate
 from casty_trio.actors.meters import Meters
 from casty_trio.actors.recent_problems import RecentProblems
 from casty_trio.actors.refs import ReplySlot
@@ -26,10 +26,10 @@ from casty_trio.model.address import ActorAddress, check_name
 from casty_trio.model.behavior import Durable
 from casty_trio.model.context import Behavior, System
 from casty_trio.model.deadlines import Expiring, ScheduledCall
-from casty_trio.model.delay import Delay
 from casty_trio.model.events import Event
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.services import ServiceKey
+from casty_trio.model.timeout_reason import Delay
 from casty_trio.settings import ASK_TIMEOUT, ActorSettings, Settings, SettingsSection, merge_settings
 from casty_trio.validation import check_instance
 

@@ -221,7 +221,7 @@ class ActorCell(Generic[R]):
     @property
     def busy_for(self) -> float | None:
         """The seconds for which the actor has awaited the current handler, or its start; None if it awaits neither."""
-        began = self.busy_since if self.life.state is STARTING else self.runtime.slow_actors.handler_began(self)
+        began = self.busy_since if self.life.state is STARTING else self.runtime.slow_actors.handler_started_at(self)
         return None if began is None else self.runtime.clock() - began
 
     @property

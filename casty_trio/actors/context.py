@@ -14,10 +14,10 @@ from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.cell import ActorCell
-from casty_trio.actors.keyed_asks import keyed_ask_id
+from casty_trio.actors.idempotency_keys import keyed_ask_id
 from casty_trio.actors.local_refs import AdapterRef, LocalRef
-from casty_trio.actors.mailbox import PipedResult
 from casty_trio.actors.mailbox_channel import mailbox_for
+from casty_trio.actors.mailbox_items import PipedResult
 from casty_trio.actors.policy import ORDINARY, ActorPolicy
 from casty_trio.actors.refs import AskableRef, LastingRef, WatchableRef, format_ask_id, instance_of
 from casty_trio.actors.task_behavior import run_task_behavior

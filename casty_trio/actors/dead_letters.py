@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from casty_trio.actors.mailbox import MessagesWaiting
+from casty_trio.actors.mailbox_items import MessagesWaiting
 from casty_trio.actors.recent_problems import RecentProblems
 from casty_trio.actors.refs import AskableRef, ReplySlot
 from casty_trio.errors import UnknownActorError

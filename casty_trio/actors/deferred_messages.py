@@ -1,4 +1,4 @@
-"""Messages that an entity does not handle because its shard is about to move; `sharding.preparation` describes when.
+"""Messages that an entity does not handle because its shard is about to move; `sharding.move_preparation` describes when.
 
 The actor takes each item out of its mailbox as usual, and asks `DeferredMessages.defers`. Deferred items still count as
 queued. They go to the new owner of the shard, or back into the mailbox if the move is called off.
@@ -29,8 +29,8 @@ from typing import Any, Final
 
 import msgspec
 
-from casty_trio.actors.mailbox import MessagesWaiting, PipedResult, StopAfterQueue, WakeUp, WatchedActorEnded
 from casty_trio.actors.mailbox_channel import MailboxChannel
+from casty_trio.actors.mailbox_items import MessagesWaiting, PipedResult, StopAfterQueue, WakeUp, WatchedActorEnded
 from casty_trio.actors.open_work import OpenWork
 from casty_trio.actors.refs import AdaptedMessage, AskedMessage, ReplySlot
 from casty_trio.actors.timers import Timer

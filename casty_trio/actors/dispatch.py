@@ -26,7 +26,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
 
 import msgspec
 
-from casty_trio.actors.mailbox import (
+from casty_trio.actors.mailbox_channel import ENDED_ASK, MailboxChannel
+from casty_trio.actors.mailbox_items import (
     UNCOUNTED,
     MessagesWaiting,
     PipedResult,
@@ -35,7 +36,6 @@ from casty_trio.actors.mailbox import (
     WakeUp,
     WatchedActorEnded,
 )
-from casty_trio.actors.mailbox_channel import ENDED_ASK, MailboxChannel
 from casty_trio.actors.refs import AdaptedMessage, AskedMessage, MailboxRef, ReplySlot, repeat_or_fail
 from casty_trio.actors.timers import Timer
 from casty_trio.errors import (

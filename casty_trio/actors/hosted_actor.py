@@ -17,7 +17,7 @@ import anyio
 
 from casty_trio.actors.deferred_messages import DeferredMessages
 from casty_trio.actors.life_cycle import FINISHING, RUNNING
-from casty_trio.actors.mailbox import UNCOUNTED, StopAfterQueue
+from casty_trio.actors.mailbox_items import UNCOUNTED, StopAfterQueue
 from casty_trio.actors.open_work import OpenWork
 from casty_trio.actors.policy import ActorPolicy
 from casty_trio.actors.refs import AdaptedMessage, AskedMessage, ReplySlot

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.actor_task import running_task
-from casty_trio.actors.circular_asks import refuse_circular_ask, waits_in_receive
+from casty_trio.actors.deadlock_detection import refuse_circular_ask, waits_in_receive
 from casty_trio.actors.dispatch import ENDS_CHILDREN
 from casty_trio.actors.life_cycle import STOPPING
-from casty_trio.actors.mailbox import UNCOUNTED
+from casty_trio.actors.mailbox_items import UNCOUNTED
 from casty_trio.actors.refs import (
     ADAPTER,
     AdaptedMessage,

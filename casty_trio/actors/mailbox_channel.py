@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
-from casty_trio.actors.mailbox import UNCOUNTED, MessagesWaiting
+from casty_trio.actors.mailbox_items import UNCOUNTED, MessagesWaiting
 from casty_trio.actors.message_size import MessageLoad
 from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.errors import ActorStoppedError, AskError, MailboxFullError
@@ -109,7 +109,7 @@ class MailboxChannel(Generic[M]):
         overflow: the rule by which `offer` drops a message if there is no room.
 
     Attributes:
-        items: the queue, for reading only. Besides messages, it contains the internal items of `actors.mailbox`.
+        items: the queue, for reading only. Besides messages, it contains the internal items of `actors.mailbox_items`.
         take: removes the first item from the queue, and returns it. It keeps its place until `release`.
         owner: is set by the ref of the actor. A channel of `open_mailbox` drops no message, and has none.
         senders: the tasks that wait for room; None before the first.

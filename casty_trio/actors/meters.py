@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from casty_trio import errors
-from casty_trio.model.durations import BUCKETS
+from casty_trio.model.histogram_buckets import BUCKETS
 from casty_trio.model.outcomes import ASK_OUTCOMES
 
 if TYPE_CHECKING:
@@ -29,13 +29,13 @@ if TYPE_CHECKING:
 OTHER: Final = "(other)"
 """The label for actors and messages that are not counted under their own name."""
 
-MOST_TYPES: Final = 200
+MAX_TYPES: Final = 200
 """The limit of sharded types, that of singletons, and that of families."""
 
-MOST_CLASSES: Final = 50
+MAX_CLASSES: Final = 50
 """The limit of message classes in one type."""
 
-MOST_CLASSES_IN_ALL: Final = 500
+MAX_CLASSES_IN_ALL: Final = 500
 """The limit of message classes in all types together."""
 
 SHORTEST: Final = BUCKETS[0]
@@ -153,7 +153,7 @@ class MethodsByClass(dict[type, MethodMeter]):
 
     def __missing__(self, cls: type) -> MethodMeter:
         method = self._find(cls.__name__)
-        if len(self) < 2 * MOST_CLASSES:  # a program may create classes again and again
+        if len(self) < 2 * MAX_CLASSES:  # a program may create classes again and again
             self[cls] = method
         return method
 
@@ -208,7 +208,7 @@ class TypeMeter:
 
     def _class_named(self, name: str) -> MethodMeter:
         if name not in self.methods:
-            if len(self.methods) >= MOST_CLASSES or self._meters.classes >= MOST_CLASSES_IN_ALL:
+            if len(self.methods) >= MAX_CLASSES or self._meters.classes >= MAX_CLASSES_IN_ALL:
                 return self.method(OTHER)
             self._meters.classes += 1
         return self.method(name)
@@ -242,14 +242,14 @@ class Meters:
         self._count_of_kind = Counter[str]()
 
     def count_skipped_runs(self, type_name: str, reason: str, number: int) -> None:
-        has_room = (type_name, reason) in self.skipped_runs or len(self.skipped_runs) < MOST_TYPES
+        has_room = (type_name, reason) in self.skipped_runs or len(self.skipped_runs) < MAX_TYPES
         self.skipped_runs[type_name if has_room else OTHER, reason] += number
 
     def type_for(self, name: str, kind: ActorKind) -> TypeMeter:
         """The meter for a new top-level actor."""
         name = name_pattern(name) if kind == "actor" else name
         if name not in self.types:
-            if self._count_of_kind[kind] >= MOST_TYPES:
+            if self._count_of_kind[kind] >= MAX_TYPES:
                 return self.types.setdefault(OTHER, self.other)
             self._count_of_kind[kind] += 1
             self.types[name] = TypeMeter(self, name, kind)

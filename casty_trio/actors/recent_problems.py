@@ -16,15 +16,15 @@ from casty_trio.model.failures import describe_error, shortened
 LIBRARIES: Final = frozenset({"trio", "casty_trio", "anyio", "asyncio", "uvloop", "outcome", "contextlib"})
 """The packages whose lines do not count as lines of the program."""
 
-MOST_FAILING: Final = 1_000
+MAX_FAILING: Final = 1_000
 """The number of actors whose failures are remembered."""
 
 FAILURE_MEMORY: Final = 300.0
 """Seconds without a failure after which the failures of an actor no longer count."""
 
-MOST_LETTERS: Final = 100
+MAX_LETTERS: Final = 100
 
-LONGEST_PATH: Final = 4_000
+MAX_PATH_LENGTH: Final = 4_000
 """Characters. This is enough for each quoted id that can be stored."""
 
 
@@ -59,15 +59,15 @@ class RecentProblems:
     def __init__(self, wall_time: Callable[[], float]) -> None:
         self._wall_time = wall_time
         self._failures: OrderedDict[str, RecentFailure] = OrderedDict()
-        self.letters: deque[RecentLetter] = deque(maxlen=MOST_LETTERS)
+        self.letters: deque[RecentLetter] = deque(maxlen=MAX_LETTERS)
         self.method_of: Callable[[object], str] = lambda message: ""
 
     def add_failure(self, path: str, failure: Exception) -> None:
-        path, now = path[:LONGEST_PATH], self._wall_time()
+        path, now = path[:MAX_PATH_LENGTH], self._wall_time()
         last = self._failures.pop(path, None)
         before = last.count if last is not None and now - last.at < FAILURE_MEMORY else 0
         self._failures[path] = RecentFailure(before + 1, now, shortened(describe_error(failure)), self._place_of(failure))
-        if len(self._failures) > MOST_FAILING:
+        if len(self._failures) > MAX_FAILING:
             self._failures.popitem(last=False)
 
     def _place_of(self, failure: Exception) -> str:

@@ -14,8 +14,8 @@ from casty_trio.model.ref import ActorRef
 
 if TYPE_CHECKING:
     from casty_trio.errors import WaitedFor
-    from casty_trio.model.delay import Delay
     from casty_trio.model.keyed_message import AskKey
+    from casty_trio.model.timeout_reason import Delay
 
 M = TypeVar("M", contravariant=True)
 
@@ -92,7 +92,7 @@ class ReplySlot(ActorRef[Any]):
     returnable: bool
     """Whether the node that has sent the message can send it again, because no actor has seen it; unset for local asks."""
     urgent: bool
-    """Whether a shard cannot move before the ask is answered; unset if that is not known. See `sharding.preparation`."""
+    """Whether a shard cannot move before the ask is answered; unset if that is not known. See `sharding.move_preparation`."""
 
     @property
     def is_urgent(self) -> bool:

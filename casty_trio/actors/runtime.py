@@ -19,13 +19,13 @@ from casty_trio.actors.base_runtime import BaseRuntime
 from casty_trio.actors.busy_actors import log_busy_actors
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.children import Children
-from casty_trio.actors.circular_asks import refuse_self_wait
 from casty_trio.actors.context import new_cell
 from casty_trio.actors.deadline_task import Deadlines
+from casty_trio.actors.deadlock_detection import refuse_self_wait
 from casty_trio.actors.hosted_actor import HostedActor
-from casty_trio.actors.interfaces import PersistenceView
-from casty_trio.actors.keyed_asks import with_key
+from casty_trio.actors.idempotency_keys import with_key
 from casty_trio.actors.local_refs import LocalRef
+from casty_trio.actors.persistence_interface import PersistenceView
 from casty_trio.actors.policy import ORDINARY, ActorPolicy
 from casty_trio.actors.refs import AskableRef, ReplySlot
 from casty_trio.actors.service_nursery import ServiceNursery
@@ -38,14 +38,14 @@ from casty_trio.actors.watchdog import Watchdog
 from casty_trio.env import Env, entered, running_thread
 from casty_trio.errors import ActorStoppedError, SystemClosedError, UsageError
 from casty_trio.event_loop import EventLoop, current_time, open_nursery, running_loop
-from casty_trio.held_calls import leaving_methods_at_once, method_calls
+from casty_trio.held_calls import leaving_methods_immediately, method_calls
 from casty_trio.logs import enable_loggers
 from casty_trio.model.behavior import Durable
 from casty_trio.model.context import Behavior, Mailbox
-from casty_trio.model.delay import Delay
 from casty_trio.model.events import Event
 from casty_trio.model.ref import ActorRef, BroadcastRef
 from casty_trio.model.services import ServiceKey
+from casty_trio.model.timeout_reason import Delay
 from casty_trio.settings import ASK_TIMEOUT, Settings, SettingsSection
 from casty_trio.validation import check_seconds, message_factory_error
 
@@ -316,7 +316,7 @@ class ActorRuntime(BaseRuntime):
             with traced:
                 return await self.ask(ref, traced, timeout, watch)
         if method_calls.get() is not None:  # nothing that an ask causes may wait for the commit of the asking method
-            with leaving_methods_at_once():
+            with leaving_methods_immediately():
                 return await self.ask(ref, msg_factory, timeout, watch)
         await self.loop.checkpoint_if_cancelled()  # before the message is sent
         now = self.clock()

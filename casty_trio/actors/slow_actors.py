@@ -81,7 +81,7 @@ class SlowActors:
         """The actors that await a handler, each with the time of its start. The oldest comes first."""
         return self._began
 
-    def handler_began(self, cell: WatchedActor) -> float | None:
+    def handler_started_at(self, cell: WatchedActor) -> float | None:
         """The start of the handler that an actor awaits, in scheduler time; None if it awaits none."""
         return self._began.get(cell)
 

@@ -7,7 +7,7 @@
 | ``load`` | ``send`` | the start of a durable actor, if the message has waited for it |
 | ``process`` | ``send`` | the handler. It is the current span there |
 | ``commit`` | ``process`` | from the end of the handler until its change is stored |
-| ``step`` | ``process`` of a workflow's start | one attempt of a step; see `workflows.observation` |
+| ``step`` | ``process`` of a workflow's start | one attempt of a step; see `workflows.telemetry` |
 
 The sender puts its message into a `TracedMessage`, which all parts on the way treat as the message. `Dispatcher` opens it.
 ``wait`` and ``load`` are recorded afterwards, so no span is open while a message waits, moves or is stored.
@@ -44,7 +44,7 @@ from casty_trio.serialization.type_names import wire_name
 LONGEST_CHAIN: Final = 60.0
 """Seconds after the first message of a trace from which a tell or a timer begins a new trace, with a link to the old one."""
 
-MOST_HOPS: Final = 32
+MAX_HOPS: Final = 32
 """The number of messages in a row after which the same happens."""
 
 _CHAIN: Final = contexts.create_key("casty_trio.chain")
@@ -249,7 +249,7 @@ class Tracer:
         context, (content, _) = self.current(delay), _content_of(message)
         if context is None or (_is_internal(content) and not _is_call(content)):
             return message
-        return TracedMessage(replace(context, hops=MOST_HOPS) if is_periodic else context, message)
+        return TracedMessage(replace(context, hops=MAX_HOPS) if is_periodic else context, message)
 
     def _context_of(self, span: Span, delay: float = 0.0) -> TraceContext:
         ids, now = span.get_span_context(), self._wall_time()
@@ -258,7 +258,7 @@ class Tracer:
         cause = contexts.get_value(_CHAIN)
         since, hops = now, 0
         if isinstance(cause, TraceContext) and cause.parent[:35] == parent[:35]:  # the program may have begun another trace
-            since, hops = cause.since, min(cause.hops + 1, MOST_HOPS)
+            since, hops = cause.since, min(cause.hops + 1, MAX_HOPS)
         due, baggage = min(now + max(delay, 0.0), LAST_TIME), encode_baggage(self._report_dropped_baggage)
         return TraceContext(parent, state if len(state) <= 512 else "", due, since, hops, baggage)
 
@@ -297,7 +297,7 @@ class Tracer:
         if received is not None and received[0] is trace.get_current_span():
             contexts.attach(received[1])
 
-    def begin_commit(self, cell: TracedActor) -> OpenSpan | None:
+    def start_commit(self, cell: TracedActor) -> OpenSpan | None:
         """Begin the ``commit`` span for the change of the present handler; None unless the handler is sampled."""
         parent = trace.get_current_span()
         if not _is_sampled(parent):
@@ -308,7 +308,7 @@ class Tracer:
     # --- Spans --------------------------------------------------------------------------------------------------------
 
     def _is_far(self, cause: TraceContext) -> bool:
-        return cause.hops >= MOST_HOPS or self._wall_time() - cause.since > LONGEST_CHAIN
+        return cause.hops >= MAX_HOPS or self._wall_time() - cause.since > LONGEST_CHAIN
 
     def _begin(
         self,

@@ -17,7 +17,7 @@ from casty_trio.serialization.size_estimate import estimate_size
 if TYPE_CHECKING:
     from casty_trio.actors.base_runtime import BaseRuntime
     from casty_trio.actors.current_message import PresentMessage
-    from casty_trio.actors.mailbox import StoredItem
+    from casty_trio.actors.mailbox_items import StoredItem
 
 M = TypeVar("M")
 

@@ -19,7 +19,7 @@ from casty_trio.actors.buffered_iterators import BufferedEvents, BufferedListing
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.refs import AskableRef, ReplySlot, WatchableRef, owner_of, registered_actor, subscriber_of
 from casty_trio.errors import ActorStoppedError, CastyError, SystemClosedError, UsageError
-from casty_trio.held_calls import leaving_methods_at_once
+from casty_trio.held_calls import leaving_methods_immediately
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.context import Behavior
 from casty_trio.model.deadlines import ScheduledCall
@@ -210,7 +210,7 @@ class SystemEventStream(EventStream):
                 event, listeners = self._queue.popleft()
                 for listener in listeners:
                     # After an error such as `MailboxFullError`, the event is already counted as lost.
-                    with suppress(CastyError), leaving_methods_at_once():
+                    with suppress(CastyError), leaving_methods_immediately():
                         listener(event)
         finally:
             self.is_publishing = False

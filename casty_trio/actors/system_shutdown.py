@@ -78,7 +78,7 @@ class Shutdown:
         self._steps: dict[Phase, list[Callable[[], Awaitable[object]]]] = {phase: [] for phase in PHASES}
 
     @property
-    def has_begun(self) -> bool:
+    def has_started(self) -> bool:
         """Whether the first phase has begun."""
         return len(self._hooks) < len(PHASES)
 

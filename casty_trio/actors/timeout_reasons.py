@@ -22,7 +22,7 @@ from casty_trio.actors.current_message import PresentMessage
 from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.actors.watchdog import WAITS_FOR_STORE
 from casty_trio.errors import WaitedFor
-from casty_trio.model.delay import MOST_CHARACTERS, Delay
+from casty_trio.model.timeout_reason import MAX_CHARACTERS, Delay
 
 if TYPE_CHECKING:
     from casty_trio.actors.base_runtime import BaseRuntime
@@ -126,12 +126,12 @@ class Delays:
         return "mailbox", activity, _details(cell, place)
 
     def _duration(self, cell: ActorCell[Any]) -> str:
-        began = self._runtime.slow_actors.handler_began(cell)
+        began = self._runtime.slow_actors.handler_started_at(cell)
         return "" if began is None else f" for {self._runtime.clock() - began:.1f} s"
 
     def _here(self, waited_for: WaitedFor, text: str, details: str = "") -> Delay:
         runtime = self._runtime
-        return Delay(runtime.node_id if runtime.clustered else None, waited_for, text, details[:MOST_CHARACTERS])
+        return Delay(runtime.node_id if runtime.clustered else None, waited_for, text, details[:MAX_CHARACTERS])
 
 
 def _details(cell: ActorCell[Any], place: str) -> str:

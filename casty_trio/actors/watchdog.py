@@ -7,7 +7,7 @@ never end, and repeats it after 10, 100, ... times as long. When the loop runs a
 duration.
 
 If one handler of a durable actor, or a task that it has started, takes the whole time, the thread also records its message.
-See `durable.poison_messages`. It interrupts the ``run`` of a workflow; see `event_loop.blocking_code`.
+See `durable.poison_messages`. It interrupts the ``run`` of a workflow; see `event_loop.workflow_blocking_detection`.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from casty_trio.actors.actor_task import ActorTask, borrowed_context, task_in
-from casty_trio.actors.loop_lateness import LoopLateness
+from casty_trio.actors.loop_lag import LoopLateness
 from casty_trio.actors.recent_problems import LIBRARIES
 from casty_trio.event_loop import EventLoop
-from casty_trio.event_loop.blocking_code import EndlessCodeDetector
 from casty_trio.event_loop.interface import module_of
+from casty_trio.event_loop.workflow_blocking_detection import EndlessCodeDetector
 from casty_trio.model.events import LoopBlocked
 
 if TYPE_CHECKING:

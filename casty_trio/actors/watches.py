@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import anyio
 
-from casty_trio.actors.mailbox import WatchedActorEnded
+from casty_trio.actors.mailbox_items import WatchedActorEnded
 from casty_trio.actors.refs import LastingRef, ReplySlot, WatchableRef, Watcher
 
 if TYPE_CHECKING:

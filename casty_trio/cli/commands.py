@@ -56,7 +56,7 @@ from casty_trio.monitoring.reports import is_internal_type
 from casty_trio.serialization.json_values import from_json, to_json
 from casty_trio.serialization.pydantic_models import input_name, is_model, parse_model
 from casty_trio.serialization.type_inspection import fields_of, is_data, runtime_class
-from casty_trio.transport.session import LEAST_BYTES, secret_text
+from casty_trio.transport.session import MIN_BYTES, secret_text
 from casty_trio.validation import import_extra
 
 AUTHORITY_DAYS = 3_650
@@ -391,7 +391,7 @@ def _discover(options: argparse.Namespace, env: Env) -> int:
 
 
 def _secret(options: argparse.Namespace, env: Env) -> None:
-    sys.stdout.write(f"{secret_text(env.token(LEAST_BYTES))}\n")
+    sys.stdout.write(f"{secret_text(env.token(MIN_BYTES))}\n")
 
 
 def _cert(options: argparse.Namespace, env: Env) -> None:

@@ -12,8 +12,8 @@ from casty_trio.cli.state import BATCH
 from casty_trio.entities.messages import Call, stored_reply
 from casty_trio.env import Env
 from casty_trio.errors import CastyError, SettingsError, UnknownWorkflowError
+from casty_trio.monitoring.formatting import count
 from casty_trio.monitoring.stored_workflows import StoredWorkflows
-from casty_trio.monitoring.wording import count
 from casty_trio.queues.records import QUEUE_TYPE, QueueState, Ticket, leave_message
 from casty_trio.stores.state_store import StateStore, StoredMessage
 from casty_trio.workflows.records import Caller, WorkflowState

@@ -19,8 +19,8 @@ from casty_trio.cli.output import (
     write_lines,
 )
 from casty_trio.env import Env
-from casty_trio.monitoring.details import EntityDetail, MessageDetail, OperationDetail, Value, WorkflowDetail
-from casty_trio.monitoring.wording import number, usage_text
+from casty_trio.monitoring.formatting import number, usage_text
+from casty_trio.monitoring.inspector_results import EntityDetail, MessageDetail, OperationDetail, Value, WorkflowDetail
 
 
 async def inspect_entity(options: argparse.Namespace, env: Env) -> None:

@@ -16,15 +16,15 @@ from casty_trio.cli.cluster_options import (
     add_cluster_options,
     read_credentials,
 )
+from casty_trio.cli.event_loops import LOOPS, run_on
 from casty_trio.cli.freeze_monitor import open_monitor
 from casty_trio.cli.http_server import HttpServer, add_http_options
 from casty_trio.cli.imports import import_object
 from casty_trio.cli.log_formats import LOG_FORMATS, set_up_logging
-from casty_trio.cli.loops import LOOPS, run_on
 from casty_trio.cli.node_process import NodeProcess, Programs
 from casty_trio.cli.option_parser import split_commas
 from casty_trio.cli.state import create_store
-from casty_trio.cli.workers import MOST_WORKERS, Supervisor, follow_supervisor, options_of_worker, worker_number
+from casty_trio.cli.workers import MAX_WORKERS, Supervisor, follow_supervisor, options_of_worker, worker_number
 from casty_trio.cluster.downing import DowningStrategy, KeepLease, KeepMajority, KeepOldest
 from casty_trio.discovery import from_text
 from casty_trio.discovery.lookups import DEFAULT_PORT
@@ -89,9 +89,9 @@ def _add_process_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _worker_count(text: str) -> int:
-    if text.isdecimal() and 1 <= int(text) <= MOST_WORKERS:
+    if text.isdecimal() and 1 <= int(text) <= MAX_WORKERS:
         return int(text)
-    raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {MOST_WORKERS}")
+    raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {MAX_WORKERS}")
 
 
 def _freeze_limit(text: str) -> float:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import Final
 
-from casty_trio.monitoring.wording import spoken
+from casty_trio.monitoring.formatting import spoken
 
 GAP: Final = "  "
 

@@ -11,7 +11,7 @@ from typing import Final, cast
 
 from casty_trio.connection_strings import HIDDEN, may_contain_password
 from casty_trio.errors import SettingsError
-from casty_trio.stores.locations import parse_store
+from casty_trio.stores.store_urls import parse_store
 
 STORES: Final = frozenset({"store", "source", "target"})
 """The arguments that name a store."""

@@ -13,8 +13,8 @@ from casty_trio.cli.entity_details import time_text
 from casty_trio.cli.output import printable, write_json, write_lines, write_rows
 from casty_trio.env import Env
 from casty_trio.errors import StoreUnavailableError
-from casty_trio.monitoring.details import ScheduleRow
 from casty_trio.monitoring.inspector import Inspector
+from casty_trio.monitoring.inspector_results import ScheduleRow
 from casty_trio.validation import check_count
 
 

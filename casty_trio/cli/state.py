@@ -27,20 +27,20 @@ from casty_trio.env import Env
 from casty_trio.errors import CastyError, SettingsError
 from casty_trio.model.address import format_address
 from casty_trio.model.failures import describe_error
+from casty_trio.model.immutable_collections import MapSnapshot, SetSnapshot
 from casty_trio.model.shared_data import Entries, Entry, EntryId, ValueName
 from casty_trio.model.shared_views import ItemReader, View
-from casty_trio.model.snapshots import MapSnapshot, SetSnapshot
+from casty_trio.monitoring.formatting import count
 from casty_trio.monitoring.stored_values import as_text, plain_value
-from casty_trio.monitoring.wording import count
 from casty_trio.stores import records
 from casty_trio.stores.copying import copy_store
-from casty_trio.stores.locations import parse_store
 from casty_trio.stores.member_directory import existing_table, rotate_secret
 from casty_trio.stores.postgres_store import PostgresStore
 from casty_trio.stores.sqlite_store import SqliteStore
-from casty_trio.stores.state_store import MOST_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
+from casty_trio.stores.state_store import MAX_ATTEMPTS, StateStore, StateSummary, StoredEvent, StoredMessage
+from casty_trio.stores.store_urls import parse_store
 from casty_trio.stores.system_name import rename_system
-from casty_trio.transport.session import LEAST_BYTES, secret_text
+from casty_trio.transport.session import MIN_BYTES, secret_text
 from casty_trio.validation import check_given
 
 T = TypeVar("T")
@@ -179,7 +179,7 @@ def list_members(options: argparse.Namespace, env: Env) -> None:
 
 def replace_secret(options: argparse.Namespace, env: Env) -> None:
     """Replace the stored secret of a cluster by a new random one."""
-    secret = secret_text(env.token(LEAST_BYTES))
+    secret = secret_text(env.token(MIN_BYTES))
     for row in use_store(options, lambda store: rotate_secret(store, options.system, secret), writes=True):
         sys.stderr.write(f"{printable(str(row))} has not read the new secret: it has died, or does not reach the store\n")
     sys.stdout.write("the secret was replaced; open connections continue\n")
@@ -209,7 +209,7 @@ def list_states(options: argparse.Namespace, env: Env) -> None:
             "position": each.position,
             **_key(each),
             "timer": each.name or None,
-            "reason": "poison" if each.attempts > MOST_ATTEMPTS else "failures",
+            "reason": "poison" if each.attempts > MAX_ATTEMPTS else "failures",
             "error": each.error or None,
             "message": plain_value(each.message),
         }

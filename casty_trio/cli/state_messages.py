@@ -19,7 +19,7 @@ from casty_trio.env import Env
 from casty_trio.errors import SettingsError
 from casty_trio.monitoring.stored_values import as_text, plain_value
 from casty_trio.stores import records
-from casty_trio.stores.state_store import MOST_ATTEMPTS, StateStore, StateSummary, StoredMessage
+from casty_trio.stores.state_store import MAX_ATTEMPTS, StateStore, StateSummary, StoredMessage
 
 
 def add_message_commands(commands: Any) -> None:
@@ -156,7 +156,7 @@ def _status(message: StoredMessage) -> str:
 
 def _progress(message: StoredMessage) -> str:
     if message.is_set_aside:
-        return "set aside as poison" if message.attempts > MOST_ATTEMPTS else f"set aside after {message.failures} failures"
+        return "set aside as poison" if message.attempts > MAX_ATTEMPTS else f"set aside after {message.failures} failures"
     due = f"due in {_time(message.delay)}" if message.delay > 0 else f"waits for {_time(-message.delay)}"
     return f"{due}, has failed {message.failures} of {len(RETRY_DELAYS) + 1} times" if message.failures else due
 
@@ -166,7 +166,7 @@ def _time(seconds: float) -> str:
 
 
 def _as_json(message: StoredMessage) -> dict[str, Any]:
-    reason = "poison" if message.attempts > MOST_ATTEMPTS else "failures"
+    reason = "poison" if message.attempts > MAX_ATTEMPTS else "failures"
     return {
         "position": message.position,
         "type": message.kind,

@@ -28,11 +28,11 @@ from casty_trio.cli.output import (
 from casty_trio.cli.queues import queue_table
 from casty_trio.env import Env
 from casty_trio.errors import AskError, RequestRefusedError
-from casty_trio.monitoring.details import ClusterDetail, History, Point, Top
+from casty_trio.monitoring.formatting import count, number
 from casty_trio.monitoring.inspector import Inspector
+from casty_trio.monitoring.inspector_results import ClusterDetail, History, Point, Top
 from casty_trio.monitoring.problems import Problem, find_problems, queues_of
 from casty_trio.monitoring.reports import TypeReport, is_internal_type
-from casty_trio.monitoring.wording import count, number
 
 REFRESH: Final = 2.0
 """Seconds between two screens."""

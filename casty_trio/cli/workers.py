@@ -26,7 +26,7 @@ from casty_trio.logs import Log, library_logger
 
 NUMBER_VARIABLE: Final = "CASTY_WORKER"
 
-MOST_WORKERS: Final = 256
+MAX_WORKERS: Final = 256
 
 FIRST_DELAY: Final = 0.5
 """Seconds before a worker starts again. The delay doubles with each end, up to `LONGEST_DELAY`."""

@@ -23,10 +23,10 @@ from casty_trio.entities.service import constructor_of
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError, UsageError
 from casty_trio.model.message_types import signature_of
+from casty_trio.monitoring.formatting import count
 from casty_trio.monitoring.stored_workflows import StoredWorkflows, split_remedy
-from casty_trio.monitoring.wording import count
 from casty_trio.stores.state_store import StateStore
-from casty_trio.workflows.check import pause_after_replay
+from casty_trio.workflows.deploy_check import pause_after_replay
 from casty_trio.workflows.handle import hosted_type
 from casty_trio.workflows.workflow import is_workflow
 from casty_trio.workflows.workflow_type import WorkflowType

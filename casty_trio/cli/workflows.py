@@ -13,8 +13,8 @@ from casty_trio.cli.output import printable, write_json, write_lines, write_rows
 from casty_trio.env import Env
 from casty_trio.errors import SettingsError, StoreUnavailableError
 from casty_trio.model.workflow import WorkflowStatus
-from casty_trio.monitoring.details import WorkflowRow
-from casty_trio.monitoring.wording import count
+from casty_trio.monitoring.formatting import count
+from casty_trio.monitoring.inspector_results import WorkflowRow
 from casty_trio.validation import check_count
 
 

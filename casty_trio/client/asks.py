@@ -26,9 +26,9 @@ from casty_trio.errors import (
     OutcomeUnknownError,
     SystemClosedError,
 )
-from casty_trio.model.delay import Delay, silent_node
 from casty_trio.model.failures import TOO_OLD, after_repetition, may_be_repeated
 from casty_trio.model.restart_strategies import REPEAT_FOR, REPEATED_ASKS
+from casty_trio.model.timeout_reason import Delay, silent_node
 from casty_trio.transport.connection import Link
 from casty_trio.transport.messages import DelayFrame
 

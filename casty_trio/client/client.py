@@ -65,7 +65,7 @@ from casty_trio.tls import Config
 from casty_trio.transport import messages
 from casty_trio.transport.connection import Connector, Link, LinkStatistics
 from casty_trio.transport.frames import FrameKind
-from casty_trio.transport.messages import MOST_SERVICES, PUBLISH, RECEPTIONIST, SEND, SEND_LOCALLY, SEND_TO_ALL
+from casty_trio.transport.messages import MAX_SERVICES, PUBLISH, RECEPTIONIST, SEND, SEND_LOCALLY, SEND_TO_ALL
 from casty_trio.transport.session import Secrets, StoredSecret
 from casty_trio.validation import (
     check_addresses,
@@ -940,5 +940,5 @@ class ClientListings(RemoteListings):
         self._on_change(sorted(changed))
 
     def _check_size(self, count: int) -> None:
-        if count > MOST_SERVICES:
-            raise ProtocolError(f"more than {MOST_SERVICES} services are told")
+        if count > MAX_SERVICES:
+            raise ProtocolError(f"more than {MAX_SERVICES} services are told")

@@ -49,7 +49,7 @@ from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.sharding.send_windows import SendWindows
 from casty_trio.transport import messages
 from casty_trio.transport.frames import FrameKind
-from casty_trio.validation import MOST_SHARDS, check_count
+from casty_trio.validation import MAX_SHARDS, check_count
 
 M = TypeVar("M", contravariant=True)
 
@@ -76,7 +76,7 @@ class ClientRefs:
         self.runtime.check_open()
         check_name(shard_type, "sharded type")
         if num_shards is not None:
-            check_count("num_shards", num_shards, 1, MOST_SHARDS)
+            check_count("num_shards", num_shards, 1, MAX_SHARDS)
         known = self.runtime.num_shards
         actual = known.get(shard_type) or num_shards or self.router.num_shards_of(shard_type)
         if num_shards not in (None, actual):

@@ -27,10 +27,10 @@ from casty_trio.entities.proxy import NoSuchMethodError
 from casty_trio.errors import CastyError, SettingsError, WaitTimeoutError
 from casty_trio.model.address import AddressMap
 from casty_trio.model.context import EntityShape
-from casty_trio.model.recurrence import Cron, Every
+from casty_trio.model.cron_and_intervals import Cron, Every
 from casty_trio.model.schedule import ScheduleInfo
 from casty_trio.model.workflow import StartKeywords, WorkflowHandle, WorkflowInfo, WorkflowShape, WorkflowStatus
-from casty_trio.queues.queue import QueueInfo
+from casty_trio.queues.queue_options import QueueInfo
 from casty_trio.schedules.access import NO_ARGUMENT
 from casty_trio.serialization.codec import Serializer
 from casty_trio.settings import Settings, SettingsSection

@@ -48,7 +48,7 @@ from casty_trio.settings import DetectorSettings
 ASSUMED_SAMPLES: Final = 10
 """The detector starts with this many samples of the expected interval, so that a few irregular answers change little."""
 
-MOST_SAMPLES: Final = 200
+MAX_SAMPLES: Final = 200
 """The number of intervals that are kept for each monitored member."""
 
 LEAST_SPREAD: Final = 0.1
@@ -82,7 +82,7 @@ class PhiDetector:
 
     def __init__(self, settings: DetectorSettings) -> None:
         self._tolerance = -NormalDist().inv_cdf(max(10.0**-settings.threshold, sys.float_info.min))
-        self._samples = deque[float]([settings.heartbeat] * ASSUMED_SAMPLES, maxlen=MOST_SAMPLES)
+        self._samples = deque[float]([settings.heartbeat] * ASSUMED_SAMPLES, maxlen=MAX_SAMPLES)
         self._silent_since = math.inf
         self._last: float | None = None  # the latest answer; None if the present interval is not typical
         self.mean: float = settings.heartbeat

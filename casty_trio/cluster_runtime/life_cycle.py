@@ -101,7 +101,7 @@ class MemberLifeCycle:
             return "ended"
         if self.ended is not None:
             return "left"
-        if self._leave_requested or self._runtime.shutdown.has_begun:  # the status changes only after the hand-over
+        if self._leave_requested or self._runtime.shutdown.has_started:  # the status changes only after the hand-over
             return "leaving"
         return "ready" if self._cluster.self_node.status == MemberStatus.UP else "joining"
 
@@ -163,11 +163,11 @@ class MemberLifeCycle:
         """Leave the cluster, and wait until the others have agreed; see `ClusteredActorSystem.leave`."""
         if self.ended is None:
             self._runtime.check_running()
-            self.begin_leaving()
+            self.start_leaving()
         await self._wait_ended()
         await checkpoint()
 
-    def begin_leaving(self) -> None:
+    def start_leaving(self) -> None:
         """Leave the cluster in a task of its own. If this node is downed meanwhile and joins again, it leaves at once."""
         if self.ended is None and not self._leave_requested:
             self._leave_requested = True

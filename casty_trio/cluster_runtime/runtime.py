@@ -27,7 +27,7 @@ from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import Literal
 
-from casty_trio.actors.mailbox import MessagesWaiting, UnclearMessage
+from casty_trio.actors.mailbox_items import InDoubtMessage, MessagesWaiting
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.cluster.downing import DowningStrategy, KeepMajority, StoreDecides
 from casty_trio.cluster.member_events import current_events
@@ -40,7 +40,7 @@ from casty_trio.cluster_runtime.life_cycle import MemberLifeCycle
 from casty_trio.cluster_runtime.refs import ClusterRefs
 from casty_trio.data.service import DataService
 from casty_trio.discovery.lookups import Addresses
-from casty_trio.durable.entity_store import DurableEntityStore
+from casty_trio.durable.remembered_entity_store import DurableEntityStore
 from casty_trio.durable.service import PersistenceService
 from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.durable.store_membership import StoreMembership
@@ -160,7 +160,7 @@ class ClusterRuntime:
             cluster.on_merged.append(runtime.persistence.check_claims)
         services = self.receptionist, self.topics, self.data, self.sharding, self._singletons, self.clients
         self.node.attach(ConnectionHooks(cluster, *services, self._refs))
-        for message_type in (MessagesWaiting, UnclearMessage, RoomQuery):
+        for message_type in (MessagesWaiting, InDoubtMessage, RoomQuery):
             self.node.codec.register(message_type)
         runtime.event_stream.initial_events = self._initial_events
         runtime.shutdown.add_step("actors", self._singletons.release_leases)  # after the last changes are stored

@@ -26,7 +26,7 @@ from casty_trio.errors import UsageError
 from casty_trio.model.shared_data import Kind, ValueChange, ValueName, classes_of
 from casty_trio.serialization.state_codec import stored_name
 
-MOST_USES: Final = 10_000
+MAX_USES: Final = 10_000
 """The number of names whose use a node remembers. It forgets the least recently used one."""
 
 
@@ -58,7 +58,7 @@ class KindChecker:
             self.declare(ValueName(key, "", "map"))
         self._uses.setdefault((key, field), _Use(kind, item_types))
         self._uses.move_to_end((key, field))
-        if len(self._uses) > MOST_USES:
+        if len(self._uses) > MAX_USES:
             self._uses.popitem(last=False)
         self.on_changed(key, field)
 

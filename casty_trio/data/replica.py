@@ -43,15 +43,15 @@ KEPT_BYTES: Final = 4 * 1024 * 1024
 KEPT_AUTHORS: Final = 1_000
 """The number of forgotten authors that a node does not accept back from others, which forget them a little later."""
 
-MOST_MEMORY: Final = 512 * 1024 * 1024
+MAX_MEMORY: Final = 512 * 1024 * 1024
 """The memory of all entries in bytes, after which values cannot grow."""
 
 LARGEST_COUNT: Final = 2**63
 
-MOST_REMOVED: Final = 1_000
+MAX_REMOVED: Final = 1_000
 """The largest number of entries that one edit removes."""
 
-MOST_SCANNED: Final = 100
+MAX_SCANNED: Final = 100
 """The number of entries of a set, after which an `ItemIndex` finds those that a change replaces."""
 
 VersionMap: TypeAlias = dict[int, int]
@@ -251,12 +251,12 @@ class Replica:
         if added is None and not replaced:
             return []
         growth = (_memory(added) if added is not None else 0) - sum(map(_memory, replaced.values()))
-        if growth > 0 and self._memory + growth > MOST_MEMORY:
-            raise UsageError(f"{change.key!r} cannot grow: all shared values need more than {MOST_MEMORY >> 20} MiB")
+        if growth > 0 and self._memory + growth > MAX_MEMORY:
+            raise UsageError(f"{change.key!r} cannot grow: all shared values need more than {MAX_MEMORY >> 20} MiB")
         removed, edits = list(replaced), list[Edit]()
-        for first in range(0, max(1, len(removed)), MOST_REMOVED):
+        for first in range(0, max(1, len(removed)), MAX_REMOVED):
             number = self.versions.get(self.author, 0) + 1
-            edit = Edit(self.author, number, added if first == 0 else None, tuple(removed[first : first + MOST_REMOVED]))
+            edit = Edit(self.author, number, added if first == 0 else None, tuple(removed[first : first + MAX_REMOVED]))
             self._apply(edit)
             edits.append(edit)
         self._report_changes()
@@ -290,7 +290,7 @@ class Replica:
     def _find_item(self, key: str, field: str, item: bytes) -> Entries:
         """The entries of one item of a set, and some others."""
         entries = self.entries(key, field)
-        if len(entries) <= MOST_SCANNED:
+        if len(entries) <= MAX_SCANNED:
             return entries
         if (key, field) not in self._indexes:
             self._indexes[key, field] = ItemIndex(entries, self._comparable)

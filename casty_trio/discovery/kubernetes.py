@@ -37,7 +37,7 @@ HOST: Final = "KUBERNETES_SERVICE_HOST"
 PORT: Final = "KUBERNETES_SERVICE_PORT"
 SLICES: Final = "/apis/discovery.k8s.io/v1/namespaces/{}/endpointslices?labelSelector=kubernetes.io%2Fservice-name%3D{}"
 ENDPOINTS: Final = "/api/v1/namespaces/{}/endpoints/{}"
-LONGEST_MESSAGE: Final = 400
+MAX_MESSAGE_LENGTH: Final = 400
 USUAL_PORT_NAME: Final = "casty"
 
 
@@ -62,7 +62,7 @@ class ApiResponse(NamedTuple):
             text = msgspec.json.decode(self.body, type=_Status).message
         except (msgspec.MsgspecError, UnicodeDecodeError):
             text = self.body.decode(errors="replace")
-        return text[:LONGEST_MESSAGE]
+        return text[:MAX_MESSAGE_LENGTH]
 
 
 class _Status(msgspec.Struct):

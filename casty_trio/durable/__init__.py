@@ -5,7 +5,7 @@ A call passes these modules in this order. ``docs/develop/design.md`` shows its 
 | Module | Job |
 | --- | --- |
 | `message_handler` | skips what was handled before, and calls the runner |
-| `runner`, `behavior_runner` | run the code of the program; `entities.host` is the runner for methods |
+| `runner`, `behavior_runner` | run the code of the program; `entities.method_runner` is the runner for methods |
 | `transaction`, `state` | collect and encode what it changes, or roll that back |
 | `outcome` | the result of one message |
 | `durable_actor`, `changes` | keep the outcomes until they are stored, and then send the replies |

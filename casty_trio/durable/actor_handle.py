@@ -7,8 +7,8 @@ from itertools import islice
 from typing import Any
 
 from casty_trio.actors.cell import ActorCell
-from casty_trio.actors.keyed_asks import AskKey, KeyedMessage
-from casty_trio.actors.mailbox import MESSAGES_WAITING, StoredItem
+from casty_trio.actors.idempotency_keys import AskKey, KeyedMessage
+from casty_trio.actors.mailbox_items import MESSAGES_WAITING, StoredItem
 from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.durable.outcome import Outcome
 from casty_trio.errors import AskError
@@ -45,7 +45,7 @@ class ActorHandle:
 
     def measure_from_now(self) -> None:
         """Count the time so far as waiting, and not as the duration of the call."""
-        self._cell.meter.begin_again()
+        self._cell.meter.start_again()
 
     def count_as(self, verdict: str | None) -> None:
         """Count the current call as one of the `CALL_OUTCOMES`. With None, do not count it."""
@@ -59,7 +59,7 @@ class ActorHandle:
         cell = self._cell
         outcome.made_at, outcome.method = cell.runtime.clock(), cell.meter.method
         if cell.runtime.tracer is not None:
-            outcome.span = cell.runtime.tracer.begin_commit(cell)
+            outcome.span = cell.runtime.tracer.start_commit(cell)
 
     # --- The mailbox and the stash ------------------------------------------------------------------------------------
 

@@ -16,13 +16,13 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from casty_trio.actors.cell import ActorCell
-from casty_trio.actors.mailbox import StoredItem, UnclearMessage
+from casty_trio.actors.mailbox_items import InDoubtMessage, StoredItem
 from casty_trio.actors.refs import ReplySlot, repeat_or_fail
 from casty_trio.durable.actor_handle import ActorHandle
-from casty_trio.durable.changes import ChangeQueue
 from casty_trio.durable.cleanup import kept_seconds
 from casty_trio.durable.inbox import RETRY_ADVICE, ActorInbox
 from casty_trio.durable.outcome import Outcome
+from casty_trio.durable.pending_commits import ChangeQueue
 from casty_trio.durable.poison_messages import Attempt, Attempts
 from casty_trio.durable.runner import Runner
 from casty_trio.durable.state import DurableState
@@ -166,7 +166,7 @@ class DurableActor:
         items: list[object] = []
         for message, commits in self.changes.told():
             try:
-                items.append(message if commits is None else UnclearMessage(self._codec.encode(message), *commits))
+                items.append(message if commits is None else InDoubtMessage(self._codec.encode(message), *commits))
             except EncodeError as error:
                 self.cell_handle.dead_letter(message, f"{UNCLEAR}: {error}")
         return items

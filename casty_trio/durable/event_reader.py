@@ -20,7 +20,7 @@ from casty_trio.logs import ThrottledLogger
 from casty_trio.model.projection import PersistedEvent
 from casty_trio.serialization.state_codec import StateCodec, decode_row
 from casty_trio.stores.records import DELETED_EVENTS, decode_record
-from casty_trio.stores.state_store import MOST_KEY_BYTES, StateStore, StoredEvent, is_storable
+from casty_trio.stores.state_store import MAX_KEY_BYTES, StateStore, StoredEvent, is_storable
 from casty_trio.validation import refuse
 
 T = TypeVar("T")
@@ -38,7 +38,7 @@ MISSED: Final = "a reader after position %d may miss events: the event_retention
 def check_tag(tag: str | None) -> None:
     """Raise a `SettingsError` if no store can keep the tag that a reader selects."""
     if tag is not None and not is_storable(tag):
-        refuse("tag", tag, f"a text of at most {MOST_KEY_BYTES} bytes without NUL characters")
+        refuse("tag", tag, f"a text of at most {MAX_KEY_BYTES} bytes without NUL characters")
 
 
 class EventReader(AsyncIterator[PersistedEvent[T]]):

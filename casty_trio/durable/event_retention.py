@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 GRACE: Final = 10.0
 """Seconds for which readers can get an event at least, whatever the retention and the clocks are."""
 
-LONGEST_PAUSE: Final = 3600.0
+MAX_PAUSE: Final = 3600.0
 """Seconds between two searches at most. The pause is a tenth of the shortest retention."""
 
 PAGE_PAUSE: Final = 1.0
@@ -84,7 +84,7 @@ class EventRetention:
         while True:
             with catch_failures(failed):
                 await self._search()
-            await anyio.sleep(min(LONGEST_PAUSE, 1.0 + self._shortest / 10))
+            await anyio.sleep(min(MAX_PAUSE, 1.0 + self._shortest / 10))
 
     async def _search(self) -> None:
         """Delete the old events of all actors with a retention."""

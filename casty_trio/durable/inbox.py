@@ -6,7 +6,7 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from casty_trio.actors.mailbox import MESSAGES_WAITING, StoredItem
+from casty_trio.actors.mailbox_items import MESSAGES_WAITING, StoredItem
 from casty_trio.actors.message_size import MessageLoad
 from casty_trio.durable.actor_handle import ActorHandle
 from casty_trio.durable.outcome import Outcome

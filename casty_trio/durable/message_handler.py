@@ -13,15 +13,15 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from casty_trio.actors.keyed_asks import keyed_ask_id
-from casty_trio.actors.mailbox import MessagesWaiting, StoredItem, UnclearMessage
+from casty_trio.actors.idempotency_keys import keyed_ask_id
+from casty_trio.actors.mailbox_items import InDoubtMessage, MessagesWaiting, StoredItem
 from casty_trio.actors.refs import AskId, ReplySlot, format_ask_id, repeat_or_fail
 from casty_trio.actors.signals import StoredMessageFailure
-from casty_trio.durable.answers import encode_reply, repeat_reply
 from casty_trio.durable.durable_actor import HARMED_NODE, UNCLEAR, DurableActor
 from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.poison_messages import Attempt, current_attempt
 from casty_trio.durable.store_calls import ANSWER_BATCH, StoreCalls
+from casty_trio.durable.stored_replies import encode_reply, repeat_reply
 from casty_trio.durable.transaction import Transaction
 from casty_trio.errors import AskError, CastyError, PoisonMessageError
 from casty_trio.failure_guards import as_failure
@@ -30,7 +30,7 @@ from casty_trio.model.behavior import SAME, UNHANDLED
 from casty_trio.model.context import Behavior
 from casty_trio.model.failures import unhandled_error
 from casty_trio.serialization.state_codec import stored_name
-from casty_trio.stores.state_store import StoredAnswer
+from casty_trio.stores.state_store import StoredReply
 
 MAX_CHANGES: Final = 256
 """Unstored changes at which an actor waits for the store. Replies of messages that change nothing have a similar limit."""
@@ -68,7 +68,7 @@ class MessageHandler:
             return self._inbox.read()
         if self._actor.has_expired_claim:
             return self._claim_again(message)
-        if type(message) is UnclearMessage:
+        if type(message) is InDoubtMessage:
             return self._handle_unclear(message)
         item = self._inbox.current
         if item is not None and self._inbox.is_repeated(item):
@@ -100,7 +100,7 @@ class MessageHandler:
         await self._actor.renew_claim()
         return None if is_stored else self.handle(None, message)
 
-    def _handle_unclear(self, unclear: UnclearMessage) -> Result:
+    def _handle_unclear(self, unclear: InDoubtMessage) -> Result:
         """Handle a message of the previous owner, unless its commit has taken effect."""
         try:
             message = self._storage.codec.decode(unclear.message)
@@ -135,7 +135,7 @@ class MessageHandler:
         await self._actor.wait_stored()
         waiting = {keyed_ask_id(self._actor.key, key) for key in self._cell.queued_keys(ANSWER_BATCH - 1)} - {ask_id}
         ask_ids = [ask_id, *sorted(waiting)]
-        stored, *others = await self._storage.read_answers([format_ask_id(each) for each in ask_ids])
+        stored, *others = await self._storage.read_replies([format_ask_id(each) for each in ask_ids])
         self._unused_keys = {each for each, found in zip(ask_ids[1:], others, strict=True) if found is None} or NO_KEYS
         return stored
 
@@ -300,7 +300,7 @@ class MessageHandler:
             stored_id = format_ask_id(ask_id)
             self._actor.answering.add(stored_id)
             reply = encode_reply(held_reply(slot, outcome.held), self._storage.codec)
-            outcome.answers.append(StoredAnswer(stored_id, reply))
+            outcome.answers.append(StoredReply(stored_id, reply))
         if outcome.then is UNHANDLED:
             fail: Callable[[AskError], object] = slot.fail
             outcome.held.append(HeldCall(fail, unhandled_error(self._cell.path)))

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from casty_trio.actors.mailbox import StoredItem
+from casty_trio.actors.mailbox_items import StoredItem
 from casty_trio.actors.meters import MethodMeter
 from casty_trio.actors.refs import ReplySlot
 from casty_trio.held_calls import HeldCall
 from casty_trio.model.behavior import SAME
 from casty_trio.model.context import Behavior
 from casty_trio.stores.state_index import IndexValues
-from casty_trio.stores.state_store import UNCHANGED, FailedMessage, StoredAnswer, StoredMessage
+from casty_trio.stores.state_store import UNCHANGED, FailedMessage, StoredMessage, StoredReply
 
 if TYPE_CHECKING:
     from casty_trio.actors.spans import OpenSpan
@@ -68,7 +68,7 @@ class Outcome(msgspec.Struct, eq=False):
     erases_until: int = 0
     messages: list[StoredMessage] = []
     timers: dict[str, StoredMessage | None] = {}
-    answers: list[StoredAnswer] = []
+    answers: list[StoredReply] = []
     held: list[HeldCall] = []
     # ... and how the message has ended.
     failure: BaseException | None = None

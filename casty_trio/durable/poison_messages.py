@@ -13,7 +13,7 @@ Quorum queues of RabbitMQ have a similar limit of deliveries.
 The method of an entity may await, so its record stays until it has ended. Only its last attempt runs alone. It lets others
 begin when it has waited for one ask for `FOLLOW_UP` seconds, because the asked entity may be waiting for its turn.
 
-A message with `MOST_ATTEMPTS` recorded attempts is set aside instead of being handled.
+A message with `MAX_ATTEMPTS` recorded attempts is set aside instead of being handled.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from casty_trio.actors.refs import AskId, format_ask_id
 from casty_trio.durable.inbox import storable_error
 from casty_trio.event_loop import current_time
 from casty_trio.model.failures import describe_error
-from casty_trio.stores.state_store import MOST_ATTEMPTS, MessageId, StateClaim, StateStore
+from casty_trio.stores.state_store import MAX_ATTEMPTS, MessageId, StateClaim, StateStore
 
 if TYPE_CHECKING:
     from casty_trio.actors.base_runtime import BaseRuntime
@@ -107,7 +107,7 @@ class Attempts:
         with ExitStack() as turn:
             turn.callback(self._turn.release)
             count = 1 + await self._count_crashes(message_id)
-            if count > MOST_ATTEMPTS:
+            if count > MAX_ATTEMPTS:
                 await self._record(actor, message_id, count)
                 self.poison_messages += 1
                 yield False
@@ -123,12 +123,12 @@ class Attempts:
             finally:
                 if not has_ended:  # also if the handler has failed, or the actor was cancelled
                     self._ending.append((actor, message_id))
-                    self._end_later(actor, message_id, goes_on, turn.pop_all() if count == MOST_ATTEMPTS else ExitStack())
+                    self._end_later(actor, message_id, goes_on, turn.pop_all() if count == MAX_ATTEMPTS else ExitStack())
 
     async def set_aside(self, actor: AttemptingActor, position: int, reason: str) -> None:
         """Set a stored message aside now. It may raise a `StoreUnavailableError`, see `StoreCalls.attempt`."""
         claim, error = actor.changes.claim, storable_error(reason)
-        record = partial(self._calls.store.record_attempts, claim, position, MOST_ATTEMPTS + 1, error)
+        record = partial(self._calls.store.record_attempts, claim, position, MAX_ATTEMPTS + 1, error)
         await self._calls.attempt("record_attempts", record)
         self.poison_messages += 1
 
@@ -189,7 +189,7 @@ class Attempts:
     async def _record_with(self, store: StateStore, claim: StateClaim, message_id: MessageId) -> None:
         try:
             await store.open()
-            await store.record_attempts(claim, message_id, MOST_ATTEMPTS)
+            await store.record_attempts(claim, message_id, MAX_ATTEMPTS)
         finally:
             await store.close()
 

@@ -24,22 +24,22 @@ from anyio.lowlevel import checkpoint
 from msgspec.structs import replace
 
 from casty_trio.actors.hosted_actor import HostedActor
-from casty_trio.actors.mailbox import MESSAGES_WAITING
+from casty_trio.actors.mailbox_items import MESSAGES_WAITING
 from casty_trio.actors.meters import Durations
 from casty_trio.actors.refs import AskedMessage
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.durable.actor_handle import ActorHandle
 from casty_trio.durable.behavior_runner import BehaviorRunner
-from casty_trio.durable.changes import ChangeQueue
 from casty_trio.durable.cleanup import Cleanup
 from casty_trio.durable.durable_actor import UNCLEAR, DurableActor
 from casty_trio.durable.event_reader import EventReader, check_tag
 from casty_trio.durable.event_retention import EventRetention
 from casty_trio.durable.histories import Histories
 from casty_trio.durable.inbox import MAX_MESSAGES, ActorInbox
-from casty_trio.durable.index_filling import IndexFiller
+from casty_trio.durable.index_backfill import IndexFiller
 from casty_trio.durable.message_handler import MessageHandler
 from casty_trio.durable.outcome import Outcome
+from casty_trio.durable.pending_commits import ChangeQueue
 from casty_trio.durable.poison_messages import Attempts
 from casty_trio.durable.projections import list_projections, problem_of_reset, projection_actor, reset_projection
 from casty_trio.durable.runner import DurableMethods, Runner
@@ -118,7 +118,7 @@ FULL_SEARCH_INTERVAL: Final = 60.0
 COUNT_INTERVAL: Final = 5.0
 """Seconds between two counts of the messages that have failed."""
 
-MOST_COUNTED: Final = 100
+MAX_COUNTED: Final = 100
 
 RELEASE_INTERVAL: Final = 1.0
 """Seconds between two releases of the claims of stopped actors. One call takes many, so that it hardly delays commits.
@@ -140,7 +140,7 @@ class PersistenceService:
         attempts: finds poison messages.
         commits: the durations of the successful commits.
         stored: the number of stored changes.
-        set_aside: the number of messages that are set aside in the whole store, at most `MOST_COUNTED`.
+        set_aside: the number of messages that are set aside in the whole store, at most `MAX_COUNTED`.
         retrying: the same for the messages that have failed, and are tried again.
     """
 
@@ -562,8 +562,8 @@ class PersistenceService:
         """Only the store has these numbers: other nodes set messages aside, too, and operators resolve them."""
         while True:
             await anyio.sleep(COUNT_INTERVAL)
-            self.set_aside = await self.calls.retry(partial(self._store.count_set_aside, MOST_COUNTED))
-            self.retrying = await self.calls.retry(partial(self._store.count_retrying, MOST_COUNTED))
+            self.set_aside = await self.calls.retry(partial(self._store.count_set_aside, MAX_COUNTED))
+            self.retrying = await self.calls.retry(partial(self._store.count_retrying, MAX_COUNTED))
 
     async def _advance_age(self, seen: int, seconds: int) -> int:
         if seconds:  # `state rename` cannot see a system without a cluster, so each system checks the name regularly
@@ -584,7 +584,7 @@ class PersistenceService:
 
     async def _remove_old(self) -> None:
         """Delete the rows that have expired. Millions of them may take a minute, and the searches continue meanwhile."""
-        await self.calls.retry(partial(self._store.forget_answers, ANSWER_AGE))
+        await self.calls.retry(partial(self._store.forget_replies, ANSWER_AGE))
         await self._cleanup.remove_empty_rows()
 
     # --- The store ----------------------------------------------------------------------------------------------------

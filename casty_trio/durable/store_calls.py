@@ -5,7 +5,7 @@
 that one whose row is locked or damaged does not stop the others.
 
 A call fails in one of two ways. If the store is *unavailable*, the caller waits without a limit. If the store *refuses* the
-data (`StateStore.is_refusal`), the caller gives up after `MOST_REFUSALS` attempts.
+data (`StateStore.is_refusal`), the caller gives up after `MAX_REFUSALS` attempts.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ ANSWER_BATCH: Final = 100
 EVENT_BATCH: Final = 100
 """The largest number of events in one call of the store. It is lower than `BATCH`, because events may be large."""
 
-MOST_REFUSALS: Final = 3
+MAX_REFUSALS: Final = 3
 """Refusals of an actor's row after which the actor stops. One is not enough: two transactions may collide in an index."""
 
 
@@ -141,14 +141,14 @@ class BatchQueue(dict[T, int]):
         self._has_succeeded = not self.get(batch[0])
 
     def failed(self, batch: list[T], error: StoreUnavailableError) -> bool:
-        """A call has failed. Returns whether it was the last attempt of its only item; see `MOST_REFUSALS`."""
+        """A call has failed. Returns whether it was the last attempt of its only item; see `MAX_REFUSALS`."""
         if len(batch) > 1:
             self._most = 1
         elif batch[0] in self:
             failures = self.pop(batch[0])
             self[batch[0]] = failures + 1 if isinstance(error, RefusalError) else 1  # it is the last one now
             self._has_succeeded = False
-            return self[batch[0]] >= MOST_REFUSALS
+            return self[batch[0]] >= MAX_REFUSALS
         return False
 
 

@@ -29,7 +29,7 @@ from casty_trio.model.member import MemberStatus
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.remote.admission import is_loopback
 from casty_trio.stores.sqlite_store import SqliteStore
-from casty_trio.transport.session import LEAST_BYTES, secret_text
+from casty_trio.transport.session import MIN_BYTES, secret_text
 
 T = TypeVar("T")
 
@@ -89,7 +89,7 @@ class StoreMembership:
         return self._watcher.table
 
     def _new_watcher(self) -> TableWatcher:
-        return TableWatcher(self._cluster.self_node, secret_text(self._runtime.env.token(LEAST_BYTES)))
+        return TableWatcher(self._cluster.self_node, secret_text(self._runtime.env.token(MIN_BYTES)))
 
     # --- Rounds -------------------------------------------------------------------------------------------------------
 

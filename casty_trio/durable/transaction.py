@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-from casty_trio.actors.keyed_asks import AskKey
-from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, StoredItem
+from casty_trio.actors.idempotency_keys import AskKey
+from casty_trio.actors.mailbox_items import MESSAGES_WAITING, MessagesWaiting, StoredItem
 from casty_trio.actors.refs import AskId, ReplySlot
-from casty_trio.durable.answers import keyed_answer
 from casty_trio.durable.outcome import Outcome
 from casty_trio.durable.state import DurableState, NewState
+from casty_trio.durable.stored_replies import keyed_answer
 from casty_trio.errors import UsageError
 from casty_trio.held_calls import HeldCall, HeldMessage, HeldTimer, drop_calls, held_reply
 from casty_trio.serialization.state_codec import StateCodec
@@ -30,14 +30,14 @@ class ActorStorage(NamedTuple):
     Attributes:
         path: the path of the actor, for errors.
         codec: encodes messages and replies.
-        read_answers: reads the stored answers with some ids. An id without one gets None.
+        read_replies: reads the stored answers with some ids. An id without one gets None.
     """
 
     path: str
     key: Key
     state: DurableState
     codec: StateCodec
-    read_answers: Callable[[list[str]], Awaitable[list[bytes | None]]]
+    read_replies: Callable[[list[str]], Awaitable[list[bytes | None]]]
 
 
 class Transaction:

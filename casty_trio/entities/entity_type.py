@@ -11,10 +11,10 @@ from typing import Any, Final, TypeVar, get_args, get_origin
 
 import msgspec
 
-from casty_trio.entities.contained_methods import members_of_classes
 from casty_trio.entities.index import EntityIndex
 from casty_trio.entities.options import EntityBase, EntityOptions, options_of
 from casty_trio.entities.resources import resource, resources_of
+from casty_trio.entities.state_reuse import members_of_classes
 from casty_trio.errors import (
     DecodeError,
     EncodeError,

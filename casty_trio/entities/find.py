@@ -16,7 +16,7 @@ import msgspec
 from anyio.lowlevel import checkpoint
 from msgspec.structs import replace
 
-from casty_trio.durable.index_filling import describe_unreadable
+from casty_trio.durable.index_backfill import describe_unreadable
 from casty_trio.durable.service import PersistenceService
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.errors import AskTimeoutError, DecodeError, IndexNotReadyError, RequestRefusedError, StateVersionError
@@ -24,7 +24,7 @@ from casty_trio.model.failures import UnstorableIdError
 from casty_trio.serialization.state_codec import encode
 from casty_trio.serialization.type_names import message
 from casty_trio.stores.state_index import IndexValues, StatePage, StateQuery
-from casty_trio.stores.state_store import MOST_KEY_BYTES, is_storable
+from casty_trio.stores.state_store import MAX_KEY_BYTES, is_storable
 from casty_trio.transport.messages import QUERY_PREFIX, ShardQuery
 
 S = TypeVar("S")
@@ -32,7 +32,7 @@ S = TypeVar("S")
 PAGE_TIMEOUT: Final = 30.0
 """Seconds for which ``find`` waits for one page, for example while the store is unavailable."""
 
-MOST_FIELDS: Final = 64
+MAX_FIELDS: Final = 64
 """The fields of one search. Each one makes the statement of the store longer."""
 
 
@@ -67,8 +67,8 @@ async def read_page(persistence: PersistenceService, kind: str, query: FindQuery
         RequestRefusedError: the store could not take the query.
     """
     fields = [field for field, _ in query.values]
-    if len(fields) > MOST_FIELDS or not all(map(is_storable, (query.prefix, query.after, *fields))):
-        raise RequestRefusedError(f"a search may have {MOST_FIELDS} fields, and only texts that an id may contain")
+    if len(fields) > MAX_FIELDS or not all(map(is_storable, (query.prefix, query.after, *fields))):
+        raise RequestRefusedError(f"a search may have {MAX_FIELDS} fields, and only texts that an id may contain")
     found = await persistence.find(StateQuery(kind, query.values, query.prefix, query.after))
     if isinstance(found, StatePage):
         return FoundStates(found.states, found.after)
@@ -87,7 +87,7 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
         gateway.codec.declare(FindQuery, FoundStates)
         for name, text in (("prefix", prefix), ("after", after)):
             if not isinstance(text, str) or not is_storable(text):
-                allowed = f"a text of at most {MOST_KEY_BYTES} bytes without NUL characters"
+                allowed = f"a text of at most {MAX_KEY_BYTES} bytes without NUL characters"
                 raise UnstorableIdError(f"{name} must be {allowed}, not {text!r:.200}")
         self._fields = fields
         self._query: FindQuery | None = FindQuery(self._type.index.wanted_values(fields), prefix, after)  # of the next page

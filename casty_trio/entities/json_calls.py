@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from casty_trio.actors.keyed_asks import request_fingerprint
+from casty_trio.actors.idempotency_keys import request_fingerprint
 from casty_trio.entities.application_errors import ErrorCodec, fields_of
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.messages import Raised, Refused, Returned

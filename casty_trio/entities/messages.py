@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from casty_trio.model.recurrence import Cron, Every
+from casty_trio.model.cron_and_intervals import Cron, Every
 from casty_trio.model.ref import ActorRef
 from casty_trio.serialization.secret_values import WithEncodedValues
 from casty_trio.serialization.state_codec import encode

@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple, NoReturn, cast
 
 import msgspec
 
-from casty_trio.actors.keyed_asks import AskKey
+from casty_trio.actors.idempotency_keys import AskKey
 from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import (
     ActorFailedError,

@@ -15,7 +15,7 @@ from casty_trio.model.class_options import inherit_options
 from casty_trio.model.context import Mailbox
 from casty_trio.model.entity import Passivation
 from casty_trio.validation import (
-    MOST_SHARDS,
+    MAX_SHARDS,
     check_count,
     check_flag,
     check_instance,
@@ -50,7 +50,7 @@ class EntityOptions(msgspec.Struct, frozen=True):
         check_seconds("timeout", self.timeout, positive=True)
         check_instance("passivation", self.passivation, Passivation)
         check_seconds("event_retention", self.event_retention)
-        check_count("num_shards", self.num_shards, 1, MOST_SHARDS)
+        check_count("num_shards", self.num_shards, 1, MAX_SHARDS)
         check_role("role", self.role)
         check_instance("mailbox", self.mailbox, Mailbox)
         check_flag("pipelined", self.pipelined)

@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol, TypeAlias, cast
 
 import msgspec
 
-from casty_trio.actors.keyed_asks import KEY_LIFETIME, AskKey, KeyedMessage, fingerprint, request_fingerprint
+from casty_trio.actors.idempotency_keys import KEY_LIFETIME, AskKey, KeyedMessage, fingerprint, request_fingerprint
 from casty_trio.entities.entity_type import EntityType, Method
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.messages import Call, Raised, Refused, Returned

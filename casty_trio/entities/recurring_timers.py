@@ -22,7 +22,7 @@ from casty_trio.entities.messages import Call, Tick
 from casty_trio.entities.running_method import RunningMethod
 from casty_trio.held_calls import hold
 from casty_trio.model.context import ActorContext
-from casty_trio.model.recurrence import (
+from casty_trio.model.cron_and_intervals import (
     Every,
     Recurrence,
     due_times,

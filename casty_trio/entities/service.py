@@ -13,10 +13,10 @@ from casty_trio.entities.entity_object import describe_class
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.find import FindQuery, FoundStates, read_page
 from casty_trio.entities.gateway import EntityGateway
-from casty_trio.entities.host import sharded_behavior
 from casty_trio.entities.index import EntityIndex
 from casty_trio.entities.json_calls import ArgumentsFromJson, ReplyToJson, encode_arguments, format_reply
 from casty_trio.entities.messages import Call, Raised, ReadEvents, Refused, Tick
+from casty_trio.entities.method_runner import sharded_behavior
 from casty_trio.errors import NameInUseError, RequestRefusedError, UsageError
 from casty_trio.model.context import Behavior
 from casty_trio.model.message_types import signature_of

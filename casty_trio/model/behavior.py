@@ -39,7 +39,7 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.model.restart_strategies import Backoff, SupervisionStrategy
 from casty_trio.model.services import ServiceKey, check_key
 from casty_trio.validation import (
-    MOST_SHARDS,
+    MAX_SHARDS,
     check_callable,
     check_count,
     check_event_classes,
@@ -831,7 +831,7 @@ class Behaviors:
             10
         """
         check_callable("factory", factory)
-        check_count("num_shards", num_shards, 1, MOST_SHARDS)
+        check_count("num_shards", num_shards, 1, MAX_SHARDS)
         check_flag("proxy", proxy)
         check_hook("extract_entity_id", extract_entity_id)
         check_hook("extract_message", extract_message)
@@ -879,7 +879,7 @@ class Behaviors:
 
         Spawn it on each node, under the same name. The workers are distributed over the members. If a node leaves or
         crashes, its workers start on another one. A worker that fails is started again after
-        ``EntitySettings.restart_least`` seconds, and the delay doubles each time up to ``restart_most``. `spawn` returns a
+        ``EntitySettings.min_restart_delay`` seconds, and the delay doubles each time up to ``max_restart_delay``. `spawn` returns a
         `DaemonsRef`, whose ``worker(index)`` reaches a worker on any node.
 
         Parameters:

@@ -94,7 +94,7 @@ class BoundFactory(Protocol[R_co, M_co]):
     def __call__(self, reply_to: ActorRef[R_co], bound: Any = ..., /) -> M_co: ...
 
 
-MOST_OVERDUE: Final = 1e9
+MAX_OVERDUE: Final = 1e9
 """Seconds for which a new timer is overdue at most, about 30 years. Databases cannot store all times."""
 
 
@@ -115,7 +115,7 @@ class Timers(ABC, Generic[M_contra]):
             SettingsError: the delay is not a number.
         """
         check_number(f"the delay of timer {name!r}", delay, "seconds", -math.inf)
-        self._start(name, max(delay, -MOST_OVERDUE), message, None)
+        self._start(name, max(delay, -MAX_OVERDUE), message, None)
 
     def periodic(self, name: str, interval: float, message: M_contra) -> None:
         """Send a message to this actor every ``interval`` seconds. It replaces an earlier timer of the same name.

@@ -1,4 +1,4 @@
-"""The idempotency key of an ask, and the envelope in which it travels; see `actors.keyed_asks`."""
+"""The idempotency key of an ask, and the envelope in which it travels; see `actors.idempotency_keys`."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from casty_trio.validation import LONGEST_ROLE, ROLES_MOST
+from casty_trio.validation import MAX_ROLE_LENGTH, MAX_ROLES
 
 
 class MemberStatus(IntEnum):
@@ -48,7 +48,7 @@ class MemberStatus(IntEnum):
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=2**62)]
 """A counter that grows in steps of one, so it stays far below the limit."""
 
-Role: TypeAlias = Annotated[str, Meta(min_length=1, max_length=LONGEST_ROLE)]
+Role: TypeAlias = Annotated[str, Meta(min_length=1, max_length=MAX_ROLE_LENGTH)]
 """A short name of what a node is for, such as ``"backend"``."""
 
 
@@ -70,7 +70,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     host: Annotated[str, Meta(max_length=255)]
     port: Annotated[int, Meta(ge=1, le=2**16 - 1)]
     node_id: Annotated[str, Meta(min_length=1, max_length=255)]
-    roles: Annotated[tuple[Role, ...], Meta(max_length=ROLES_MOST)] = ()
+    roles: Annotated[tuple[Role, ...], Meta(max_length=MAX_ROLES)] = ()
     status: MemberStatus = MemberStatus.JOINING
     up_number: Count = 0
     counter: Count = 0

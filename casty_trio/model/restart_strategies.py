@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 from casty_trio.errors import UsageError
-from casty_trio.validation import LONGEST_TIME, check_count, check_instance, check_number, check_seconds, refuse
+from casty_trio.validation import MAX_DURATION, check_count, check_instance, check_number, check_seconds, refuse
 
 
 class Directive(enum.Enum):
@@ -63,7 +63,7 @@ class Backoff:
     def __post_init__(self) -> None:
         check_seconds("Backoff.initial", self.initial, positive=True, finite=True)
         least = f"seconds, {self.initial!r} (initial) or more and finite"
-        check_number("Backoff.maximum", self.maximum, least, self.initial, LONGEST_TIME)
+        check_number("Backoff.maximum", self.maximum, least, self.initial, MAX_DURATION)
         check_number("Backoff.factor", self.factor, "a number, 1 or more", 1)
         jitter = "a number from 0 to less than 1"
         check_number("Backoff.jitter", self.jitter, jitter, 0)

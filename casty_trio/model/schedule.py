@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime
 
-from casty_trio.model.recurrence import Cron, Every
+from casty_trio.model.cron_and_intervals import Cron, Every
 
 
 @dataclass(frozen=True)

@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 
 from casty_trio.errors import CastyError, UnknownTypeNameError
+from casty_trio.model.immutable_collections import ABSENT, Fresh, MapSnapshot, SetSnapshot, Trie
 from casty_trio.model.shared_data import Entries, Entry, EntryId, Kind, ValueName
-from casty_trio.model.snapshots import ABSENT, Fresh, MapSnapshot, SetSnapshot, Trie
 
 
 class ItemReader:

@@ -13,8 +13,8 @@ import msgspec
 from msgspec.structs import replace
 
 from casty_trio.model.failures import shortened
-from casty_trio.monitoring.details import OperationDetail, Value
-from casty_trio.monitoring.stored_values import LONGEST_MESSAGE, limited_value
+from casty_trio.monitoring.inspector_results import OperationDetail, Value
+from casty_trio.monitoring.stored_values import MAX_MESSAGE_LENGTH, limited_value
 
 MAX_BYTES: Final = 64 * 1024
 """Larger results are not decoded. That would block the loop."""
@@ -79,7 +79,7 @@ class AgentSteps:
         text = "".join(str(part.content) for part in response.parts if part.part_kind == "text").strip()
         counts = Counter(call.tool_name for call in calls)
         names = ", ".join(name if count == 1 else f"{name} ({count} times)" for name, count in counts.items())
-        lines = [shortened(text, LONGEST_MESSAGE), shortened(f"calls {names}", LONGEST_MESSAGE) if calls else ""]
+        lines = [shortened(text, MAX_MESSAGE_LENGTH), shortened(f"calls {names}", MAX_MESSAGE_LENGTH) if calls else ""]
         summary = "\n→ ".join(filter(None, lines)) or "(no text)"
         return replace(detail, arguments=None, value=None, summary=summary, model=shortened(response.model_name or ""))
 
@@ -104,15 +104,15 @@ def _parse(text: str) -> Any:
 def _arguments_of(call: _Part) -> Value:
     """A model sends them as an object, or as a string that should be JSON."""
     arguments = _parse(call.args) if isinstance(call.args, str) else call.args
-    return limited_value("", arguments or {}, LONGEST_MESSAGE)
+    return limited_value("", arguments or {}, MAX_MESSAGE_LENGTH)
 
 
 def _with_tool_result(detail: OperationDetail, result: Any) -> OperationDetail:
     match result:
         case {"kind": "tool_return", "result": value}:
-            return replace(detail, value=limited_value("", value, LONGEST_MESSAGE))
+            return replace(detail, value=limited_value("", value, MAX_MESSAGE_LENGTH))
         case {"kind": str(kind)} if kind in TOOL_OUTCOMES:
             summary = f"{TOOL_OUTCOMES[kind]}: {result.get('message', '')}".removesuffix(": ")
-            return replace(detail, value=None, summary=shortened(summary, LONGEST_MESSAGE))
+            return replace(detail, value=None, summary=shortened(summary, MAX_MESSAGE_LENGTH))
         case _:
             return detail

@@ -17,7 +17,7 @@ from casty_trio.model.address import ActorAddress, format_address
 from casty_trio.model.failures import describe_error, escaped, shortened
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.monitoring import requests
-from casty_trio.monitoring.details import (
+from casty_trio.monitoring.inspector_results import (
     Activity,
     ClusterDetail,
     DeadLetterDetail,
@@ -34,7 +34,7 @@ from casty_trio.monitoring.details import (
     Tree,
     Workflows,
 )
-from casty_trio.monitoring.history import Sample, join_samples
+from casty_trio.monitoring.metric_history import Sample, join_samples
 from casty_trio.monitoring.node_view import EntityPart, MemberPart, NodeView
 from casty_trio.monitoring.reports import NodeReport
 from casty_trio.monitoring.requests import Request

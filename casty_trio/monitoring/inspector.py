@@ -11,7 +11,7 @@ from casty_trio.errors import SettingsError
 from casty_trio.model.entity import is_entity_id
 from casty_trio.model.workflow import WorkflowStatus
 from casty_trio.monitoring import requests
-from casty_trio.monitoring.details import (
+from casty_trio.monitoring.inspector_results import (
     ClusterDetail,
     DeadLetters,
     EntityDetail,
@@ -26,9 +26,9 @@ from casty_trio.monitoring.details import (
     Triggered,
     Workflows,
 )
-from casty_trio.monitoring.requests import MOST_ROWS, Request
-from casty_trio.queues.queue import check_limit
-from casty_trio.stores.state_store import MOST_KEY_BYTES, is_storable
+from casty_trio.monitoring.requests import MAX_ROWS, Request
+from casty_trio.queues.queue_options import check_limit
+from casty_trio.stores.state_store import MAX_KEY_BYTES, is_storable
 from casty_trio.validation import check_choice, check_count, check_flag, check_text, refuse
 
 T = TypeVar("T")
@@ -40,7 +40,7 @@ class Inspector:
     """Shows what happens in the whole cluster. Get it from ``system.inspector`` or ``client.inspector``.
 
     Each question is answered within a second. Members that do not answer in time are named in ``silent``. A question
-    starts no entity and changes nothing. The results are the records of `casty_trio.monitoring.details`.
+    starts no entity and changes nothing. The results are the records of `casty_trio.monitoring.inspector_results`.
 
     A client needs ``AccessSettings(client_inspect=...)`` on the nodes. For the methods that change something, such as
     `retry`, `pause_queue` and `drain`, it needs ``client_operate``. The node logs each of these calls.
@@ -75,7 +75,7 @@ class Inspector:
             limit: the length of each list, at most 100.
             type: only the entities of this sharded type.
         """
-        check_count("limit", limit, 1, MOST_ROWS)
+        check_count("limit", limit, 1, MAX_ROWS)
         if type is not None:
             check_text("type", type)
         return await self._ask(requests.GetTop(limit, type), Top)
@@ -100,7 +100,7 @@ class Inspector:
 
     async def dead_letters(self, limit: int = 100) -> DeadLetters:
         """Return the latest dead letters, at most 100."""
-        check_count("limit", limit, 1, MOST_ROWS)
+        check_count("limit", limit, 1, MAX_ROWS)
         return await self._ask(requests.GetDeadLetters(limit), DeadLetters)
 
     async def retrying(self, limit: int = 100, *, after: int = 0) -> FailedMessages:
@@ -122,7 +122,7 @@ class Inspector:
         return await self._failed_messages(limit, after, set_aside=True)
 
     async def _failed_messages(self, limit: int, after: int, *, set_aside: bool) -> FailedMessages:
-        check_count("limit", limit, 1, MOST_ROWS)
+        check_count("limit", limit, 1, MAX_ROWS)
         check_count("after", after, 0, LAST_NUMBER)
         return await self._ask(requests.GetFailedMessages(set_aside, after, limit), FailedMessages)
 
@@ -151,7 +151,7 @@ class Inspector:
             check_choice("status", status, get_args(WorkflowStatus))
         if after != "":
             _check_id("after", after)
-        check_count("limit", limit, 1, MOST_ROWS)
+        check_count("limit", limit, 1, MAX_ROWS)
         return await self._ask(requests.GetWorkflows(type, status, after, limit), Workflows)
 
     async def resume(self, type: str, id: str, *, force: bool = False) -> None:  # noqa: A002 - as in the records
@@ -189,7 +189,7 @@ class Inspector:
             if text != "":
                 _check_id(name, text)
         total = Resumed(after=after)
-        while total.after is not None and len(total.unconfirmed) < MOST_ROWS:
+        while total.after is not None and len(total.unconfirmed) < MAX_ROWS:
             page = await self._ask(requests.ResumePage(type, reason, force, total.after), Resumed)
             total = Resumed(total.count + page.count, total.unconfirmed | page.unconfirmed, page.after)
         return total
@@ -242,7 +242,7 @@ class Inspector:
         for name, text in (("prefix", prefix), ("after", after)):
             if text != "":
                 _check_id(name, text)
-        check_count("limit", limit, 1, MOST_ROWS)
+        check_count("limit", limit, 1, MAX_ROWS)
         return await self._ask(requests.GetSchedules(prefix, after, limit), ScheduleList)
 
     async def pause_schedule(self, name: str) -> None:
@@ -299,7 +299,7 @@ class Inspector:
 def _check_id(what: str, value: str) -> None:
     """The ids of workflows and the names of schedules may be longer than other names."""
     if not (isinstance(value, str) and value and is_storable(value)):
-        refuse(what, value, f"a string of 1 to {MOST_KEY_BYTES} bytes without NUL characters")
+        refuse(what, value, f"a string of 1 to {MAX_KEY_BYTES} bytes without NUL characters")
 
 
 def _check_entity(type_name: str, entity_id: str) -> None:

@@ -17,7 +17,7 @@ from casty_trio.errors import (
     UsageError,
 )
 from casty_trio.model.failures import escaped
-from casty_trio.monitoring.details import Triggered
+from casty_trio.monitoring.inspector_results import Triggered
 from casty_trio.monitoring.requests import ControlQueue, ControlSchedule, JobAction, TriggerSchedule
 from casty_trio.queues.access import Queues
 from casty_trio.schedules.access import Schedules

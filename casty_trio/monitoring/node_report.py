@@ -100,7 +100,7 @@ def _report_members(state: ClusterState) -> tuple[MemberReport, ...]:
     )
 
 
-def _report_type(meter: TypeMeter, now: float, handler_began: float, *, has_calls: bool) -> TypeReport:
+def _report_type(meter: TypeMeter, now: float, handler_started_at: float, *, has_calls: bool) -> TypeReport:
     backlog = [actor for actor in meter.backlog if actor.queued]
     methods = tuple(_report_method(*each) for each in sorted(meter.methods.items())) if has_calls else ()
     return TypeReport(
@@ -110,7 +110,7 @@ def _report_type(meter: TypeMeter, now: float, handler_began: float, *, has_call
         handled=sum(sum(method.calls.values()) for method in methods),
         queued=sum(actor.queued for actor in backlog),
         oldest_queued=now - min((actor.arrival() for actor in backlog), default=now),
-        oldest_handler=now - handler_began,
+        oldest_handler=now - handler_started_at,
         failures=meter.failures,
         dead_letters=meter.dead_letters,
         methods=methods,

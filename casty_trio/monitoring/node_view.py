@@ -11,9 +11,9 @@ from casty_trio.cluster_runtime.runtime import ClusterRuntime
 from casty_trio.durable.durable_actor import DurableActor
 from casty_trio.model.address import quote_name
 from casty_trio.monitoring import requests
-from casty_trio.monitoring.activities import Activities, first_messages, message_text, stack_of
-from casty_trio.monitoring.details import Activity, DeadLetterDetail, Value
-from casty_trio.monitoring.history import STEP, Sample, Samples
+from casty_trio.monitoring.actor_activity import Activities, first_messages, message_text, stack_of
+from casty_trio.monitoring.inspector_results import Activity, DeadLetterDetail, Value
+from casty_trio.monitoring.metric_history import STEP, Sample, Samples
 from casty_trio.monitoring.reports import NodeReport, is_internal_type
 from casty_trio.monitoring.stored_values import LONGEST_STATE, bounded_value
 from casty_trio.open_sockets import sockets_at
@@ -99,7 +99,7 @@ class NodeView:
             case requests.GetWorkflows():
                 return list(self._cluster.workflows.served)
             case requests.Drain():
-                self._cluster.life_cycle.begin_leaving()
+                self._cluster.life_cycle.start_leaving()
             case _:
                 pass
         return None

@@ -7,12 +7,12 @@ from typing import Final, Literal
 
 import msgspec
 
-from casty_trio.durable.service import MOST_COUNTED
-from casty_trio.monitoring.activities import STUCK_AFTER
-from casty_trio.monitoring.details import Activity, ClusterDetail, Top
+from casty_trio.durable.service import MAX_COUNTED
+from casty_trio.monitoring.actor_activity import STUCK_AFTER
+from casty_trio.monitoring.formatting import count, number, spoken
+from casty_trio.monitoring.inspector_results import Activity, ClusterDetail, Top
 from casty_trio.monitoring.reports import NodeReport, QueueReport
-from casty_trio.monitoring.requests import MOST_ROWS
-from casty_trio.monitoring.wording import count, number, spoken
+from casty_trio.monitoring.requests import MAX_ROWS
 
 STALLED_AFTER: Final = 1.0
 """Seconds for which a change or a load may wait for the store."""
@@ -161,10 +161,10 @@ def _of_failed_messages(reports: list[NodeReport]) -> Iterator[Problem]:
     """Each node counts the messages of the whole store."""
     stores = [report.store for report in reports if report.store]
     if found := max((store.set_aside for store in stores), default=0):
-        text = f"keeps {'at least ' * (found >= MOST_COUNTED)}{count(found, 'message')} that could not be handled"
+        text = f"keeps {'at least ' * (found >= MAX_COUNTED)}{count(found, 'message')} that could not be handled"
         yield Problem("set aside", stores[0].name, "", text, is_severe=False)
     if found := max((store.retrying for store in stores), default=0):
-        text = f"keeps {'at least ' * (found >= MOST_COUNTED)}{count(found, 'failed message')} for another attempt"
+        text = f"keeps {'at least ' * (found >= MAX_COUNTED)}{count(found, 'failed message')} for another attempt"
         yield Problem("retrying", stores[0].name, "", text, is_severe=False)
 
 
@@ -173,7 +173,7 @@ def _of_workflows(reports: list[NodeReport]) -> Iterator[Problem]:
     counts = sorted((each.name, each.workflows.paused) for report in reports for each in report.types if each.workflows)
     for name, paused in dict(counts).items():
         if paused:
-            yield Problem("paused", name, "", f"has {'at least ' * (paused >= MOST_ROWS)}{count(paused, 'paused workflow')}")
+            yield Problem("paused", name, "", f"has {'at least ' * (paused >= MAX_ROWS)}{count(paused, 'paused workflow')}")
 
 
 def _of_store(cluster: ClusterDetail) -> Iterator[Problem]:

@@ -20,7 +20,7 @@ from prometheus_client.registry import Collector
 from casty_trio.actors.meters import OTHER
 from casty_trio.env import running_thread
 from casty_trio.errors import WaitTimeoutError
-from casty_trio.model.durations import BUCKETS
+from casty_trio.model.histogram_buckets import BUCKETS
 from casty_trio.model.member import MemberStatus
 from casty_trio.monitoring.reports import Histogram, NodeReport, StoreReport, TypeReport, WorkflowReport
 

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from casty_trio.model.durations import BUCKETS
+from casty_trio.model.histogram_buckets import BUCKETS
 from casty_trio.model.outcomes import ASK_OUTCOMES as ASK_OUTCOMES, CALL_OUTCOMES as CALL_OUTCOMES
 from casty_trio.model.statistics import ActorKind
 

@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 PATH: Final = "/$inspection"
 
-MOST_ROWS: Final = 100
+MAX_ROWS: Final = 100
 """The largest ``limit`` of a request."""
 
 QUESTION_TIMEOUT: Final = 3.0
@@ -28,7 +28,7 @@ QUESTION_TIMEOUT: Final = 3.0
 
 ACTION_TIMEOUT: Final = 10.0
 
-Limit: TypeAlias = Annotated[int, Meta(ge=1, le=MOST_ROWS)]
+Limit: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_ROWS)]
 Position: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 

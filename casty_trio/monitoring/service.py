@@ -25,7 +25,7 @@ from casty_trio.monitoring.store_view import StoreView
 from casty_trio.remote.connection import PeerConnection, RemoteReplyRef
 from casty_trio.stores.state_store import StateStore
 
-MOST_OPEN: Final = 32
+MAX_OPEN: Final = 32
 """The number of requests of clients that a node works on at the same time, and again of requests of other nodes."""
 
 
@@ -63,7 +63,7 @@ class InspectionService:
         """Only the store has these numbers, because paused workflows and idle queues leave the memory."""
 
         async def count(store: StoreView, name: str, meter: WorkflowMeter) -> None:
-            page = await store.workflows(requests.GetWorkflows(name, "paused", "", requests.MOST_ROWS))
+            page = await store.workflows(requests.GetWorkflows(name, "paused", "", requests.MAX_ROWS))
             if page.store_error is None:
                 meter.paused = len(page.workflows)
 
@@ -112,8 +112,8 @@ class InspectionService:
             self._check_permission(connection, is_action=isinstance(request, requests.Action))
             if message.is_part:
                 raise RequestRefusedError("only nodes may ask for a part of an answer")
-        if self._open[message.is_part] >= MOST_OPEN:
-            raise OverloadedError(f"{self._runtime.node_id} is working on {MOST_OPEN} inspections already: try again")
+        if self._open[message.is_part] >= MAX_OPEN:
+            raise OverloadedError(f"{self._runtime.node_id} is working on {MAX_OPEN} inspections already: try again")
         return request
 
     def _check_permission(self, connection: PeerConnection, *, is_action: bool) -> None:

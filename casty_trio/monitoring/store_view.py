@@ -23,7 +23,7 @@ from casty_trio.errors import RequestRefusedError, StoreUnavailableError
 from casty_trio.event_loop import current_time
 from casty_trio.failure_guards import catch_failures
 from casty_trio.model.failures import describe_error, escaped, shortened
-from casty_trio.monitoring.details import (
+from casty_trio.monitoring.inspector_results import (
     EntityDetail,
     EventDetail,
     FailedMessages,
@@ -56,9 +56,9 @@ COUNTING_SHARE: Final = 0.05
 """The largest share of its time that the store spends on counting. In between, the last counts are shown."""
 
 LONGEST_EVENT: Final = 2_000
-MOST_EVENTS: Final = 20
-MOST_MESSAGES: Final = 20
-MOST_TYPES: Final = 200
+MAX_EVENTS: Final = 20
+MAX_MESSAGES: Final = 20
+MAX_TYPES: Final = 200
 MESSAGE_PAGE: Final = 200
 STATE_PAGE: Final = 2_000
 
@@ -87,10 +87,10 @@ class StoreView:
         row = await self._store.read(kind, entity_id)
         stored = await self._store.list_messages((kind, entity_id), 0, MESSAGE_PAGE)
         if row is not None and (state := self._workflows.decode(row.state)):
-            failed = [message_detail(each) for each in stored if each.has_failed][:MOST_MESSAGES]
+            failed = [message_detail(each) for each in stored if each.has_failed][:MAX_MESSAGES]
             workflow = await self._workflows.detail(kind, entity_id, state)
             return EntityDetail(kind, entity_id, messages=tuple(failed), workflow=workflow)
-        events = [] if row is None else await self._store.last_events(kind, entity_id, MOST_EVENTS)
+        events = [] if row is None else await self._store.last_events(kind, entity_id, MAX_EVENTS)
         timers = sorted((each for each in stored if each.name and not each.has_failed), key=lambda each: each.delay)
         messages = [each for each in stored if not each.name or each.has_failed]
         return EntityDetail(
@@ -100,8 +100,8 @@ class StoreView:
             revision=0 if row is None else row.revision,
             state_revision=0 if row is None else row.state_revision,
             events=tuple(EventDetail(each.revision, each.at, bounded_value(each.event, LONGEST_EVENT)) for each in events),
-            timers=tuple(map(message_detail, timers[:MOST_MESSAGES])),
-            messages=tuple(map(message_detail, messages[:MOST_MESSAGES])),
+            timers=tuple(map(message_detail, timers[:MAX_MESSAGES])),
+            messages=tuple(map(message_detail, messages[:MAX_MESSAGES])),
         )
 
     async def failed_messages(self, request: GetFailedMessages) -> FailedMessages:
@@ -157,8 +157,8 @@ class StoreView:
         if not count.ended.is_set() and self._last_count is not None and not self._last_count.error:
             count = self._last_count
         kinds = [kind for kind in sorted(count.counts) if kind not in (storage.KIND, *records.KINDS)]
-        types = tuple(StoredType(kind, **count.counts[kind]) for kind in kinds[:MOST_TYPES])
-        return replace(detail, types=types, is_partial=not count.is_complete or len(kinds) > MOST_TYPES)
+        types = tuple(StoredType(kind, **count.counts[kind]) for kind in kinds[:MAX_TYPES])
+        return replace(detail, types=types, is_partial=not count.is_complete or len(kinds) > MAX_TYPES)
 
     async def resolve(self, number: int, *, retry: bool) -> None:
         """Retry or discard a message that has failed or was set aside.

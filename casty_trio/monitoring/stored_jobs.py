@@ -8,7 +8,7 @@ from typing import Final
 
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.model.failures import shortened
-from casty_trio.monitoring.details import QueueList, ScheduleList, ScheduleRow
+from casty_trio.monitoring.inspector_results import QueueList, ScheduleList, ScheduleRow
 from casty_trio.monitoring.reports import QueueReport
 from casty_trio.monitoring.requests import GetSchedules
 from casty_trio.queues.records import QUEUE_TYPE, Limits, QueueState

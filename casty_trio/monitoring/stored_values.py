@@ -16,22 +16,22 @@ from casty_trio.entities.messages import Call
 from casty_trio.errors import DecodeError
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.failures import shortened
-from casty_trio.monitoring.details import MessageDetail, Value
+from casty_trio.monitoring.inspector_results import MessageDetail, Value
 from casty_trio.serialization import refs, state_codec
 from casty_trio.serialization.secret_values import ENCODED_KEY, MASK, SECRET_KEY
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.serialization.zoned_times import unpack_time
-from casty_trio.stores.state_store import MOST_ATTEMPTS, StoredMessage
+from casty_trio.stores.state_store import MAX_ATTEMPTS, StoredMessage
 
 CALL: Final = wire_name(Call)
 
-MOST_DECODED: Final = 8
+MAX_DECODED: Final = 8
 """A value is not decoded if its bytes are this many times the characters that may be shown. That would block the loop."""
 
 LONGEST_STATE: Final = 32_000
 """Characters of JSON."""
 
-LONGEST_MESSAGE: Final = 500
+MAX_MESSAGE_LENGTH: Final = 500
 """Characters of the text of a message."""
 
 
@@ -66,7 +66,7 @@ def as_text(value: dict[str, Any]) -> str:
 def bounded_value(stored: bytes, longest: int) -> Value:
     """A stored state or event whose JSON has at most ``longest`` characters."""
     name = shortened(state_codec.stored_name(stored))
-    if len(stored) > MOST_DECODED * longest:
+    if len(stored) > MAX_DECODED * longest:
         return Value(name, f"({len(stored)} bytes)", is_cut=True)
     try:
         value = plain_value(stored)["value"]
@@ -94,7 +94,7 @@ def message_detail(stored: StoredMessage) -> MessageDetail:
         shortened(stored.name),
         stored.delay,
         stored.failures,
-        None if not stored.is_set_aside else "poison" if stored.attempts > MOST_ATTEMPTS else "failures",
+        None if not stored.is_set_aside else "poison" if stored.attempts > MAX_ATTEMPTS else "failures",
         shortened(stored.error),
     )
 
@@ -110,10 +110,10 @@ def call_text(call: Call) -> str:
 
 def _bounded_text(name: str, size: int, write: Callable[[], str]) -> str:
     try:
-        text = write() if size <= MOST_DECODED * LONGEST_MESSAGE else f"{name} ({size} bytes)"
+        text = write() if size <= MAX_DECODED * MAX_MESSAGE_LENGTH else f"{name} ({size} bytes)"
     except (DecodeError, msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
         text = f"{name} (damaged)"
-    return shortened(text, LONGEST_MESSAGE)
+    return shortened(text, MAX_MESSAGE_LENGTH)
 
 
 def _call_text(method: str, arguments: dict[str, Any]) -> str:

@@ -14,16 +14,14 @@ from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import IndexNotReadyError
 from casty_trio.model.failures import shortened
 from casty_trio.monitoring.agent_steps import AgentSteps
-from casty_trio.monitoring.details import OperationDetail, Value, WorkflowDetail, WorkflowRow, Workflows
+from casty_trio.monitoring.inspector_results import OperationDetail, Value, WorkflowDetail, WorkflowRow, Workflows
 from casty_trio.monitoring.requests import GetWorkflows
-from casty_trio.monitoring.stored_values import LONGEST_MESSAGE, LONGEST_STATE, bounded_value
+from casty_trio.monitoring.stored_values import LONGEST_STATE, MAX_MESSAGE_LENGTH, bounded_value
 from casty_trio.serialization.state_codec import encode, stored_name
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.stores.state_index import StatePage, StateQuery
 from casty_trio.stores.state_store import StateStore, is_storable
 from casty_trio.workflows.execution import REMEDY
-from casty_trio.workflows.host import WorkflowHost
-from casty_trio.workflows.ledger import STEP_REMEDY
 from casty_trio.workflows.records import (
     MAX_CHARACTERS,
     PLAIN_START,
@@ -34,6 +32,8 @@ from casty_trio.workflows.records import (
     StepFailure,
     WorkflowState,
 )
+from casty_trio.workflows.transaction import STEP_REMEDY
+from casty_trio.workflows.workflow_entity import WorkflowHost
 
 MAX_ENTRIES: Final = 50
 MAX_OPEN: Final = 20
@@ -140,7 +140,7 @@ class StoredWorkflows:
             open=tuple(still_open),
             omitted_open=max(0, state.open_count - len(shown)),
             last_failure=shortened(state.last_failure, MAX_CHARACTERS) if state.last_failure not in state.reason else "",
-            inbox=tuple(bounded_value(each.encoded, LONGEST_MESSAGE) for each in state.inbox[:MAX_OPEN]),
+            inbox=tuple(bounded_value(each.encoded, MAX_MESSAGE_LENGTH) for each in state.inbox[:MAX_OPEN]),
             usage=state.usage,
         )
 
@@ -195,11 +195,11 @@ def _shown_operations(state: WorkflowState, openings: Openings) -> list[OpenOper
 
 
 def _operation_detail(number: int, name: str, status: str, openings: Openings) -> OperationDetail:
-    detail = OperationDetail(f"operation {number}", "", shortened(name, LONGEST_MESSAGE), status)
+    detail = OperationDetail(f"operation {number}", "", shortened(name, MAX_MESSAGE_LENGTH), status)
     if number not in openings:
         return detail
     operation, started = openings[number]
-    arguments = _value(operation.arguments, LONGEST_MESSAGE) if operation.arguments else None
+    arguments = _value(operation.arguments, MAX_MESSAGE_LENGTH) if operation.arguments else None
     if operation.digest:
         arguments = Value("", "(large arguments are not stored)", is_cut=True)
     return replace(detail, kind=operation.kind, started=started, arguments=arguments, child=operation.target)
@@ -213,7 +213,7 @@ def _open_detail(operation: OpenOperation, state: WorkflowState, openings: Openi
     failure = state.failures.get(operation.number, StepFailure())
     detail = replace(detail, usage=failure.usage)
     if failure.reason:
-        error = shortened(_without(STEP_REMEDY, failure.reason), LONGEST_MESSAGE)
+        error = shortened(_without(STEP_REMEDY, failure.reason), MAX_MESSAGE_LENGTH)
         return replace(detail, status="paused", attempt=failure.attempts, error=error)
     if operation.limit:  # the summary names it
         return replace(detail, attempt=failure.attempts + 1)
@@ -234,7 +234,7 @@ def _entry_details(
                 detail,
                 ended=entry.at,
                 attempt=entry.attempts or int(detail.kind == "step"),
-                value=decode(entry.value, LONGEST_MESSAGE) if entry.value else None,
+                value=decode(entry.value, MAX_MESSAGE_LENGTH) if entry.value else None,
                 error="" if entry.error is None else _error_text(entry.error),
                 usage=entry.usage,
             )
@@ -249,5 +249,5 @@ def _value(encoded: bytes, longest: int) -> Value:
 def _error_text(error: Raised) -> str:
     name = error.classes[0].replace(":", ".").rpartition(".")[2]
     return shortened(
-        error.text if name == "StepFailedError" else f"{name}: {error.text}".removesuffix(": "), LONGEST_MESSAGE
+        error.text if name == "StepFailedError" else f"{name}: {error.text}".removesuffix(": "), MAX_MESSAGE_LENGTH
     )

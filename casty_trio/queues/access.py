@@ -12,8 +12,8 @@ from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.proxy import new_proxy
 from casty_trio.errors import UsageError
 from casty_trio.model.workflow import WorkflowShape
-from casty_trio.queues.host import QueueHost
-from casty_trio.queues.queue import Queue, QueueInfo, check_limit, check_stored_text
+from casty_trio.queues.queue_entity import QueueHost
+from casty_trio.queues.queue_options import Queue, QueueInfo, check_limit, check_stored_text
 from casty_trio.queues.records import Limits, QueueState
 
 

@@ -23,7 +23,7 @@ import msgspec
 
 from casty_trio.entities.messages import Call
 from casty_trio.env import Env
-from casty_trio.queues.queue import Queue, QueueInfo
+from casty_trio.queues.queue_options import Queue, QueueInfo
 from casty_trio.serialization.state_codec import encode
 from casty_trio.serialization.type_names import message
 

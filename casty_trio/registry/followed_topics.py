@@ -40,7 +40,7 @@ from casty_trio.transport import messages
 from casty_trio.transport.frames import FrameKind
 from casty_trio.transport.messages import Follow, Following, FollowRefused, PublishedFrame, PublisherStopped, Unfollow
 
-MOST_REMEMBERED: Final = 1_000
+MAX_REMEMBERED: Final = 1_000
 """How many topics a node remembers as those to which it has published. Beyond that, it assumes all topics."""
 
 
@@ -212,7 +212,7 @@ class FollowService:
             return ()
         if self._published is not None:
             self._published.add(topic)
-            if len(self._published) > MOST_REMEMBERED:
+            if len(self._published) > MAX_REMEMBERED:
                 self._published = None
         if self.feeds.is_ready(topic):
             self._clients.send(topic, message)

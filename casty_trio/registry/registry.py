@@ -26,7 +26,7 @@ from msgspec import Meta
 
 from casty_trio.errors import ProtocolError, UsageError
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
-from casty_trio.transport.messages import LONGEST_NAME, LONGEST_PATH, MOST_ENTRIES
+from casty_trio.transport.messages import MAX_ENTRIES, MAX_NAME_LENGTH, MAX_PATH_LENGTH
 
 MAX_TEXT: Final = 2**20
 """The largest number of bytes of text in a bucket. Such a bucket always fits into one message."""
@@ -37,7 +37,7 @@ MAX_NODES: Final = 10_000
 LAST_VERSION: Final = 2**62
 """The highest version of a bucket."""
 
-Name: TypeAlias = Annotated[str, Meta(max_length=LONGEST_NAME)]
+Name: TypeAlias = Annotated[str, Meta(max_length=MAX_NAME_LENGTH)]
 Uid: TypeAlias = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 Version: TypeAlias = Annotated[int, Meta(ge=0, le=LAST_VERSION)]
 
@@ -56,7 +56,7 @@ class RegistryEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
     """
 
     key: Name
-    path: Annotated[str, Meta(min_length=1, max_length=LONGEST_PATH)]
+    path: Annotated[str, Meta(min_length=1, max_length=MAX_PATH_LENGTH)]
     incarnation: Annotated[int, Meta(ge=1, le=2**63 - 1)]
     group: Name = ""
 
@@ -76,7 +76,7 @@ def path_key(path: str) -> str:
     return f"${path}"
 
 
-Entries: TypeAlias = Annotated[tuple[RegistryEntry, ...], Meta(max_length=MOST_ENTRIES)]
+Entries: TypeAlias = Annotated[tuple[RegistryEntry, ...], Meta(max_length=MAX_ENTRIES)]
 
 
 class FullBucket(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -142,8 +142,8 @@ class Bucket:
         """
         count = len(self.entries) - len(removed) + len(added)
         text = self.text + sum(entry.size for entry in added) - sum(entry.size for entry in removed)
-        if count > MOST_ENTRIES or text > MAX_TEXT:
-            raise ProtocolError(f"a bucket has more than {MOST_ENTRIES} entries, or more than {MAX_TEXT} bytes of text")
+        if count > MAX_ENTRIES or text > MAX_TEXT:
+            raise ProtocolError(f"a bucket has more than {MAX_ENTRIES} entries, or more than {MAX_TEXT} bytes of text")
         for entry in removed:
             del self.entries[entry]
         self.entries.update(dict.fromkeys(added))
@@ -224,9 +224,9 @@ class Registry:
         Raises:
             UsageError: it cannot.
         """
-        full = len(self._own.entries) >= MOST_ENTRIES or self._own.text + entry.size > MAX_TEXT
-        if full or len(entry.path) > LONGEST_PATH:
-            limits = f"{MOST_ENTRIES} entries, {MAX_TEXT} bytes of text, and {LONGEST_PATH} characters for a path"
+        full = len(self._own.entries) >= MAX_ENTRIES or self._own.text + entry.size > MAX_TEXT
+        if full or len(entry.path) > MAX_PATH_LENGTH:
+            limits = f"{MAX_ENTRIES} entries, {MAX_TEXT} bytes of text, and {MAX_PATH_LENGTH} characters for a path"
             raise UsageError(f"{entry.path:.200} cannot be registered: a node has at most {limits}")
 
     def add(self, entry: RegistryEntry) -> None:

@@ -38,7 +38,7 @@ from casty_trio.errors import (
     UnknownActorError,
     UsageError,
 )
-from casty_trio.held_calls import leaving_methods_at_once
+from casty_trio.held_calls import leaving_methods_immediately
 from casty_trio.model.address import ActorAddress
 from casty_trio.model.behavior import behavior_message_types
 from casty_trio.model.events import ClusterClientUnreachable, ClusterClientUp, Event
@@ -307,7 +307,7 @@ class TopicService(PubSub):
     def publish(self, topic: Topic[Any] | str, message: Any) -> int:
         name = _topic_key(topic)
         recipients, copies = self._prepare(name, message)
-        with leaving_methods_at_once():
+        with leaving_methods_immediately():
             self._deliver_to(recipients, message)
             self.followed.publish(name, message)
         return copies
@@ -382,7 +382,7 @@ class TopicService(PubSub):
         pending = self._pending[number] = PendingConfirmation()
         try:
             self._send_to_nodes(number, pending, self._traced(message), remote)
-            with leaving_methods_at_once():
+            with leaving_methods_immediately():
                 pending.delivered += sum(self._tell(ref, self.cluster.node.check.copy(message)) for ref in local)
                 pending.delivered += self.followed.has_followers(name)
                 pending.missing.update(self.followed.publish(name, message, number))

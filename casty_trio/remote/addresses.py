@@ -13,7 +13,7 @@ from casty_trio.validation import check_host, check_port, refuse
 ANY_ADDRESS: Final = ("", "0.0.0.0", "::")
 """Hosts on which a node can listen, and at which no other node can reach it."""
 
-LONGEST_HOST: Final = 240
+MAX_HOST_LENGTH: Final = 240
 """The number of characters of a host that fit into the id of a node, beside the port."""
 
 
@@ -71,5 +71,5 @@ class NodeAddresses:
 
     def id_at(self, port: int, env: Env) -> str:
         """Return `node_id`, or else the host or the name of the machine, followed by the port unless that is 0."""
-        name = re.sub(r"[^\w.-]", "-", self.host or env.host_name(), flags=re.ASCII)[:LONGEST_HOST]
+        name = re.sub(r"[^\w.-]", "-", self.host or env.host_name(), flags=re.ASCII)[:MAX_HOST_LENGTH]
         return self.node_id or (f"{name}-{port}" if port else name)

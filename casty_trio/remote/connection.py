@@ -44,11 +44,11 @@ from casty_trio.errors import (
 )
 from casty_trio.model.address import ActorAddress, certificate_uri
 from casty_trio.model.deadlines import ScheduledCall
-from casty_trio.model.delay import Delay
 from casty_trio.model.events import LinkLost
 from casty_trio.model.failures import after_repetition
 from casty_trio.model.keyed_message import AskKey
 from casty_trio.model.ref import ActorRef
+from casty_trio.model.timeout_reason import Delay
 from casty_trio.remote.admission import AdmissionControl
 from casty_trio.remote.watches import RemoteWatches, Target
 from casty_trio.serialization.codec import KEYED, TRACED, Codec

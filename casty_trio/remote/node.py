@@ -22,7 +22,7 @@ from anyio.abc import ByteStream, Listener, SocketAttribute
 from anyio.lowlevel import checkpoint
 
 from casty_trio.actors.ask import AskSlot
-from casty_trio.actors.circular_asks import actor_running_in, blocking_actor, is_held
+from casty_trio.actors.deadlock_detection import actor_running_in, blocking_actor, is_held
 from casty_trio.actors.local_refs import LocalRef
 from casty_trio.actors.refs import AskableRef, ReplySlot, repeat_or_fail
 from casty_trio.actors.runtime import ActorRuntime

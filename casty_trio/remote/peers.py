@@ -54,12 +54,12 @@ from casty_trio.held_calls import (
 )
 from casty_trio.logs import ThrottledLogger
 from casty_trio.model.address import ActorAddress
-from casty_trio.model.delay import Delay, silent_node
 from casty_trio.model.events import LinkLost, NodeGone
 from casty_trio.model.failures import no_actor_error
 from casty_trio.model.member import Member
 from casty_trio.model.ref import ActorRef
 from casty_trio.model.statistics import PeerStatistics
+from casty_trio.model.timeout_reason import Delay, silent_node
 from casty_trio.remote.connection import (
     ClientGateway,
     PeerConnection,
@@ -78,7 +78,7 @@ from casty_trio.transport.session import CrossingDials, Dial, Offer
 RESENDABLE: Final = frozenset({FrameKind.ACTOR, FrameKind.DELIVER, FrameKind.ENTITY})
 """Frames that go to the next connection if the last one ended before they were written. REPLY does not: its ask ends."""
 
-MOST_TARGETS: Final = 1_000
+MAX_TARGETS: Final = 1_000
 """How many actors get a message from one frame. The other node delivers it to all of them in one step."""
 
 MAX_QUARANTINED: Final = 10_000
@@ -747,8 +747,8 @@ class Peers:
         if hold(self.tell_all, addresses, message):
             return
         peer = self._peer_of(addresses[0], dial=True)
-        for start in range(0, len(addresses), MOST_TARGETS):
-            part = addresses[start : start + MOST_TARGETS]
+        for start in range(0, len(addresses), MAX_TARGETS):
+            part = addresses[start : start + MAX_TARGETS]
             targets = tuple((address.path, address.incarnation) for address in part)
             try:
                 name, body = peer.encode(message)

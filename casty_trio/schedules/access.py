@@ -11,11 +11,11 @@ from casty_trio.entities.find import FoundEntities
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.proxy import new_proxy
 from casty_trio.errors import UnknownActorError
-from casty_trio.model.recurrence import Cron, Every, check_recurrence
+from casty_trio.model.cron_and_intervals import Cron, Every, check_recurrence
 from casty_trio.model.schedule import ScheduleInfo
 from casty_trio.model.workflow import WorkflowShape
 from casty_trio.schedules.records import Definition, ScheduleState
-from casty_trio.schedules.schedule import Schedule
+from casty_trio.schedules.schedule_entity import Schedule
 from casty_trio.stores.state_store import is_storable
 from casty_trio.validation import refuse
 from casty_trio.workflows.access import WorkflowAccess

@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from casty_trio.model.recurrence import Cron, Every, Recurrence
+from casty_trio.model.cron_and_intervals import Cron, Every, Recurrence
 
 ROLLBACK_DELAY: Final = 300.0
 """Seconds. The only node of a new release may restart within this time, and the old nodes do not undo its schedule."""

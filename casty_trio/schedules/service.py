@@ -14,11 +14,11 @@ from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.entities.proxy import new_proxy, stored_calls
 from casty_trio.entities.service import EntityService
 from casty_trio.errors import CastyError
+from casty_trio.model.cron_and_intervals import Recurrence
 from casty_trio.model.member import MemberStatus
-from casty_trio.model.recurrence import Recurrence
 from casty_trio.model.ref import ActorRef
 from casty_trio.schedules.records import SCHEDULE_TYPE, ScheduleState
-from casty_trio.schedules.schedule import NodeParts, Schedule
+from casty_trio.schedules.schedule_entity import NodeParts, Schedule
 from casty_trio.workflows.workflow import options_of
 
 CHECK_INTERVAL: Final = 60.0

@@ -31,9 +31,9 @@ from msgspec.msgpack import Decoder, Ext
 
 from casty_trio.errors import DecodeError, EncodeError
 from casty_trio.model.failures import escaped
+from casty_trio.model.immutable_collections import as_builtin
 from casty_trio.model.message_types import strip_annotation, union_of
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.snapshots import as_builtin
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.pydantic_models import generic_origin, is_model, model_check, model_record, restore_model
 from casty_trio.serialization.type_inspection import (
@@ -55,7 +55,7 @@ Write = Callable[[Any], Any]
 Read = Callable[[Any], Any]
 Pair = tuple[str, Raw]
 
-MOST_COLLISIONS: Final = 100
+MAX_COLLISIONS: Final = 100
 """Maximum number of different keys with the same hash in a received set or dict."""
 
 LARGE: Final = 64 * 1024
@@ -64,7 +64,7 @@ LARGE: Final = 64 * 1024
 msgspec decodes refs as untyped values, where one byte of an empty map needs 72 bytes of memory.
 """
 
-MOST_SCANS: Final = 32
+MAX_SCANS: Final = 32
 """Maximum number of times that the bytes of a message are scanned, on average. Small messages may exceed it.
 
 Each tagged value is scanned again for each tagged value around it. Without this limit, one message of nested lists could
@@ -174,7 +174,7 @@ class CattrsHooks:
         return decode_with_zones
 
     def _parts_reader(self, decode: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Return a function that decodes bodies with tagged values. Beyond `MOST_SCANS`, it raises a `DecodeError`."""
+        """Return a function that decodes bodies with tagged values. Beyond `MAX_SCANS`, it raises a `DecodeError`."""
 
         def decode_parts(body: Any) -> Any:
             if self._bytes_left is not None:  # this body is inside another one
@@ -182,7 +182,7 @@ class CattrsHooks:
                 if self._bytes_left < 0:
                     raise DecodeError("it is nested too deeply for its size")
                 return decode(body)
-            self._bytes_left = MOST_SCANS * (len(body) + 2**20)
+            self._bytes_left = MAX_SCANS * (len(body) + 2**20)
             try:
                 return decode(body)
             finally:
@@ -529,8 +529,8 @@ def _check_hashes(keys: list[Any]) -> list[Any]:
     A peer can choose such UUIDs, decimals and tuples. Python compares each of them with all others, so one message could
     block this process for minutes.
     """
-    if len(keys) > MOST_COLLISIONS and max(Counter(map(hash, keys)).values()) > MOST_COLLISIONS:
-        raise DecodeError(f"more than {MOST_COLLISIONS} keys of a set or dict have the same hash")
+    if len(keys) > MAX_COLLISIONS and max(Counter(map(hash, keys)).values()) > MAX_COLLISIONS:
+        raise DecodeError(f"more than {MAX_COLLISIONS} keys of a set or dict have the same hash")
     return keys
 
 

@@ -27,9 +27,9 @@ from casty_trio.errors import (
     UnsupportedTypeError,
 )
 from casty_trio.model.failures import describe_error, ends_program, escaped
+from casty_trio.model.immutable_collections import as_builtin
 from casty_trio.model.keyed_message import AskKey, KeyedMessage
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.snapshots import as_builtin
 from casty_trio.model.traced_message import TracedMessage, bare_message, with_context
 from casty_trio.serialization.cattrs_hooks import CattrsHooks, custom_type_test, identity
 from casty_trio.serialization.encoding_errors import MESSAGE_TYPE, name_of, unsupported_type

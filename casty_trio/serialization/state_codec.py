@@ -18,9 +18,9 @@ import msgspec
 
 from casty_trio.errors import CastyError, DecodeError, EncodeError, MessageTooLargeError, StateVersionError
 from casty_trio.model.failures import describe_error
+from casty_trio.model.immutable_collections import as_builtin
 from casty_trio.model.message_types import union_members
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.snapshots import as_builtin
 from casty_trio.model.traced_message import bare_message, split_context, with_context
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.encoding_errors import name_of

@@ -18,8 +18,8 @@ import attrs
 import msgspec
 
 from casty_trio.errors import EncodeError
+from casty_trio.model.immutable_collections import as_builtin
 from casty_trio.model.ref import ActorRef
-from casty_trio.model.snapshots import as_builtin
 from casty_trio.serialization.encoding_errors import name_of
 from casty_trio.serialization.pydantic_models import UNSET, generic_origin, is_model, model_record
 from casty_trio.serialization.type_inspection import class_of
@@ -33,7 +33,7 @@ The hooks need up to six frames for a level, and Python allows a thousand.
 
 TOO_DEEP: Final = f"it has more than {MAX_DEPTH} levels, or contains itself: keep the parts in a list, and link them by ids"
 
-MOST_REPEATS: Final = 32
+MAX_REPEATS: Final = 32
 """Maximum number of times that the parts of a value are encoded, on average. Up to `FREE_PARTS` parts may exceed it.
 
 An object is encoded once for each place that contains it. If each level contains the next one twice, that never ends.
@@ -50,7 +50,7 @@ Pair: TypeAlias = tuple[Any, Any]
 
 
 def check_size(value: object, error: Callable[[str], Exception]) -> None:
-    """Check a value against `MAX_DEPTH` and `MOST_REPEATS`.
+    """Check a value against `MAX_DEPTH` and `MAX_REPEATS`.
 
     Parameters:
         value: the value.
@@ -67,7 +67,7 @@ def check_size(value: object, error: Callable[[str], Exception]) -> None:
             for part in parts:
                 if type(part) not in _SCALARS and _parts_getter(class_of(part)) is not None:
                     below.setdefault(id(part), [part, 0])[1] += places
-        if encoded > FREE_PARTS + MOST_REPEATS * distinct:
+        if encoded > FREE_PARTS + MAX_REPEATS * distinct:
             raise error("it contains the same objects in too many places: keep each one once, and link them by ids")
         if not below:
             return

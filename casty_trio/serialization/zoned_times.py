@@ -22,7 +22,7 @@ from msgspec.msgpack import Ext
 
 from casty_trio.errors import DecodeError
 from casty_trio.model.failures import escaped
-from casty_trio.model.snapshots import as_builtin
+from casty_trio.model.immutable_collections import as_builtin
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
 from casty_trio.serialization.refs import ZONED_TIME
 from casty_trio.serialization.type_inspection import TypeInfo, TypeInspector, TypeKind, class_of

@@ -38,7 +38,7 @@ from casty_trio.actors.deferred_messages import Mode
 from casty_trio.actors.expected_instance import ExpectedInstance
 from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.actors.local_refs import LocalRef
-from casty_trio.actors.mailbox import MESSAGES_WAITING, MessagesWaiting, PipedResult, StopAfterQueue
+from casty_trio.actors.mailbox_items import MESSAGES_WAITING, MessagesWaiting, PipedResult, StopAfterQueue
 from casty_trio.actors.refs import ADAPTER, AdaptedMessage, ReplySlot, WatchableRef, bound_to
 from casty_trio.actors.task_behavior import run_task_behavior
 from casty_trio.errors import (
@@ -75,7 +75,7 @@ from casty_trio.sharding.held_messages import (
     mailbox_item,
     unwrapped,
 )
-from casty_trio.sharding.preparation import ShardPreparation
+from casty_trio.sharding.move_preparation import ShardPreparation
 from casty_trio.sharding.remembered_entities import RememberedEntities
 from casty_trio.sharding.routing import NodeContext, ShardRouter
 from casty_trio.transport.messages import RoomQuery

@@ -25,14 +25,14 @@ from typing import Any, Final
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.hosted_actor import HostedActor
 from casty_trio.actors.local_refs import LocalRef
-from casty_trio.actors.mailbox import UNCOUNTED, MessagesWaiting
 from casty_trio.actors.mailbox_channel import MailboxChannel
+from casty_trio.actors.mailbox_items import UNCOUNTED, MessagesWaiting
 from casty_trio.actors.message_size import MessageLoad
 from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.errors import MailboxFullError
 from casty_trio.model.context import Mailbox
 from casty_trio.sharding.held_messages import AcceptedMessage, mailbox_item
-from casty_trio.sharding.send_windows import MOST_CREDIT
+from casty_trio.sharding.send_windows import MAX_CREDIT
 from casty_trio.transport.messages import RoomQuery
 
 DEFAULT_CAPACITY: Final = 10_000
@@ -130,7 +130,7 @@ class EntityMailbox(MailboxChannel[Any]):
             self._delayed += message.has_moved
             put(mailbox_item(message.message, slot))
             is_filled = self.load.is_full and self.overflow != "reject"
-            self._extra_asks = min(self._extra_asks + 1, MOST_CREDIT) if is_filled else 0
+            self._extra_asks = min(self._extra_asks + 1, MAX_CREDIT) if is_filled else 0
         else:
             self._entity.cell.runtime.slow_actors.log_full_queue(self._entity.cell)
             self.owner.drop(mailbox_item(message.message, slot), "the mailbox is at its hard limit", MailboxFullError)
@@ -250,7 +250,7 @@ class EntityMailbox(MailboxChannel[Any]):
     def _credit(self) -> int:
         """The share of one sender in the free places."""
         share = (self.load.capacity - self.load.count) / max(1, len(self._queries))
-        return math.ceil(min(share, MOST_CREDIT))
+        return math.ceil(min(share, MAX_CREDIT))
 
     def dismiss_senders(self) -> None:
         """The actor has ended. The senders that wait ask again, and so find the next actor, on this or another node."""

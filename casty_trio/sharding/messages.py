@@ -27,10 +27,10 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from casty_trio.validation import MOST_SHARDS
+from casty_trio.validation import MAX_SHARDS
 
 Natural: TypeAlias = Annotated[int, Meta(ge=0)]
-NumShards: TypeAlias = Annotated[int, Meta(ge=1, le=MOST_SHARDS)]
+NumShards: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_SHARDS)]
 Uid: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=255)]
 Term: TypeAlias = tuple[Natural, Uid]

@@ -38,7 +38,7 @@ class MoveSchedule:
 
     def __init__(self, settings: ShardingSettings) -> None:
         self._timeout = settings.drain_timeout
-        self._attempts: RecentCounter[int] = RecentCounter(settings.longest_stay + settings.drain_timeout + FORGET_AFTER)
+        self._attempts: RecentCounter[int] = RecentCounter(settings.max_stay + settings.drain_timeout + FORGET_AFTER)
         self._limits: dict[int, float] = {}  # by moving shard: when it has waited long enough in its present stage
         self._check_at = math.inf
         self._short_from = self._work_until = self._cancel_at = math.inf

@@ -46,7 +46,7 @@ QUERY_TIMEOUT: Final = 240.0
 RETRY: Final = Backoff(0.02, 2.0, jitter=0.5)
 """The delays after a query has failed."""
 
-MOST_DOUBTS: Final = 10
+MAX_DOUBTS: Final = 10
 """Failures in a row after which a query ends, if they may be permanent. The delays add up to about five seconds."""
 
 
@@ -75,7 +75,7 @@ async def ask_query(ask: Callable[[float], Awaitable[Any]], rng: Random, *, is_k
         except AskError as error:
             failures += 1
             doubts += isinstance(error, ReplyNotSentError) or (isinstance(error, UnknownActorError) and not is_known)
-            if doubts >= MOST_DOUBTS or (isinstance(error, NotJoinedError) and not is_known):
+            if doubts >= MAX_DOUBTS or (isinstance(error, NotJoinedError) and not is_known):
                 raise
             await anyio.sleep(RETRY.delay(failures, rng))
 

@@ -50,8 +50,8 @@ class DelayedRestarts:
         self._runtime = runtime
         self._start: Callable[[str], object] = start
         settings = runtime.all_settings.entities
-        self._backoff = Backoff(initial=settings.restart_least, maximum=settings.restart_most)
-        self._failures: RecentCounter[str] = RecentCounter(FORGET_FACTOR * settings.restart_most)
+        self._backoff = Backoff(initial=settings.min_restart_delay, maximum=settings.max_restart_delay)
+        self._failures: RecentCounter[str] = RecentCounter(FORGET_FACTOR * settings.max_restart_delay)
         self._waiting: dict[str, ScheduledCall] = {}
 
     def failed(self, entity_id: str) -> None:

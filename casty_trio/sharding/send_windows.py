@@ -22,7 +22,7 @@ from casty_trio.errors import CastyError, CircularAskError, MailboxFullError, Ov
 FIRST_CREDIT: Final = 16
 """The number of messages that a sender may send to an entity before its first query."""
 
-MOST_CREDIT: Final = 256
+MAX_CREDIT: Final = 256
 """The largest number of messages that one answer allows."""
 
 CREDIT_BYTES: Final = 256 * 1024

@@ -26,7 +26,7 @@ import anyio
 
 from casty_trio.actors.children import Children
 from casty_trio.actors.context import new_cell
-from casty_trio.actors.mailbox import MESSAGES_WAITING
+from casty_trio.actors.mailbox_items import MESSAGES_WAITING
 from casty_trio.cluster.client_topology import ClientTopology
 from casty_trio.cluster.service import ClusterService
 from casty_trio.errors import UnknownActorError, UsageError

@@ -16,10 +16,10 @@ from casty_trio.stores.state_store import (
     StateCommit,
     StateStore,
     StateSummary,
-    StoredAnswer,
     StoredEvent,
     StoredHistory,
     StoredMessage,
+    StoredReply,
     StoredState,
 )
 
@@ -40,10 +40,10 @@ __all__ = [
     "StateQuery",
     "StateStore",
     "StateSummary",
-    "StoredAnswer",
     "StoredEvent",
     "StoredHistory",
     "StoredMessage",
+    "StoredReply",
     "StoredState",
     "UnindexedState",
 ]

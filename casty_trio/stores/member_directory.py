@@ -12,8 +12,8 @@ import anyio
 from casty_trio.errors import CastyError, DiscoveryError, SettingsError, WrongStoreError
 from casty_trio.model.failures import describe_error
 from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
-from casty_trio.stores.locations import parse_store
 from casty_trio.stores.state_store import StateStore
+from casty_trio.stores.store_urls import parse_store
 from casty_trio.stores.system_name import wrong_store_error
 
 CLOSE_TIMEOUT: Final = 2.0

@@ -22,7 +22,7 @@ DELETED_EVENTS: Final = ("event retention", "deleted")
 
 KINDS: Final = (PROJECTIONS, DELETED_EVENTS[0])
 
-MOST_CLAIMS: Final = 10
+MAX_CLAIMS: Final = 10
 """How often `update_record` claims a row that others claim, too."""
 
 FIRST_PAUSE: Final = 0.02
@@ -45,7 +45,7 @@ async def update_record(store: StateStore, claim: StateClaim, cls: type[T], upda
     Raises:
         StaleOwnerError: others keep claiming the row.
     """
-    for attempt in range(MOST_CLAIMS):
+    for attempt in range(MAX_CLAIMS):
         [row] = await store.claim([claim])
         if row is not None and all(await store.commit([record_commit(claim, row, update(decode_record(row, cls)))])):
             return

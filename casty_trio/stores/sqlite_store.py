@@ -36,8 +36,8 @@ from casty_trio.stores.state_store import (
     IS_RETRYING,
     IS_SET_ASIDE,
     LAST_POSITION,
-    MOST_ERASED,
-    MOST_FORGOTTEN,
+    MAX_ERASED,
+    MAX_FORGOTTEN,
     NEXT_IN_OUTBOX,
     OLD_ANSWERS,
     POSTED_COLUMNS,
@@ -49,8 +49,8 @@ from casty_trio.stores.state_store import (
     SqlStore,
     StateClaim,
     StateCommit,
-    StoredAnswer,
     StoredMessage,
+    StoredReply,
     StoredState,
     channel_of,
     claimed_state,
@@ -86,7 +86,7 @@ BUSY_TIMEOUT: Final = 10.0
 LOG_PAGES: Final = 200
 """Pages of the log after which SQLite copies them into the database. A commit takes twice as long while the log grows."""
 
-MOST_VALUES: Final = 50
+MAX_VALUES: Final = 50
 """Answers in one statement. Each number of them needs another statement in the cache of the connection."""
 
 CALL_TIMEOUT: Final = 30.0
@@ -228,7 +228,7 @@ ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision)
 
 RECORD_ERASED: Final = f"""
 INSERT INTO casty_erasure AS x
-SELECT kind, id, revision, EXISTS (SELECT 1 FROM casty_event WHERE kind = :kind AND id = :id LIMIT 1 OFFSET {MOST_ERASED})
+SELECT kind, id, revision, EXISTS (SELECT 1 FROM casty_event WHERE kind = :kind AND id = :id LIMIT 1 OFFSET {MAX_ERASED})
 FROM casty_event WHERE kind = :kind AND id = :id ORDER BY revision DESC LIMIT 1
 ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision), has_rest = excluded.has_rest
 """
@@ -304,9 +304,9 @@ class SqliteTables(SqlStore):
         found = dict(await self._read(lambda database: database.connection.execute(query, ask_ids).fetchall()))
         return [found.get(ask_id) for ask_id in ask_ids]
 
-    async def forget_answers(self, age: float) -> None:
+    async def forget_replies(self, age: float) -> None:
         forget = f"DELETE FROM casty_answer WHERE ask IN ({OLD_ANSWERS}) RETURNING 1"
-        while len(await self._execute(forget, age, MOST_FORGOTTEN)) == MOST_FORGOTTEN:
+        while len(await self._execute(forget, age, MAX_FORGOTTEN)) == MAX_FORGOTTEN:
             pass
 
     async def extend_index(self, kind: str, additions: Sequence[tuple[UnindexedState, IndexValues]]) -> None:
@@ -701,7 +701,7 @@ def _commit_all(database: sqlite3.Connection, commits: Sequence[StateCommit]) ->
         query = f"SELECT ask FROM casty_answer WHERE ask IN ({', '.join('?' * len(part))})"
         answered.update(ask_id for (ask_id,) in database.execute(query, part))
     accepted: list[bool] = []
-    answers: list[StoredAnswer] = []
+    answers: list[StoredReply] = []
     for commit in commits:
         is_repeated = any(answer.ask_id in answered and not answer.replaces for answer in commit.answers)
         accepted.append(commit.claim.member not in down and not is_repeated and _commit(database, commit))
@@ -717,7 +717,7 @@ def _commit_all(database: sqlite3.Connection, commits: Sequence[StateCommit]) ->
 
 
 def _parts(items: list[T]) -> list[list[T]]:
-    return [items[start : start + MOST_VALUES] for start in range(0, len(items), MOST_VALUES)]
+    return [items[start : start + MAX_VALUES] for start in range(0, len(items), MAX_VALUES)]
 
 
 def _change_row(database: sqlite3.Connection, commit: StateCommit) -> bool:
@@ -837,7 +837,7 @@ def _erase(database: sqlite3.Connection, key: tuple[str, str], until: int) -> bo
     is_erased = f"name <> '' OR {IS_SET_ASIDE} OR position <= ?"
     database.execute(f"DELETE FROM casty_message WHERE kind = ? AND id = ? AND ({is_erased})", (*key, until))
     database.execute(RECORD_ERASED, {"kind": key[0], "id": key[1]})
-    events = f"SELECT position FROM casty_event WHERE kind = ? AND id = ? ORDER BY revision LIMIT {MOST_ERASED}"
+    events = f"SELECT position FROM casty_event WHERE kind = ? AND id = ? ORDER BY revision LIMIT {MAX_ERASED}"
     database.execute(f"DELETE FROM casty_tag WHERE position IN ({events})", key)
     database.execute(f"DELETE FROM casty_event WHERE position IN ({events})", key)
     return database.total_changes > before

@@ -30,7 +30,7 @@ class StateQuery(msgspec.Struct, frozen=True):
         prefix: only actors whose ids begin with this text.
         after: only actors with a greater id.
         limit: the largest number of actors.
-        most_bytes: the page ends with the state at which it reaches this size.
+        max_bytes: the page ends with the state at which it reaches this size.
     """
 
     kind: str
@@ -38,7 +38,7 @@ class StateQuery(msgspec.Struct, frozen=True):
     prefix: str = ""
     after: str = ""
     limit: int = 100
-    most_bytes: int = 256 * 1024
+    max_bytes: int = 256 * 1024
 
 
 class StatePage(msgspec.Struct, frozen=True):
@@ -84,10 +84,10 @@ TERM_BYTES: Final = 16
 EXAMINED: Final = 10
 """A search for several fields examines at most so many times `StateQuery.limit` entries of the rarest field."""
 
-MOST_UNINDEXED_BYTES: Final = 4 * 2**20
+MAX_UNINDEXED_BYTES: Final = 4 * 2**20
 
 LAST_SUFFIX: Final = "\U0010ffff" * 250
-"""No id sorts after this text; see `MOST_KEY_BYTES`."""
+"""No id sorts after this text; see `MAX_KEY_BYTES`."""
 
 FIELD_LISTS: Final = """
 WITH RECURSIVE lists(fields) AS (
@@ -157,7 +157,7 @@ async def find_states(execute: Execute, query: StateQuery) -> StatePage | None:
     rows = await execute(
         f"SELECT id, size, {STATE_WITHIN_LIMIT} FROM ({page}) AS page "
         f"UNION ALL SELECT fields, -1, NULL FROM ({FIELD_LISTS}) AS lists",
-        *(query.most_bytes, query.kind, *given, query.limit, query.kind, query.kind),
+        *(query.max_bytes, query.kind, *given, query.limit, query.kind, query.kind),
     )
     if _incomplete([fields for fields, size, _ in rows if size == -1], [field for field, _ in query.values]):
         return None
@@ -198,7 +198,7 @@ async def find_unindexed(execute: Execute, kind: str, fields: Sequence[str], aft
     page = f"{' UNION ALL '.join(parts)} ORDER BY id LIMIT ?"
     rows = await execute(
         f"SELECT id, revision, index_fields, {STATE_WITHIN_LIMIT} FROM ({page}) AS page ORDER BY id",
-        *(MOST_UNINDEXED_BYTES, kind, *(x for each in lists for x in (kind, each, after, limit)), limit),
+        *(MAX_UNINDEXED_BYTES, kind, *(x for each in lists for x in (kind, each, after, limit)), limit),
     )
     return [
         UnindexedState(entity_id, revision, tuple(present.split()), state)

@@ -54,14 +54,14 @@ from casty_trio.stores.state_index import (
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-MOST_KEY_BYTES: Final = 1_000
+MAX_KEY_BYTES: Final = 1_000
 """The length of ids and tags in UTF-8. PostgreSQL has no index for texts of more than 2 704 bytes."""
 
 MAX_BLOCKING_FAILURES: Final = 2
 """Failures after which a stored message still holds back all later ones. After more, it is *postponed* until its next
 attempt, and holds back only the later messages of its sender."""
 
-MOST_ATTEMPTS: Final = 2
+MAX_ATTEMPTS: Final = 2
 """Recorded attempts that have not ended, after which a message is set aside; see `durable.poison_messages`."""
 
 MessageId: TypeAlias = int | str
@@ -73,14 +73,14 @@ MAX_RETRY_DELAY: Final = 300.0
 MAX_PAUSE: Final = MAX_RETRY_DELAY + 1
 """Seconds. If a failed message is due still later, the clock of the store has jumped back, and the message is due now."""
 
-MOST_IDS: Final = 10_000
+MAX_IDS: Final = 10_000
 """The largest number of remembered entities that one statement reads. Durable actors wait meanwhile."""
 
 
 def is_storable(key: str) -> bool:
     """Whether stores can keep an id or a tag."""
     try:
-        return "\0" not in key and len(key.encode()) <= MOST_KEY_BYTES
+        return "\0" not in key and len(key.encode()) <= MAX_KEY_BYTES
     except (TypeError, AttributeError, UnicodeEncodeError):  # no text, or one with half a character
         return False
 
@@ -93,7 +93,7 @@ def check_key(path: str, what: str, key: str, error: type[UsageError] = UsageErr
     """
     if not is_storable(key):
         shown = ascii(key if len(repr(key)) < 100 else f"{str(key)[:100]}...")
-        raise error(f"{path}: {what} {shown} cannot be stored: use at most {MOST_KEY_BYTES} bytes without NUL characters")
+        raise error(f"{path}: {what} {shown} cannot be stored: use at most {MAX_KEY_BYTES} bytes without NUL characters")
 
 
 class StateClaim(msgspec.Struct, frozen=True):
@@ -242,7 +242,7 @@ class DueMessage(msgspec.Struct, frozen=True):
     is_held: bool = False
 
 
-class StoredAnswer(msgspec.Struct, frozen=True):
+class StoredReply(msgspec.Struct, frozen=True):
     """The reply to an ask that has taken effect. It keeps the ask from being handled again.
 
     Attributes:
@@ -319,7 +319,7 @@ class StateCommit(msgspec.Struct, frozen=True):
     handled: tuple[int, ...] = ()
     failed: tuple[FailedMessage, ...] = ()
     cancelled: tuple[str, ...] = ()
-    answers: tuple[StoredAnswer, ...] = ()
+    answers: tuple[StoredReply, ...] = ()
     started: tuple[str, ...] = ()
     stopped: tuple[str, ...] = ()
     last_commit: int = -1
@@ -590,10 +590,10 @@ class StateStore(MemberStore):
         """Return the stored reply to each of up to 100 asks; None if there is none."""
 
     @abstractmethod
-    async def forget_answers(self, age: float) -> None:
+    async def forget_replies(self, age: float) -> None:
         """Delete the answers, and the attempts of asks, that are more than ``age`` seconds old by the age counter.
 
-        See `StoredAnswer` for answers that stay longer. There may be millions of them, so do not read them all.
+        See `StoredReply` for answers that stay longer. There may be millions of them, so do not read them all.
         """
 
     @abstractmethod
@@ -887,7 +887,7 @@ WHERE position IN (SELECT position FROM casty_deletion WHERE at < {AGE_COUNTER} 
 RETURNING 1
 """
 
-MOST_ERASED: Final = 1_000
+MAX_ERASED: Final = 1_000
 """The events of one actor that one transaction deletes. ``casty_erasure`` has `StoredHistory.deleted` for each actor that
 has lost events, and ``has_rest`` while some of them are still there."""
 
@@ -939,9 +939,9 @@ SELECT ask FROM casty_answer a WHERE at < {AGE_COUNTER} - CAST(? AS bigint)
 AND (a.message = 0 OR (SELECT 1 FROM casty_message m WHERE m.position = a.message) IS NULL)
 ORDER BY at LIMIT ?
 """
-"""``at`` includes `StoredAnswer.keep`, so the index skips the answers that have not expired."""
+"""``at`` includes `StoredReply.keep`, so the index skips the answers that have not expired."""
 
-MOST_FORGOTTEN: Final = 10_000
+MAX_FORGOTTEN: Final = 10_000
 """Old answers that one statement deletes. Millions of them would exceed its time limit."""
 
 
@@ -1074,7 +1074,7 @@ class SqlStore(StateStore):
         if isinstance(message, str):
             await self._execute(RECORD_ASK, ATTEMPTS_OF + message, b"%d" % count, *owner)
         else:
-            set_aside = (1, error) if count > MOST_ATTEMPTS else (None, None)
+            set_aside = (1, error) if count > MAX_ATTEMPTS else (None, None)
             await self._execute(RECORD_MESSAGE, count, *set_aside, message, *key, *owner)
 
     async def move_outbox(self, limit: int) -> bool:
@@ -1152,10 +1152,10 @@ class SqlStore(StateStore):
         )
         last, is_complete = "", False
         while not is_complete:
-            rows = await self._execute(query, num_shards, kind, last, num_shards, *found, MOST_IDS)
+            rows = await self._execute(query, num_shards, kind, last, num_shards, *found, MAX_IDS)
             for shard, last in rows:
                 found[shard].append(last)
-            is_complete = len(rows) < MOST_IDS
+            is_complete = len(rows) < MAX_IDS
         return [found[shard] for shard in shards]
 
     async def states(self, kind: str | None, after: tuple[str, str], limit: int) -> list[StateSummary]:
@@ -1201,7 +1201,7 @@ class SqlStore(StateStore):
         unfinished = "SELECT kind, id, revision FROM casty_erasure WHERE has_rest = 1 ORDER BY kind, id LIMIT 1"
         while erasures := await self._execute(unfinished):
             [(kind, entity_id, last)] = erasures
-            [(until,)] = await self._execute(step, kind, entity_id, last, MOST_ERASED - 1) or [(last,)]
+            [(until,)] = await self._execute(step, kind, entity_id, last, MAX_ERASED - 1) or [(last,)]
             await self._execute_script(CONTINUE_ERASURE, kind=kind, id=entity_id, until=until)
 
     async def move(self, actor_id: str, kind: str, entity_id: str, *, force: bool = False) -> bool:

@@ -55,6 +55,6 @@ from casty_trio.testing.simulation import (
     Simulation as Simulation,
     simulate as simulate,
 )
-from casty_trio.testing.state_stores import check_state_store as check_state_store
+from casty_trio.testing.store_conformance import check_state_store as check_state_store
 from casty_trio.testing.system import TestSystem as TestSystem
 from casty_trio.testing.workflow_check import check_workflow as check_workflow

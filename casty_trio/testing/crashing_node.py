@@ -32,9 +32,9 @@ from casty_trio.stores.state_store import StateCommit
 from casty_trio.testing.event_loops import wait_all_tasks_blocked
 from casty_trio.testing.step_order import PATIENCE, RunningAttempts, StepOrder, TrackedAttempt
 from casty_trio.testing.system import OfflineEnv, TestSystem
-from casty_trio.workflows.attempts import Attempt, Failed, current_step
-from casty_trio.workflows.host import REVIEW
 from casty_trio.workflows.records import JournalEntry, Phase, WorkflowState
+from casty_trio.workflows.step_attempts import Attempt, Failed, current_step
+from casty_trio.workflows.workflow_entity import REVIEW
 
 NEXT_TIMER: Final = "SELECT min(due) FROM casty_message WHERE set_aside = 0 AND due > now()"
 

@@ -11,7 +11,7 @@ from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
 import anyio
 from anyio.abc import TaskGroup
 
-from casty_trio.actors.keyed_asks import AskKey, KeyedMessage
+from casty_trio.actors.idempotency_keys import AskKey, KeyedMessage
 from casty_trio.entities.entity import Entity
 from casty_trio.entities.entity_type import EntityType
 from casty_trio.entities.gateway import EntityGateway
@@ -25,7 +25,7 @@ from casty_trio.transport.messages import ShardQuery
 from casty_trio.validation import check_callable, check_seconds
 from casty_trio.workflows.access import WorkflowAccess
 from casty_trio.workflows.results import ReadWorkflow, WorkflowReply
-from casty_trio.workflows.steps import as_seconds
+from casty_trio.workflows.step_decorator import as_seconds
 from casty_trio.workflows.workflow import Workflow, is_workflow, options_of
 
 P = ParamSpec("P")

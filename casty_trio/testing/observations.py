@@ -15,7 +15,7 @@ from typing import Final, TypeAlias, cast
 Observation: TypeAlias = dict[str, Counter[str]]
 """The items of each part, by its name."""
 
-LONGEST_TEXT: Final = 400
+MAX_TEXT_LENGTH: Final = 400
 """Characters of a part in an error."""
 
 
@@ -68,4 +68,4 @@ def _text(value: object) -> str:
 
 def _show(part: Counter[str]) -> str:
     text = ", ".join(item if number == 1 else f"{item} ({number} times)" for item, number in part.items()) or "nothing"
-    return text if len(text) <= LONGEST_TEXT else f"{text[:LONGEST_TEXT]}..."
+    return text if len(text) <= MAX_TEXT_LENGTH else f"{text[:MAX_TEXT_LENGTH]}..."

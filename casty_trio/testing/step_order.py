@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import anyio
 
-from casty_trio.workflows.attempts import Attempt
+from casty_trio.workflows.step_attempts import Attempt
 
 PATIENCE: Final = 20.0
 """Virtual seconds after which an attempt is *slow*: nothing waits for it any more. It may wait for its cancellation."""

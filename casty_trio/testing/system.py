@@ -44,11 +44,11 @@ from casty_trio.testing.event_loops import is_on_real_time
 from casty_trio.testing.failures import LivelockError
 from casty_trio.validation import check_callable, check_instance, check_seconds, refuse
 from casty_trio.workflows.handle import ProxyHandle
-from casty_trio.workflows.host import ALARM
-from casty_trio.workflows.rates import RateLine
+from casty_trio.workflows.rate_waiters import RateLine
 from casty_trio.workflows.records import WorkflowState
 from casty_trio.workflows.results import WorkflowReply
 from casty_trio.workflows.workflow import Workflow
+from casty_trio.workflows.workflow_entity import ALARM
 
 A = TypeVar("A")
 P = ParamSpec("P")

@@ -40,24 +40,24 @@ from casty_trio.errors import (
     UnknownActorError,
 )
 from casty_trio.model.address import ActorAddress, quote_name
-from casty_trio.model.delay import Delay
 from casty_trio.model.failures import ShardMovedError, describe_error, escaped
 from casty_trio.model.services import ServiceEntry
 from casty_trio.model.shared_data import Delta, Level, Name, Position, ValueChange
+from casty_trio.model.timeout_reason import Delay
 from casty_trio.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
 from casty_trio.serialization.type_names import message
 from casty_trio.transport.frames import FrameKind
 
-MOST_ENTRIES: Final = 20_000
+MAX_ENTRIES: Final = 20_000
 """The largest number of entries of one node in the receptionist, or of targets of one `Deliver`."""
 
-LONGEST_PATH: Final = 4_096
+MAX_PATH_LENGTH: Final = 4_096
 """The largest number of characters in the path of a registered actor."""
 
-LONGEST_NAME: Final = 255
+MAX_NAME_LENGTH: Final = 255
 """The largest number of characters in a key, topic or group."""
 
-MOST_SERVICES: Final = 1_000_000
+MAX_SERVICES: Final = 1_000_000
 """The largest number of services that a client accepts."""
 
 PART: Final = 256 * 1024
@@ -95,7 +95,7 @@ class Deliver(msgspec.Struct, frozen=True, array_like=True):
     """
 
     number: int
-    targets: Annotated[tuple[tuple[str, int], ...], Meta(max_length=MOST_ENTRIES)]
+    targets: Annotated[tuple[tuple[str, int], ...], Meta(max_length=MAX_ENTRIES)]
     name: str
     body: msgspec.Raw
 
@@ -104,7 +104,7 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True):
     """The answer to `Deliver`: the number of actors that got the message."""
 
     number: int
-    count: Annotated[int, Meta(ge=0, le=MOST_ENTRIES)]
+    count: Annotated[int, Meta(ge=0, le=MAX_ENTRIES)]
 
 
 class SendFrame(msgspec.Struct, frozen=True, array_like=True):
@@ -285,8 +285,8 @@ class Follow(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """
 
     number: int
-    topic: Annotated[str, Meta(min_length=1, max_length=LONGEST_NAME)]
-    receptionist: Annotated[str, Meta(max_length=LONGEST_NAME)] = ""
+    topic: Annotated[str, Meta(min_length=1, max_length=MAX_NAME_LENGTH)]
+    receptionist: Annotated[str, Meta(max_length=MAX_NAME_LENGTH)] = ""
     late: bool = False
 
 
@@ -472,7 +472,7 @@ ASK_FRAMES: Final[dict[int, type[EntityFrame | ActorFrame | SendFrame | DataRequ
 """The frames whose message may belong to an ask."""
 
 
-MOST_SHOWN: Final = 1_000
+MAX_SHOWN: Final = 1_000
 """Characters of an id or a topic in logs and dead letters. A client may send millions, and to quote them takes a second."""
 
 
@@ -481,10 +481,10 @@ def recipients_of(frame: Any) -> tuple[tuple[str, int], ...]:
     if isinstance(frame, Deliver):
         return frame.targets
     if isinstance(frame, SendFrame):
-        return ((frame.target if frame.how != PUBLISH else topic_path(frame.target[:MOST_SHOWN]), 0),)
+        return ((frame.target if frame.how != PUBLISH else topic_path(frame.target[:MAX_SHOWN]), 0),)
     if isinstance(frame, ActorFrame):
         return ((frame.path, frame.incarnation),)
-    return ((f"/{frame.shard_type}/{quote_name(frame.entity_id[:MOST_SHOWN])}", 0),)
+    return ((f"/{frame.shard_type}/{quote_name(frame.entity_id[:MAX_SHOWN])}", 0),)
 
 
 def nack_error(nack: NackFrame) -> AskError:
@@ -560,11 +560,11 @@ unpack_delta: Final[StrictDecoder[Delta]] = strict_decoder(Delta, "a shared valu
 class ServiceRow(msgspec.Struct, frozen=True, array_like=True, order=True):
     """An actor that offers a service."""
 
-    key: Annotated[str, Meta(min_length=1, max_length=LONGEST_NAME)]
+    key: Annotated[str, Meta(min_length=1, max_length=MAX_NAME_LENGTH)]
     host: Annotated[str, Meta(max_length=255)]
     port: Annotated[int, Meta(ge=1, le=65_535)]
     uid: Annotated[int, Meta(ge=1, le=2**63 - 1)]
-    path: Annotated[str, Meta(min_length=1, max_length=LONGEST_PATH)]
+    path: Annotated[str, Meta(min_length=1, max_length=MAX_PATH_LENGTH)]
     incarnation: Annotated[int, Meta(ge=1, le=2**63 - 1)]
 
     def entry(self, system: str) -> ServiceEntry:

@@ -227,14 +227,14 @@ def _decode_offer(body: bytes) -> Offer:
     return _unpack_offer(body)
 
 
-LEAST_BYTES: Final = 32
+MIN_BYTES: Final = 32
 LEAST_TEXT: Final = 43
 """The length of 32 random bytes in base64, their shortest form as text."""
 
 LEAST_DISTINCT: Final = 8
 """The smallest number of different bytes in a secret. Random secrets have more, also in hexadecimal."""
 
-MOST_SECRETS: Final = 2
+MAX_SECRETS: Final = 2
 """The number of secrets that can be valid at a time: the new one and the old one."""
 
 Secrets = str | bytes | Sequence[str | bytes]
@@ -273,7 +273,7 @@ class SharedSecret(Authenticator):
 
     def __init__(self, secret: Secrets) -> None:
         secrets: Sequence[Any] = secret if isinstance(secret, list | tuple) else [secret]
-        if not 1 <= len(secrets) <= MOST_SECRETS:
+        if not 1 <= len(secrets) <= MAX_SECRETS:
             raise SettingsError(f"secret is a list of {len(secrets)} secrets: pass one, or the new one and the old one")
         # This object stores keyed hashes instead of the keys, so a dump of its attributes does not show a secret.
         self._keyed = [hmac.new(_key(each), digestmod=sha256) for each in secrets]
@@ -314,7 +314,7 @@ class StoredSecret(SharedSecret):
 
     def update(self, secrets: Sequence[str]) -> None:
         """Use other secrets in the next handshakes. A table that was emptied has none, and changes nothing."""
-        self._keyed = [hmac.new(each.encode(), digestmod=sha256) for each in secrets[:MOST_SECRETS]] or self._keyed
+        self._keyed = [hmac.new(each.encode(), digestmod=sha256) for each in secrets[:MAX_SECRETS]] or self._keyed
 
     def verify(self, transcript: bytes, proof: bytes, side: Side) -> bool:
         return not self.is_required or super().verify(transcript, proof, side)
@@ -327,18 +327,18 @@ class StoredSecret(SharedSecret):
 
 
 def secret_text(random_bytes: bytes) -> str:
-    """Return `LEAST_BYTES` random bytes as a secret for files, variables and stores."""
+    """Return `MIN_BYTES` random bytes as a secret for files, variables and stores."""
     return urlsafe_b64encode(random_bytes).decode().rstrip("=")
 
 
 def _split_proof(proof: bytes) -> list[bytes]:
-    return [proof[start : start + _MAC_SIZE] for start in range(0, MOST_SECRETS * _MAC_SIZE, _MAC_SIZE) if proof[start:]]
+    return [proof[start : start + _MAC_SIZE] for start in range(0, MAX_SECRETS * _MAC_SIZE, _MAC_SIZE) if proof[start:]]
 
 
 def _key(secret: str | bytes) -> bytes:
     if not isinstance(secret, str | bytes | bytearray):
         raise SettingsError(f"a secret is text or bytes, not {type(secret).__name__}: {_REMEDY}")
-    key, least = (secret.strip().encode(), LEAST_TEXT) if isinstance(secret, str) else (bytes(secret), LEAST_BYTES)
+    key, least = (secret.strip().encode(), LEAST_TEXT) if isinstance(secret, str) else (bytes(secret), MIN_BYTES)
     if len(key) < least:
         raise SettingsError(f"a secret of {len(key)} bytes is too short, {least} is the least: {_REMEDY}")
     if len(set(key)) < LEAST_DISTINCT:

@@ -17,7 +17,7 @@ from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
 import anyio
 
-from casty_trio.actors.keyed_asks import fingerprint
+from casty_trio.actors.idempotency_keys import fingerprint
 from casty_trio.durable.event_classes import EventClasses
 from casty_trio.entities.context import seconds_until
 from casty_trio.entities.entity import Entity
@@ -26,17 +26,17 @@ from casty_trio.entities.proxy import new_proxy, stored_calls
 from casty_trio.errors import ApplicationError, CastyError, SettingsError, UsageError
 from casty_trio.event_loop.workflow_loop import CancelledError, LoopMistake, running_workflow_loop, wait_for_all
 from casty_trio.model.context import System
+from casty_trio.model.cron_and_intervals import local_time
 from casty_trio.model.message_types import resolved_annotation, union_members
-from casty_trio.model.recurrence import local_time
 from casty_trio.model.workflow import WorkflowHandle, WorkflowShape
 from casty_trio.serialization.state_codec import encode, stored_name
 from casty_trio.serialization.type_inspection import subclasses
 from casty_trio.validation import check_awaitable, check_callable, check_text
-from casty_trio.workflows.attempts import StepWork, current_step
-from casty_trio.workflows.calls import WorkflowCalls
+from casty_trio.workflows.child_and_entity_calls import WorkflowCalls
 from casty_trio.workflows.execution import Execution, Request
-from casty_trio.workflows.matching import Arguments
-from casty_trio.workflows.steps import StepCodecs, StepDefinition, StepKeywords, StepOptions, is_async, step_caller
+from casty_trio.workflows.replay_matching import Arguments
+from casty_trio.workflows.step_attempts import StepWork, current_step
+from casty_trio.workflows.step_decorator import StepCodecs, StepDefinition, StepKeywords, StepOptions, is_async, step_caller
 
 A = TypeVar("A")
 E = TypeVar("E", bound=Entity[Any])

@@ -28,15 +28,15 @@ from typing import Any, Final, NamedTuple, NoReturn
 from casty_trio.entities.application_errors import ErrorCodec, application_error_in
 from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import ApplicationError, CastyError, EncodeError, StepFailedError, UsageError
-from casty_trio.event_loop.blocking_code import refuse_blocking_io
+from casty_trio.event_loop.workflow_blocking_detection import refuse_blocking_io
 from casty_trio.event_loop.workflow_loop import CancelledError, LoopMistake, OperationWait, WorkflowLoop, WorkflowTask
 from casty_trio.model.failures import describe_error, leaf_errors
 from casty_trio.model.workflow import WorkflowStatus
 from casty_trio.serialization.type_names import wire_name
 from casty_trio.workflows.journal import Journal
-from casty_trio.workflows.matching import Arguments, StoredOperations, is_retired
 from casty_trio.workflows.records import CANCELLED, JournalEntry, Operation, OperationKind, cancelled, decode_error
-from casty_trio.workflows.steps import encode_error
+from casty_trio.workflows.replay_matching import Arguments, StoredOperations, is_retired
+from casty_trio.workflows.step_decorator import encode_error
 
 MAX_SKIPPED: Final = 100
 """The number of timers that a replay fires early to find one operation."""

@@ -24,16 +24,16 @@ from casty_trio.errors import (
     WorkflowPausedError,
 )
 from casty_trio.model.workflow import StartKeywords, WorkflowHandle, WorkflowInfo
-from casty_trio.queues.host import QueueHost
+from casty_trio.queues.queue_entity import QueueHost
 from casty_trio.validation import check_flag
-from casty_trio.workflows.attempts import current_step
-from casty_trio.workflows.calls import ChildType
-from casty_trio.workflows.host import WorkflowHost
+from casty_trio.workflows.child_and_entity_calls import ChildType
 from casty_trio.workflows.queue_place import new_ticket, start_options
 from casty_trio.workflows.records import PLAIN_START, JournalEntry, WorkflowState, decode_error
 from casty_trio.workflows.results import ReadWorkflow, WorkflowReply, unknown_workflow
-from casty_trio.workflows.steps import check_size
+from casty_trio.workflows.step_attempts import current_step
+from casty_trio.workflows.step_decorator import check_size
 from casty_trio.workflows.workflow import options_of
+from casty_trio.workflows.workflow_entity import WorkflowHost
 from casty_trio.workflows.workflow_type import WorkflowType
 
 A = TypeVar("A")

@@ -14,7 +14,7 @@ from casty_trio.model.workflow import WorkflowHandle
 from casty_trio.workflows.context import Surroundings, WorkflowContext
 from casty_trio.workflows.execution import Execution
 from casty_trio.workflows.journal import Journal
-from casty_trio.workflows.steps import encode_result
+from casty_trio.workflows.step_decorator import encode_result
 from casty_trio.workflows.workflow import Workflow
 from casty_trio.workflows.workflow_type import WorkflowType
 

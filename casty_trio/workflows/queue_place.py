@@ -19,7 +19,7 @@ from casty_trio.entities.context import seconds_until
 from casty_trio.env import Env
 from casty_trio.errors import CastyError, InvalidCallError
 from casty_trio.model.ref import ActorRef
-from casty_trio.queues.queue import Queue, check_stored_text
+from casty_trio.queues.queue_options import Queue, check_stored_text
 from casty_trio.queues.records import MAX_PRIORITY, QUEUE_TYPE, Limits, Ticket, end_of_delay, new_ticket_id, ticket_message
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.validation import check_count

@@ -1,4 +1,4 @@
-"""The entity that lends the permits of one `Rate` to the nodes (J5). `rates.py` is the side of a node.
+"""The entity that lends the permits of one `Rate` to the nodes (J5). `rate_waiters.py` is the side of a node.
 
 A rate has ``count`` permits. Each one is free, *lent* to a node for a short time, or *used*. A used permit becomes free one
 period after its use. Nodes report when they have used their permits, so a slow network costs little of the rate. If a node

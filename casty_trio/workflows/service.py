@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from casty_trio.actors.keyed_asks import fingerprint
+from casty_trio.actors.idempotency_keys import fingerprint
 from casty_trio.actors.meters import Meters, StepMeter, WorkflowMeter
 from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.entities.entity_type import EntityType
@@ -15,16 +15,16 @@ from casty_trio.entities.messages import Refused
 from casty_trio.entities.service import EntityService, constructor_of
 from casty_trio.errors import InvalidCallError, SettingsError, UsageError
 from casty_trio.model.ref import ActorRef
-from casty_trio.queues.host import MAX_REVIEW_DELAY, QueueHost, QueueSurroundings
+from casty_trio.queues.queue_entity import MAX_REVIEW_DELAY, QueueHost, QueueSurroundings
 from casty_trio.queues.records import QUEUE_TYPE, Limits
 from casty_trio.workflows.handle import ProxyHandle, hosted_type
-from casty_trio.workflows.host import INTERNAL_METHODS, ServedType
-from casty_trio.workflows.limits import NodeLimits
 from casty_trio.workflows.program import Program
 from casty_trio.workflows.queue_place import QueuePlaces, knows_ticket
-from casty_trio.workflows.rates import NodeRates
+from casty_trio.workflows.rate_waiters import NodeRates
 from casty_trio.workflows.results import ReadWorkflow, WorkflowResults
+from casty_trio.workflows.step_limits import NodeLimits
 from casty_trio.workflows.stuck_calls import SetAsideCalls
+from casty_trio.workflows.workflow_entity import INTERNAL_METHODS, ServedType
 from casty_trio.workflows.workflow_type import WorkflowType
 
 

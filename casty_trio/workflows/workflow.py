@@ -15,13 +15,13 @@ from msgspec.structs import replace
 from casty_trio.errors import UsageError
 from casty_trio.event_loop.workflow_loop import CancelledError
 from casty_trio.model.class_options import inherit_options
-from casty_trio.model.recurrence import Cron, Every
-from casty_trio.queues.queue import Queue
+from casty_trio.model.cron_and_intervals import Cron, Every
+from casty_trio.queues.queue_options import Queue
 from casty_trio.validation import (
     refuse,
 )
 from casty_trio.workflows.context import WorkflowContext
-from casty_trio.workflows.steps import as_seconds
+from casty_trio.workflows.step_decorator import as_seconds
 from casty_trio.workflows.workflow_options import WorkflowOptions
 
 A = TypeVar("A")

@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from casty_trio.model.address import check_name
-from casty_trio.model.recurrence import Cron, Every, check_recurrence
-from casty_trio.queues.queue import Queue
-from casty_trio.validation import MOST_SHARDS, check_count, check_instance, check_role, check_seconds, check_text
+from casty_trio.model.cron_and_intervals import Cron, Every, check_recurrence
+from casty_trio.queues.queue_options import Queue
+from casty_trio.validation import MAX_SHARDS, check_count, check_instance, check_role, check_seconds, check_text
 
 
 class WorkflowOptions(msgspec.Struct, frozen=True):
@@ -31,7 +31,7 @@ class WorkflowOptions(msgspec.Struct, frozen=True):
         for name in self.retired:
             check_text("each name in retired", name)
         check_instance("queue", self.queue, Queue)
-        check_count("num_shards", self.num_shards, 1, MOST_SHARDS)
+        check_count("num_shards", self.num_shards, 1, MAX_SHARDS)
         check_role("role", self.role)
         if self.schedule is not None:
             check_recurrence("schedule", self.schedule)

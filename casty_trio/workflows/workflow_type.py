@@ -8,15 +8,15 @@ from typing import Any
 
 from casty_trio.entities.entity_type import Method
 from casty_trio.errors import EncodeError, InvalidCallError, UsageError
+from casty_trio.model.cron_and_intervals import local_time
 from casty_trio.model.message_types import union_members
 from casty_trio.model.rate import Rate
-from casty_trio.model.recurrence import local_time
 from casty_trio.serialization.annotation_codec import AnnotationCodec
 from casty_trio.serialization.state_codec import StateCodec
 from casty_trio.serialization.type_inspection import runtime_class
-from casty_trio.workflows.attempts import RunStep
 from casty_trio.workflows.records import ScheduledStart
-from casty_trio.workflows.steps import StepCodecs, check_size, is_async, step_of
+from casty_trio.workflows.step_attempts import RunStep
+from casty_trio.workflows.step_decorator import StepCodecs, check_size, is_async, step_of
 from casty_trio.workflows.workflow import Workflow, options_of
 from casty_trio.workflows.workflow_options import WorkflowOptions
 

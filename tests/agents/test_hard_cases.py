@@ -28,12 +28,12 @@ class Stuck:
     """An agent that never gets past a request, a tool or a stream."""
 
     def __init__(self, place: str) -> None:
-        self.place, self.has_begun, self.has_ended = place, anyio.Event(), anyio.Event()
+        self.place, self.has_started, self.has_ended = place, anyio.Event(), anyio.Event()
         model = Script(calls("hang")).model if place == "tool" else FunctionModel(self.respond, stream_function=self.stream)
         self.agent = Agent(model, name="stuck", tools=[self.hang], capabilities=[CastyDurability()])
 
     async def hang(self) -> None:
-        self.has_begun.set()
+        self.has_started.set()
         try:
             await anyio.sleep_forever()
         finally:
@@ -60,7 +60,7 @@ async def test_cancellation_interrupts_the_agent(entity_system: TestSystem, plac
     entity_system.serve(Session, stuck.run)
     workflow = entity_system.workflow(Session, "s")
     await workflow.start()
-    await stuck.has_begun.wait()
+    await stuck.has_started.wait()
     await workflow.cancel()
     await stuck.has_ended.wait()
     await entity_system.settle()

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from casty_trio.cli.commands import main
-from casty_trio.cli.loops import LOOPS
+from casty_trio.cli.event_loops import LOOPS
 from casty_trio.cli.option_parser import OptionParser
 from tests.discovery.azurite import azure_tables, connection_string_of, free_port
 

@@ -21,7 +21,7 @@ import pytest
 
 from casty_trio import ClusteredActorSystem
 from casty_trio.cli.commands import main
-from casty_trio.cli.loops import LOOPS
+from casty_trio.cli.event_loops import LOOPS
 
 T = TypeVar("T")
 

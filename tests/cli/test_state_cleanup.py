@@ -18,8 +18,8 @@ from casty_trio.cli.commands import main
 from casty_trio.data import storage
 from casty_trio.serialization.state_codec import encode
 from casty_trio.stores import FailedMessage, StateStore
-from casty_trio.stores.locations import parse_store
-from casty_trio.stores.state_store import MOST_ATTEMPTS, StateClaim, StateCommit, StoredMessage
+from casty_trio.stores.state_store import MAX_ATTEMPTS, StateClaim, StateCommit, StoredMessage
+from casty_trio.stores.store_urls import parse_store
 from tests.durable.notes import Do, ask, with_events
 from tests.stores.postgres import new_database
 
@@ -74,7 +74,7 @@ async def fill(store: StateStore) -> None:
         await store.commit(
             [StateCommit(claim, 1, 1, failed=(FailedMessage(found[2].position, retry_in, "ValueError: no"),))]
         )
-    await store.record_attempts(claim, found[3].position, MOST_ATTEMPTS + 1)
+    await store.record_attempts(claim, found[3].position, MAX_ATTEMPTS + 1)
     await store.release([claim])
 
 

@@ -7,7 +7,7 @@ import statistics
 import pytest
 from hypothesis import example, given, strategies as st
 
-from casty_trio.cluster.failure_detector import ASSUMED_SAMPLES, MOST_SAMPLES, PhiDetector
+from casty_trio.cluster.failure_detector import ASSUMED_SAMPLES, MAX_SAMPLES, PhiDetector
 from casty_trio.settings import DetectorSettings
 
 INTERVALS = st.lists(st.floats(0.0, 3.0), max_size=40)
@@ -94,13 +94,13 @@ def test_mean_and_deviation_are_those_of_the_window() -> None:
     for interval in intervals:
         now += interval
         detector.on_answer(now)
-    window = intervals[-MOST_SAMPLES:]
+    window = intervals[-MAX_SAMPLES:]
     assert detector.mean == pytest.approx(statistics.fmean(window), rel=1e-6)
     assert detector.spread == pytest.approx(statistics.pstdev(window), rel=1e-6)
 
 
 @given(intervals=st.lists(st.floats(0.9, 1.1), min_size=1, max_size=300))
-@example(intervals=[0.9] * 50 + [1.1] * MOST_SAMPLES)
+@example(intervals=[0.9] * 50 + [1.1] * MAX_SAMPLES)
 def test_window_contains_only_the_newest_samples(intervals: list[float]) -> None:
     detector = PhiDetector(DetectorSettings())
     detector.on_answer(0.0)
@@ -109,5 +109,5 @@ def test_window_contains_only_the_newest_samples(intervals: list[float]) -> None
         detector.on_answer(now + interval)
         kept.append((now + interval) - now)
         now += interval
-    assert detector.mean == pytest.approx(statistics.fmean(kept[-MOST_SAMPLES:]), rel=1e-8)
-    assert detector.spread == pytest.approx(max(0.1, statistics.pstdev(kept[-MOST_SAMPLES:])), rel=1e-6)
+    assert detector.mean == pytest.approx(statistics.fmean(kept[-MAX_SAMPLES:]), rel=1e-8)
+    assert detector.spread == pytest.approx(max(0.1, statistics.pstdev(kept[-MAX_SAMPLES:])), rel=1e-6)

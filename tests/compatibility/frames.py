@@ -15,9 +15,9 @@ from msgspec import Raw, Struct
 from casty_trio.cluster import messages as cluster
 from casty_trio.cluster.membership_view import MembershipView, Observation, SeenView
 from casty_trio.data import replica
-from casty_trio.model.delay import Delay
 from casty_trio.model.member import Member, MemberStatus
 from casty_trio.model.shared_data import Entry, Position, ValueChange
+from casty_trio.model.timeout_reason import Delay
 from casty_trio.registry import registry
 from casty_trio.settings import LinkSettings
 from casty_trio.sharding import messages as shards, singleton_placement as singleton

@@ -11,9 +11,9 @@ import trio
 from hypothesis import given, strategies as st
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient
-from casty_trio.model import snapshots
+from casty_trio.model import immutable_collections
+from casty_trio.model.immutable_collections import ABSENT, SetSnapshot, Trie
 from casty_trio.model.shared_data import SharedData, SharedValue
-from casty_trio.model.snapshots import ABSENT, SetSnapshot, Trie
 from casty_trio.serialization.codec import Codec
 from tests.cluster.simulated_clusters import Cluster
 from tests.data.programs import on_one_node, with_client
@@ -147,7 +147,7 @@ KEYS = st.integers(-40, 40) | st.integers(1, 5).map(lambda number: number * (2**
 def test_each_version_of_a_trie_equals_a_dict(batches: list[dict[int, object]]) -> None:
     versions: list[tuple[Trie, dict[int, object]]] = [(Trie(), {})]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(snapshots, "LARGEST_LEAF", 2)
+        patch.setattr(immutable_collections, "LARGEST_LEAF", 2)
         for changes in batches:
             trie, plain = versions[-1]
             versions.append((trie.updated(changes), {k: v for k, v in (plain | changes).items() if v is not ABSENT}))

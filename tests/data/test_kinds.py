@@ -234,7 +234,7 @@ def test_deleted_map_accepts_other_kinds_under_its_names() -> None:
 
 
 def test_node_remembers_the_kinds_of_a_limited_number_of_empty_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kinds, "MOST_USES", 2)
+    monkeypatch.setattr(kinds, "MAX_USES", 2)
 
     async def scenario(data: SharedData) -> None:
         for name in "abc":

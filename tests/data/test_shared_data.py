@@ -181,7 +181,7 @@ def test_items_that_contain_sets_can_be_removed() -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize("size", [0, replica.MOST_SCANNED], ids=["small set", "large set"])
+@pytest.mark.parametrize("size", [0, replica.MAX_SCANNED], ids=["small set", "large set"])
 @pytest.mark.parametrize(
     ("added", "removed"), [(5, 5.0), (True, 1), (Decimal("101.50"), Decimal("101.5")), (math.nan, math.nan)]
 )
@@ -788,7 +788,7 @@ def test_change_that_waits_for_others_fails_when_its_node_leaves_or_is_down(leav
 
 
 def test_memory_and_counters_have_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replica, "MOST_MEMORY", 100_000)
+    monkeypatch.setattr(replica, "MAX_MEMORY", 100_000)
     monkeypatch.setattr(replica, "LARGEST_COUNT", 100)
 
     async def scenario(sim: Simulation) -> None:

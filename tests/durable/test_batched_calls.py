@@ -9,7 +9,7 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ActorSystem, MemoryStore
-from casty_trio.durable.entity_store import DurableEntityStore
+from casty_trio.durable.remembered_entity_store import DurableEntityStore
 from casty_trio.durable.service import PersistenceService
 from casty_trio.durable.store_calls import BatchedCalls
 from casty_trio.model.entity import ShardClaim

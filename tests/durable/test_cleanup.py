@@ -16,7 +16,7 @@ from casty_trio.durable import service
 from casty_trio.serialization.state_codec import encode
 from casty_trio.settings import EntitySettings
 from casty_trio.stores import StateClaim, StateCommit, StoredMessage
-from casty_trio.stores.state_store import MOST_ATTEMPTS
+from casty_trio.stores.state_store import MAX_ATTEMPTS
 from casty_trio.testing import Simulation, simulate
 from tests.durable.accounts import FaultyStore
 from tests.durable.notes import Do, Notes, ask, with_events, with_state
@@ -107,7 +107,7 @@ def test_deletion_leaves_nothing_about_a_person(person: Person, way: Way) -> Non
         store, claim = MemoryStore(), StateClaim("person", "ann", 1)
         await store.claim([claim])
         await store.commit([StateCommit(claim, 0, 1, messages=(StoredMessage("person", "ann", encode("secret")),))])
-        await store.record_attempts(claim, 1, MOST_ATTEMPTS + 1)  # sets the message aside
+        await store.record_attempts(claim, 1, MAX_ATTEMPTS + 1)  # sets the message aside
         async with open_office(sim, person, store, remember_entities=True, stop_message=Do(("note secret",))) as office:
             for number in range(3):
                 await office.do("ann", f"note secret {number}", "timer 1000")
@@ -117,7 +117,7 @@ def test_deletion_leaves_nothing_about_a_person(person: Person, way: Way) -> Non
             else:
                 await office.delete(way, "ann")
             await trio.sleep(1)
-            await store.forget_answers(-1)  # as the nodes do after ten minutes
+            await store.forget_replies(-1)  # as the nodes do after ten minutes
             assert "secret" not in str(tables(store))
             assert await store.list_messages(None, 0, 10) == []
             assert await office.remembered() == ["bob"]

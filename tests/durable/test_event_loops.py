@@ -18,7 +18,7 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ActorSystem, Behaviors, ClusteredActorSystem, MemoryStore, SqliteStore
-from casty_trio.cli.loops import LOOPS, run_on
+from casty_trio.cli.event_loops import LOOPS, run_on
 from casty_trio.settings import EntitySettings
 from casty_trio.stores.state_store import DatabaseConnection
 from casty_trio.testing import wait_all_tasks_blocked

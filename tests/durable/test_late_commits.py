@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from casty_trio import ActorSystem, MemoryStore
 from casty_trio.data.storage import StoredRows
-from casty_trio.durable.entity_store import DurableEntityStore
+from casty_trio.durable.remembered_entity_store import DurableEntityStore
 from casty_trio.errors import StaleOwnerError
 from casty_trio.model.entity import ShardClaim
 from casty_trio.stores.state_store import StateCommit

@@ -32,7 +32,7 @@ from casty_trio.events import DeadLetter
 from casty_trio.monitoring.stored_values import plain_value
 from casty_trio.settings import ActorSettings
 from casty_trio.stores import StateClaim, StateStore
-from casty_trio.stores.state_store import MOST_ATTEMPTS, MessageId
+from casty_trio.stores.state_store import MAX_ATTEMPTS, MessageId
 from casty_trio.testing import Simulation, simulate
 from tests.actors.supervised_actors import collect_events
 from tests.long_cases import long_after
@@ -324,7 +324,7 @@ def test_message_that_fails_after_a_crash_is_no_poison() -> None:
             await anyio.sleep(200)
             [failed] = await office.store.retrying(0, 10)
             assert office.records
-            assert failed.failures > MOST_ATTEMPTS
+            assert failed.failures > MAX_ATTEMPTS
             assert failed.attempts == 0
 
     simulate(scenario, 1)
@@ -388,4 +388,4 @@ async def test_blocking_handler_is_recorded_until_it_ends(database: str, outcome
         with anyio.fail_after(30):
             await done.wait()
         assert store_report(system).poison_messages == 0
-    assert results == [MOST_ATTEMPTS]
+    assert results == [MAX_ATTEMPTS]

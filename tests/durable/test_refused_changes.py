@@ -10,8 +10,8 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
-from casty_trio.actors.mailbox import MESSAGES_WAITING
-from casty_trio.durable.entity_store import DurableEntityStore
+from casty_trio.actors.mailbox_items import MESSAGES_WAITING
+from casty_trio.durable.remembered_entity_store import DurableEntityStore
 from casty_trio.errors import StoreUnavailableError
 from casty_trio.model.entity import ShardClaim
 from casty_trio.stores import StateClaim, StateCommit, StoredState

@@ -35,7 +35,7 @@ from casty_trio import (
     Settings,
     SqliteStore,
 )
-from casty_trio.actors.mailbox import MESSAGES_WAITING
+from casty_trio.actors.mailbox_items import MESSAGES_WAITING
 from casty_trio.errors import StoreUnavailableError
 from casty_trio.events import StoreUnavailable
 from casty_trio.settings import ActorSettings, ShutdownSettings
@@ -580,7 +580,7 @@ async def test_system_ends_without_an_error_during_a_call_that_cannot_be_cancell
     class SlowStore(MemoryStore):
         ended = False
 
-        async def forget_answers(self, age: float) -> None:
+        async def forget_replies(self, age: float) -> None:
             with anyio.CancelScope(shield=True):  # as a call in a thread
                 await anyio.sleep(2)
             self.ended = True

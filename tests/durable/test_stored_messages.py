@@ -951,7 +951,7 @@ def test_stored_message_arrives_while_the_store_deletes_old_answers(monkeypatch:
     async def forget_slowly(store: MemoryStore, age: float) -> None:
         await anyio.sleep(50)
 
-    monkeypatch.setattr(MemoryStore, "forget_answers", forget_slowly)
+    monkeypatch.setattr(MemoryStore, "forget_replies", forget_slowly)
 
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(lambda ctx, texts, message: (*texts, message)))

@@ -19,7 +19,7 @@ from pydantic import BaseModel, Secret, SecretBytes, SecretStr
 from casty_trio import ActorFailedError, ApplicationError, ClusteredActorSystem, Entity, Workflow, step, web
 from casty_trio.cli.commands import main
 from casty_trio.entities.messages import Call, Raised, Returned, stored_reply
-from casty_trio.monitoring.activities import message_text
+from casty_trio.monitoring.actor_activity import message_text
 from casty_trio.monitoring.stored_values import plain_value
 from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.json_values import from_json, to_json

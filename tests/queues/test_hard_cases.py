@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Entity, MemoryStore, Queue, Workflow
 from casty_trio.errors import UnknownActorError
-from casty_trio.queues import host
+from casty_trio.queues import queue_entity
 from casty_trio.queues.records import QUEUE_TYPE
 from casty_trio.testing import CrashingSystem, Simulation, TestSystem, check_workflow, simulate
 from tests.event_loops import long_on_asyncio
@@ -42,7 +42,7 @@ async def test_delays_that_end_during_a_downtime_keep_their_order(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """J2. A new start does not overtake them either, although one commit cannot end them all."""
-    monkeypatch.setattr(host, "BATCH", 1)
+    monkeypatch.setattr(queue_entity, "BATCH", 1)
     store, records = MemoryStore(), Records()
     async with open_workshop(store, IN_ORDER, records) as shop:
         for name in reversed(NAMES):
@@ -179,7 +179,7 @@ async def test_cancelling_twice_frees_one_place_and_only_for_a_running_workflow(
 
 @long_on_asyncio
 async def test_removing_the_limits_starts_the_whole_backlog(node: TestSystem, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host, "BATCH", 2)
+    monkeypatch.setattr(queue_entity, "BATCH", 2)
     shop = Workshop(node, Queue(limit=1, limit_per_key=1))
     await shop.start(*NAMES, key="key")
     await node.queues.set_limits(shop.cls, limit=None, limit_per_key=None)
@@ -202,7 +202,7 @@ async def test_pause_outlasts_a_deploy_whose_lower_limit_applies_to_the_backlog(
 async def test_queue_names_the_workflow_of_a_removed_class_that_blocks_it(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(host, "LONG_ADMISSION", 5.0)
+    monkeypatch.setattr(queue_entity, "LONG_ADMISSION", 5.0)
     store, records, shared = MemoryStore(), Records(), Queue(limit=1, name="shared")
     async with open_workshop(store, shared, records) as shop:
         shop.node.serve(removed := task_class(shared, "Removed"), records)

@@ -9,10 +9,10 @@ from typing import Any, TypeVar
 import pytest
 from hypothesis import given, strategies as st
 
-from casty_trio.queues import items as items_module
-from casty_trio.queues.items import Items
-from casty_trio.queues.line import Line
+from casty_trio.queues import row_cache
+from casty_trio.queues.dequeue_order import Line
 from casty_trio.queues.records import Limits, QueueState, Ticket
+from casty_trio.queues.row_cache import Items
 
 T = TypeVar("T")
 
@@ -57,7 +57,7 @@ def test_cache_behaves_like_a_sorted_dict(initial: set[bytes], operations: list[
     rows.stored = dict.fromkeys(initial, b"old")
     model = dict(rows.stored)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(items_module, "READ_AHEAD", 2)
+        patch.setattr(row_cache, "READ_AHEAD", 2)
         for operation, key, other in operations:
             if operation == "put":
                 rows.cache.put(key, other)
@@ -125,7 +125,7 @@ def test_queue_admits_as_its_model(declared: Limits, steps: list[tuple[str, str,
     """J1, J2, J3, J4"""
     rows, state, model = Rows(), QueueState(declared), Model(declared)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(items_module, "READ_AHEAD", 2)
+        patch.setattr(row_cache, "READ_AHEAD", 2)
         for number, (operation, key, priority, choice) in enumerate(steps):
             if operation == "restart":
                 rows.restart()

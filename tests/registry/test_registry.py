@@ -21,7 +21,7 @@ from casty_trio.registry.registry import (
     RegistryEntry,
     RequestBuckets,
 )
-from casty_trio.transport.messages import LONGEST_PATH, MOST_ENTRIES
+from casty_trio.transport.messages import MAX_ENTRIES, MAX_PATH_LENGTH
 
 ONE, TWO, THREE = 11, 22, 33
 
@@ -186,11 +186,11 @@ def test_node_exceeds_a_false_version_of_its_own_bucket() -> None:
 
 def test_size_of_a_bucket_is_limited() -> None:
     one = Node(ONE, TWO)
-    entries = [RegistryEntry("k", f"/{number}", number) for number in range(1, MOST_ENTRIES + 1)]
+    entries = [RegistryEntry("k", f"/{number}", number) for number in range(1, MAX_ENTRIES + 1)]
     assert one.call("receive", TWO, BucketDelta(0, 1, tuple(entries), ())) == [("k",)]
     with pytest.raises(ProtocolError, match="more than 20000 entries"):
         one.call("receive", TWO, BucketDelta(1, 2, (entry("x"),), ()))
-    assert len(entries_of(one.registry, "k")) == MOST_ENTRIES
+    assert len(entries_of(one.registry, "k")) == MAX_ENTRIES
     assert one.call("receive", TWO, BucketDelta(1, 2, (entry("x"),), (entries[0],))) == [("k", "x")]
     size = RegistryEntry("k" * 255, "/" + "ü" * 2_000, 1).size
     large = [RegistryEntry("k" * 255, "/" + "ü" * 2_000, number) for number in range(1, MAX_TEXT // size + 1)]
@@ -203,7 +203,7 @@ def test_size_of_a_bucket_is_limited() -> None:
     for each in large:
         two.registry.add(each)
     two.registry.check_room(entry("a"))
-    for refused in (excess, RegistryEntry("a", "/" + "x" * LONGEST_PATH, 1)):
+    for refused in (excess, RegistryEntry("a", "/" + "x" * MAX_PATH_LENGTH, 1)):
         with pytest.raises(UsageError, match="cannot be registered"):
             two.registry.add(refused)
     two.registry.remove(large[0])
@@ -232,9 +232,9 @@ def test_message_survives_packing(message: Message) -> None:
         FullBucket(7, 2**62 + 1, ()),
         FullBucket(7, 1, (RegistryEntry("a" * 256, "/a", 1),)),
         FullBucket(7, 1, (RegistryEntry("a", "", 1),)),
-        FullBucket(7, 1, (RegistryEntry("a", "/" + "a" * LONGEST_PATH, 1),)),
+        FullBucket(7, 1, (RegistryEntry("a", "/" + "a" * MAX_PATH_LENGTH, 1),)),
         FullBucket(7, 1, (RegistryEntry("a", "/a", 0),)),
-        FullBucket(7, 1, (entry("a"),) * (MOST_ENTRIES + 1)),
+        FullBucket(7, 1, (entry("a"),) * (MAX_ENTRIES + 1)),
         RequestBuckets(tuple(range(1, 10_002))),
     ],
     ids=lambda message: type(message).__name__,

@@ -411,7 +411,7 @@ def test_client_refuses_inconsistent_service_frames(monkeypatch: pytest.MonkeyPa
         # Then the node sends all services of that version.
         services.on_frame(memoryview(listings.pack(ServicesFrame(0, 5, False, (), ()))))
         assert not services.registry
-        monkeypatch.setattr("casty_trio.client.client.MOST_SERVICES", 50)
+        monkeypatch.setattr("casty_trio.client.client.MAX_SERVICES", 50)
         for _ in range(50):
             services.on_frame(memoryview(listings.pack(ServicesFrame(4, 5, True, (), ()))))
         with pytest.raises(ProtocolError, match="more than 50 services"):

@@ -23,7 +23,7 @@ from tests.sim.shop import NAME, SHARDS, Carts, GetAll, entity_request
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 ROOT = Path(__file__).parents[2]
-MAX_DURATION = float(os.environ.get("CASTY_LONGEST_ASK", "2.0"))
+MAX_DURATION = float(os.environ.get("CASTY_MAX_ASK_SECONDS", "2.0"))
 """Limit in seconds for each ask of another client. `nox -s hostile` sets 0.1, for a machine without other load."""
 MAX_GROWTH = 50 * 1024
 """Limit for the memory growth of the node, in KiB."""

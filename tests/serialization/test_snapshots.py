@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from casty_trio.model.snapshots import MapSnapshot, SetSnapshot, Trie
+from casty_trio.model.immutable_collections import MapSnapshot, SetSnapshot, Trie
 from casty_trio.serialization.codec import Codec
 from tests.serialization.generated_messages import identical, round_trip
 from tests.serialization.stored import reloaded

@@ -150,7 +150,7 @@ class Cluster:
         host = up[0] if up else 0
         if host == node.uid and node.coordinator is None:
             node.coordinator = make_coordinator(
-                node.uid, self.shards, strategy=self.strategy, hand_off_timeout=6.0, longest_stay=0.0
+                node.uid, self.shards, strategy=self.strategy, hand_off_timeout=6.0, max_stay=0.0
             )
         elif host != node.uid:
             node.coordinator = None

@@ -256,10 +256,10 @@ def test_daemons_survive_a_partition() -> None:
 
 
 def test_failed_daemon_restarts_with_growing_delay() -> None:
-    """The delay grows from `restart_least` to `restart_most` seconds, and starts again from `restart_least` after a
+    """The delay grows from `min_restart_delay` to `max_restart_delay` seconds, and starts again from `min_restart_delay` after a
     long run.
     """
-    settings = Settings(entities=EntitySettings(restart_least=2.0, restart_most=5.0))
+    settings = Settings(entities=EntitySettings(min_restart_delay=2.0, max_restart_delay=5.0))
 
     async def scenario(sim: Simulation) -> None:
         log = WorkerLog()

@@ -19,8 +19,8 @@ def delay_of_next_move(throttle: RebalanceThrottle, now: float) -> float:
 
 
 def test_delay_doubles_with_each_move() -> None:
-    settings = ShardingSettings(rebalance_interval=1.0, longest_stay=60.0)
-    throttle, now, delays = RebalanceThrottle(settings.rebalance_interval, settings.longest_stay), 0.0, list[float]()
+    settings = ShardingSettings(rebalance_interval=1.0, max_stay=60.0)
+    throttle, now, delays = RebalanceThrottle(settings.rebalance_interval, settings.max_stay), 0.0, list[float]()
     for _ in range(9):
         delays.append(delay_of_next_move(throttle, now))
         now += delays[-1]

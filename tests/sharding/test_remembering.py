@@ -134,7 +134,7 @@ def actor_number(reply_to: ActorRef[int]) -> ShardEnvelope[Msg]:
 
 
 def test_failed_entity_restarts_with_increasing_delays() -> None:
-    """S6: from ``restart_least`` to ``restart_most`` seconds. A message starts the entity at once."""
+    """S6: from ``min_restart_delay`` to ``max_restart_delay`` seconds. A message starts the entity at once."""
     store = FaultyStore()
 
     async def body(system: ClusteredActorSystem, region: Region, diary: Diary) -> None:
@@ -155,7 +155,7 @@ def test_failed_entity_restarts_with_increasing_delays() -> None:
         await trio.sleep(10)
         assert store.remembered_ids() == {"0"}
 
-    run_node(body, store, EntitySettings(restart_least=2.0, restart_most=5.0))
+    run_node(body, store, EntitySettings(min_restart_delay=2.0, max_restart_delay=5.0))
 
 
 def test_messages_do_not_multiply_restarts() -> None:
@@ -168,7 +168,7 @@ def test_messages_do_not_multiply_restarts() -> None:
         raise RuntimeError(f"{entity_id} cannot begin")
 
     async def scenario(sim: Simulation) -> None:
-        settings = Settings(entities=EntitySettings(restart_least=1.0, restart_most=10.0))
+        settings = Settings(entities=EntitySettings(min_restart_delay=1.0, max_restart_delay=10.0))
         async with make_node(sim, settings=settings, store=store) as system:
             region = system.spawn(Behaviors.sharded(broken, num_shards=SHARDS, remember_entities=True), "cart")
             for number in range(50):

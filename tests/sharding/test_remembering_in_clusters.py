@@ -123,7 +123,7 @@ def test_failed_entity_restarts_on_another_node() -> None:
     """S6: it is remembered while it waits for its restart."""
 
     async def scenario(sim: Simulation) -> None:
-        async with remembering_nodes(sim, EntitySettings(restart_least=50.0, restart_most=60.0)) as nodes:
+        async with remembering_nodes(sim, EntitySettings(min_restart_delay=50.0, max_restart_delay=60.0)) as nodes:
             await form_with_entities(nodes, *THREE)
             entity = next(each for each, where in nodes.living.items() if where == "n3")
             nodes.send("n1", [entity], fail=True)

@@ -30,7 +30,7 @@ TURN: Final = 4.0
 """Seconds for which the nodes use one value."""
 
 TIMEOUT: Final = 3.0
-MOST_WRITES: Final = 48
+MAX_WRITES: Final = 48
 """The number of writes to one value. Each addition to a counter has a bit of its own."""
 
 
@@ -156,7 +156,7 @@ async def write_and_read(
         name = f"{kind} {turn} of {cluster}"
         writes = reads.writes[name]
         try:
-            if rng.random() < 0.8 and len(writes) < MOST_WRITES:
+            if rng.random() < 0.8 and len(writes) < MAX_WRITES:
                 _stall_links(bench, life.node, rng)
                 write = Write(life, len(writes) if rng.random() < 0.7 else None, began)
                 level: Level = "local" if rng.random() < 0.1 else "majority"

@@ -9,11 +9,11 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from casty_trio.actors.mailbox import StoredItem
+from casty_trio.actors.mailbox_items import StoredItem
 from casty_trio.durable import behavior_runner
-from casty_trio.durable.changes import ChangeQueue
 from casty_trio.durable.inbox import ActorInbox
 from casty_trio.durable.outcome import Outcome
+from casty_trio.durable.pending_commits import ChangeQueue
 from casty_trio.durable.store_calls import StoreCalls
 from casty_trio.held_calls import holding_threads
 from casty_trio.stores import StateCommit

@@ -7,7 +7,7 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ActorSystem, MemoryStore
-from casty_trio.stores import StateClaim, StateCommit, StoredAnswer
+from casty_trio.stores import StateClaim, StateCommit, StoredReply
 from casty_trio.testing import wait_all_tasks_blocked
 
 pytestmark = pytest.mark.anyio
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.anyio
 async def store_with_reply() -> MemoryStore:
     store, claim = MemoryStore(), StateClaim("account", "ann", 1)
     await store.claim([claim])
-    await store.commit([StateCommit(claim, 1, 1, answers=(StoredAnswer("a.0.1", b"yes"),))])
+    await store.commit([StateCommit(claim, 1, 1, answers=(StoredReply("a.0.1", b"yes"),))])
     return store
 
 

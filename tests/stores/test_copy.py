@@ -28,14 +28,14 @@ from casty_trio.stores import (
     StateCommit,
     StateQuery,
     StateStore,
-    StoredAnswer,
     StoredMessage,
+    StoredReply,
     copying,
 )
 from casty_trio.stores.bulk_access import open_bulk_access
 from casty_trio.stores.copying import CLAIM_COLUMNS, NOT_COPIED, Progress, copied_tables, copy_store
-from casty_trio.stores.locations import parse_store
-from casty_trio.stores.state_store import MOST_ATTEMPTS, MOST_ERASED, SqlStore
+from casty_trio.stores.state_store import MAX_ATTEMPTS, MAX_ERASED, SqlStore
+from casty_trio.stores.store_urls import parse_store
 from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.anyio
@@ -101,7 +101,7 @@ async def add_carts(store: StateStore, ids: list[str], state: bytes = b"\0\xff\\
                 StoredMessage("cart", claim.entity_id, b"add"),
             ),
             index=(("status", b"open"),),
-            answers=(StoredAnswer(f"ask of {claim.entity_id}", b"yes", 60, 1),),
+            answers=(StoredReply(f"ask of {claim.entity_id}", b"yes", 60, 1),),
         )
         for claim in claims
     ]
@@ -120,8 +120,8 @@ async def fill(store: StateStore) -> None:
     assert await store.commit(
         [StateCommit(claim_of("ann"), 9, 1, failed=(FailedMessage(timer.position, 1.0, "error"),))]
     ) == [True]
-    await store.record_attempts(claim_of("ann"), message.position, MOST_ATTEMPTS + 1)
-    erased, count = claim_of("erased"), MOST_ERASED + 1
+    await store.record_attempts(claim_of("ann"), message.position, MAX_ATTEMPTS + 1)
+    erased, count = claim_of("erased"), MAX_ERASED + 1
     await store.claim([erased])
     assert await store.commit([StateCommit(erased, count, 1, events=(b"old",) * count, tags=((),) * count)]) == [True]
     assert await store.commit([StateCommit(erased, count + 1, 2, None, count + 1, erases_until=1)]) == [True]
@@ -344,7 +344,7 @@ def test_interrupted_copy_is_refused_until_it_is_repeated(source: str, target: s
 KILLED = """
 import os, sys
 from casty_trio.stores.copying import copy_store
-from casty_trio.stores.locations import parse_store
+from casty_trio.stores.store_urls import parse_store
 
 copy_store(*map(parse_store, sys.argv[1:]), messages=True, now=0, progress=lambda table, copied, _: copied and os._exit(9))
 """

@@ -20,7 +20,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from casty_trio import ClusteredActorSystem, PostgresStore, Workflow, step
 from casty_trio.leases import PostgresLease
 from casty_trio.model.member_table import MemberChange, MemberRow
-from casty_trio.stores import StateClaim, StateCommit, StoredAnswer, StoredMessage, StoredState
+from casty_trio.stores import StateClaim, StateCommit, StoredMessage, StoredReply, StoredState
 from casty_trio.stores.postgres_statements import MAX_PREPARED
 from casty_trio.testing import check_state_store
 from tests.event_loops import long_on_asyncio
@@ -162,7 +162,7 @@ async def test_commit_looks_up_each_answer_once() -> None:
     async with opened(new_database()) as store:
         await store.claim(claims)
         await store._execute("BEGIN")  # the server resets the counters after a transaction
-        await store.commit([StateCommit(claim, 0, answers=(StoredAnswer(claim.entity_id, b"1"),)) for claim in claims])
+        await store.commit([StateCommit(claim, 0, answers=(StoredReply(claim.entity_id, b"1"),)) for claim in claims])
         assert await store._execute(lookups, "casty_answer") == [(len(claims),)]
 
 

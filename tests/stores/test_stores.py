@@ -451,7 +451,7 @@ async def test_deletion_in_postgres_does_not_read_the_tags_of_other_events() -> 
 
 async def test_remembered_ids_are_read_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Between two pages, the store answers other calls."""
-    monkeypatch.setattr(store_module, "MOST_IDS", 10)
+    monkeypatch.setattr(store_module, "MAX_IDS", 10)
     store, claim = MemoryStore(), StateClaim("cart/running", "0/1", 1)
     execute, pages = store._execute, list[int]()
 
@@ -537,7 +537,7 @@ async def test_postgres_deletes_many_old_answers_in_several_statements() -> None
             return rows
 
         with patch.object(store, "_execute", execute_counted):
-            await store.forget_answers(-1)
+            await store.forget_replies(-1)
         assert deleted == [10_000, 10_000, 5_000]
 
 

@@ -220,12 +220,12 @@ def test_import_without_starlette_names_the_extra() -> None:
 
 
 async def test_call_that_is_under_way_when_its_client_ends_has_an_unknown_outcome() -> None:
-    has_begun, may_end = anyio.Event(), anyio.Event()
+    has_started, may_end = anyio.Event(), anyio.Event()
     statuses: list[int] = []
 
     class Slow(Entity[None]):
         async def work(self) -> None:
-            has_begun.set()
+            has_started.set()
             await may_end.wait()
 
     async def call(client: ClusterClient) -> None:
@@ -242,7 +242,7 @@ async def test_call_that_is_under_way_when_its_client_ends_has_an_unknown_outcom
         with anyio.CancelScope() as scope:
             async with ClusterClient([("127.0.0.1", system.address.port)], "shop") as client:
                 tasks.start_soon(call, client)
-                await has_begun.wait()
+                await has_started.wait()
                 scope.cancel()
         may_end.set()
     assert statuses == [504]

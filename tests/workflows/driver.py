@@ -17,8 +17,8 @@ from casty_trio.serialization.codec import Codec
 from casty_trio.serialization.state_codec import StateCodec, encode
 from casty_trio.workflows.execution import RUNNING, Execution, Request
 from casty_trio.workflows.journal import Journal
-from casty_trio.workflows.matching import Arguments
 from casty_trio.workflows.records import EntryKind, JournalEntry, OperationKind
+from casty_trio.workflows.replay_matching import Arguments
 from tests.workflows.programs import Block, Interpreter, RefusedError
 
 ERRORS: Final = ErrorCodec(StateCodec(Codec(), lambda _: None, lambda *_: pytest.fail("there is no ref")))

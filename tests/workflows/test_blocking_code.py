@@ -13,7 +13,7 @@ import pytest
 
 from casty_trio import ClusteredActorSystem, Workflow, step
 from casty_trio.errors import WorkflowPausedError
-from casty_trio.event_loop import blocking_code
+from casty_trio.event_loop import workflow_blocking_detection
 from casty_trio.testing import ActorFailures, TestSystem
 
 
@@ -49,7 +49,7 @@ async def test_loop_without_await_pauses_only_its_workflow(
 ) -> None:
     """F11."""
     actor_failures.allow(WorkflowPausedError)
-    monkeypatch.setattr(blocking_code, "MAX_BLOCKING_TIME", 0.5)
+    monkeypatch.setattr(workflow_blocking_detection, "MAX_BLOCKING_TIME", 0.5)
     async with ClusteredActorSystem("shop", store=tmp_path / "shop.db") as system:
         system.serve(Blocking)
         await system.workflow(Blocking, "1").start("for ever")

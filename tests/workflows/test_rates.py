@@ -16,7 +16,7 @@ from trio.testing import MockClock
 from casty_trio import Backoff, ClusteredActorSystem, MemoryStore, Rate, Workflow, step
 from casty_trio.errors import SettingsError, UsageError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, CrashingSystem, TestSystem, check_workflow
-from casty_trio.workflows import limits
+from casty_trio.workflows import step_limits
 from tests.workflows.limited import DAY, Calls, Service, busiest_window, start_all, statuses, step_report
 
 pytestmark = pytest.mark.anyio
@@ -203,7 +203,7 @@ class Blocking(Workflow[None, None], num_shards=1):
 
 async def test_steps_that_have_waited_for_a_thread_keep_the_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     """J5, in real time."""
-    monkeypatch.setattr(limits, "MAX_THREADS", 1)
+    monkeypatch.setattr(step_limits, "MAX_THREADS", 1)
     async with ClusteredActorSystem("test", store=MemoryStore()) as system:
         system.serve(Blocking, times := list[float](), threading.Event())
         await system.workflow(Blocking, "a").start(None)

@@ -10,7 +10,7 @@ import pytest
 
 from casty_trio import RetryAfter, StepFailedError, WorkflowInfo
 from casty_trio.testing import ActorFailures
-from casty_trio.workflows.ledger import Ledger
+from casty_trio.workflows.transaction import Ledger
 from tests.event_loops import long_on_asyncio
 from tests.workflows.jobs import DeclinedError, Job, Office, Script, wait_for_approval
 

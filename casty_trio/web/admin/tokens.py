@@ -14,7 +14,7 @@ from casty_trio.client.client import ClusterClient
 from casty_trio.env import RealEnv
 from casty_trio.errors import SettingsError
 from casty_trio.logs import Log, library_logger
-from casty_trio.transport.session import LEAST_BYTES, secret_text
+from casty_trio.transport.session import MIN_BYTES, secret_text
 from casty_trio.web.admin.context import Observed
 
 MIN_TOKEN: Final = 16
@@ -44,7 +44,7 @@ class Tokens:
     def __init__(self, given: object) -> None:
         self._env = RealEnv()
         self.are_generated: bool = given is None
-        own = secret_text(self._env.token(LEAST_BYTES)) if given is None else given
+        own = secret_text(self._env.token(MIN_BYTES)) if given is None else given
         if not isinstance(own, str) or len(own.strip()) < MIN_TOKEN:
             raise SettingsError(
                 f"the admin token must be a string of at least {MIN_TOKEN} characters: 'casty-trio secret' prints one"

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 from markupsafe import Markup, escape
 
-from casty_trio.monitoring.wording import DURATIONS, SIZES, Units, in_unit, number, spoken
+from casty_trio.monitoring.formatting import DURATIONS, SIZES, Units, in_unit, number, spoken
 
 NOTHING: Final = Markup('<span class="muted">&ndash;</span>')
 

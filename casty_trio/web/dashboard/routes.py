@@ -13,7 +13,7 @@ from starlette.routing import BaseRoute, Route
 
 from casty_trio.env import RealEnv
 from casty_trio.errors import CastyError, RequestRefusedError, SettingsError
-from casty_trio.monitoring import problems, wording
+from casty_trio.monitoring import formatting, problems
 from casty_trio.system import ClusteredActorSystem
 from casty_trio.web.admin.context import Admin
 from casty_trio.web.admin.login import read_form
@@ -76,7 +76,10 @@ def _templates() -> jinja2.Environment:
     )
     filters = (formats.ago, formats.duration, formats.highlighted, formats.name, formats.rate, formats.size, formats.until)
     cast("dict[str, object]", templates.filters).update(
-        {each.__name__: each for each in (*filters, wording.count, wording.number, wording.spoken, wording.usage_text)}
+        {
+            each.__name__: each
+            for each in (*filters, formatting.count, formatting.number, formatting.spoken, formatting.usage_text)
+        }
     )
     functions = (formats.link, charts.chart, summaries.recent, problems.problems_of_actor, problems.status_of_queue)
     cast("dict[str, Any]", templates.globals).update(

@@ -8,7 +8,7 @@ from itertools import pairwise
 from statistics import fmean
 from typing import Final
 
-from casty_trio.monitoring.details import ClusterDetail, OperationDetail, Point, Tree, TreeRow
+from casty_trio.monitoring.inspector_results import ClusterDetail, OperationDetail, Point, Tree, TreeRow
 from casty_trio.monitoring.reports import MethodReport, StepReport, TypeReport, WorkflowReport
 
 RECENT_SECONDS: Final = 15.0

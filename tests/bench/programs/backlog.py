@@ -27,9 +27,9 @@ import psycopg
 from msgspec.structs import replace
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Queue, Workflow, step
-from casty_trio.queues.items import Items
-from casty_trio.queues.line import LANES, Line
+from casty_trio.queues.dequeue_order import LANES, Line
 from casty_trio.queues.records import QUEUE_TYPE, QueueState
+from casty_trio.queues.row_cache import Items
 from casty_trio.workflows.records import WorkflowState
 from tests.bench.programs.measuring import BACKLOGS, JOBS, Result, check, print_result, resident_kib, run
 from tests.bench.programs.serving import server

@@ -25,7 +25,7 @@ from tests.bench.programs.remote_calls import BURST
 
 ENTITIES = 1_000_000
 LIMIT = 50_000
-MOST_KIB = 1024 * 1024
+MAX_KIB = 1024 * 1024
 """Memory that only a leak can exceed. The running entities need less than half of it."""
 
 
@@ -75,7 +75,7 @@ async def main(entities: int, limit: int) -> None:
         check(totals.messages, entities)
         check(totals.started, entities)
         result["most_live"], result["most_mib"] = running, memory / 1024
-        if memory > MOST_KIB:
+        if memory > MAX_KIB:
             raise AssertionError(f"{entities} entities, {limit} at a time, take {memory / 1024:.0f} MiB")
         print_result(result)
 

@@ -15,7 +15,7 @@ from tests.bench.programs.counting import NUM_SHARDS, SHARD_TYPE, SYSTEM, Add, G
 from tests.bench.programs.measuring import MANY_ENTITIES, Result, check, print_result, resident_kib, timed
 from tests.bench.programs.remote_calls import BURST
 
-MOST_KIB = 1024 * 1024
+MAX_KIB = 1024 * 1024
 """Limit of memory for the whole process."""
 
 Counters = ActorRef[ShardEnvelope[Message]]
@@ -43,7 +43,7 @@ async def main(count: int) -> None:
         check(system.report().type(SHARD_TYPE).running, count)
         after = resident_kib()
         result["entity_kib_per_actor"] = (after - before) / count
-        if after > MOST_KIB:
+        if after > MAX_KIB:
             raise AssertionError(f"{count} entities take {after / 1024:.0f} MiB")
         print_result(result)  # before the shutdown, which is not measured
 

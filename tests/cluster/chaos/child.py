@@ -20,7 +20,7 @@ from typing import Any
 import anyio
 
 from casty_trio import Behavior, Behaviors, ClusteredActorSystem, ClusterState, NodeDownedError
-from casty_trio.cli.loops import run_on
+from casty_trio.cli.event_loops import run_on
 from casty_trio.settings import load_settings
 from tests.internals import runtime_of
 

@@ -14,7 +14,7 @@ __all__ = ["KINDS", "RunStep", "one_round"]
 RunStep: TypeAlias = Callable[[str, Coroutine[Any, Any, Figures]], Awaitable[None]]
 """Runs a step of a kind, and stores its result."""
 
-LONGEST_PAUSE: Final = 30.0
+MAX_PAUSE: Final = 30.0
 ON_DOWNED: Final = ("raise", "rejoin")
 KINDS: Final = (
     *(f"form: {name}" for name in PATTERNS),
@@ -59,7 +59,7 @@ class _FaultSequence:
         short, long = self._limits.short, self._limits.long
         await self._pause("short", 1.0, short)
         await self._pause("middling", short, long)
-        await self._pause("long", long, max(LONGEST_PAUSE, long))
+        await self._pause("long", long, max(MAX_PAUSE, long))
         for method in ("silent", "reset"):
             await self._cut(method)
 

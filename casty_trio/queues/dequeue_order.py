@@ -26,8 +26,8 @@ import msgspec
 from msgspec.msgpack import decode, encode
 
 from casty_trio.errors import CastyError
-from casty_trio.queues.items import READ_AHEAD, Items
 from casty_trio.queues.records import MAX_PRIORITY, QueueState, Ticket, end_of_delay
+from casty_trio.queues.row_cache import READ_AHEAD, Items
 
 T = TypeVar("T")
 

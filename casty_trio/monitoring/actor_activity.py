@@ -23,8 +23,8 @@ from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.children import Children
 from casty_trio.actors.life_cycle import RESTARTING
 from casty_trio.actors.local_refs import LocalRef
-from casty_trio.actors.mailbox import PipedResult, StoredItem
-from casty_trio.actors.recent_problems import LIBRARIES, LONGEST_PATH, RecentFailure
+from casty_trio.actors.mailbox_items import PipedResult, StoredItem
+from casty_trio.actors.recent_problems import LIBRARIES, MAX_PATH_LENGTH, RecentFailure
 from casty_trio.actors.refs import AdaptedMessage, AskedMessage
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.timers import Timer
@@ -35,9 +35,9 @@ from casty_trio.failure_guards import catch_failures
 from casty_trio.model.failures import shortened
 from casty_trio.model.keyed_message import KeyedMessage
 from casty_trio.model.traced_message import TracedMessage
-from casty_trio.monitoring.details import Activity, Failure, Top, Tree, TreeRow
+from casty_trio.monitoring.inspector_results import Activity, Failure, Top, Tree, TreeRow
 from casty_trio.monitoring.reports import is_internal_type
-from casty_trio.monitoring.stored_values import LONGEST_MESSAGE, call_text
+from casty_trio.monitoring.stored_values import MAX_MESSAGE_LENGTH, call_text
 from casty_trio.serialization.refs import decode_for_logs
 from casty_trio.serialization.secret_values import masked_repr
 from casty_trio.sharding.entities import EntityChildren
@@ -60,10 +60,10 @@ SHORTEST_WINDOW: Final = 0.1
 STUCK_AFTER: Final = 1.0
 """Seconds after which a handler counts as stuck."""
 
-MOST_ROWS: Final = 500
-MOST_CHILDREN: Final = 100
-MOST_FRAMES: Final = 20
-MOST_QUEUED: Final = 10
+MAX_ROWS: Final = 500
+MAX_CHILDREN: Final = 100
+MAX_FRAMES: Final = 20
+MAX_QUEUED: Final = 10
 
 ENVELOPES: Final = (
     AskedMessage,
@@ -177,10 +177,10 @@ class Activities:
     def _choose_rows(self, root: Children[Cell]) -> dict[Children[Cell], list[Cell]]:
         """The children that get rows, for each parent. Upper levels come first."""
         shown: dict[Children[Cell], list[Cell]] = {}
-        parents, left = deque([root]), MOST_ROWS
+        parents, left = deque([root]), MAX_ROWS
         while parents and left:
             parent = parents.popleft()
-            shown[parent] = cells = list(islice(parent.cells.values(), min(left, MOST_CHILDREN)))
+            shown[parent] = cells = list(islice(parent.cells.values(), min(left, MAX_CHILDREN)))
             left -= len(cells)
             parents += [each.children for each in cells if each.children and not isinstance(each.children, EntityChildren)]
         return shown
@@ -207,7 +207,7 @@ class Activities:
         )
 
     def _stopped(self, path: str, failures: dict[str, RecentFailure]) -> Activity:
-        path = path[:LONGEST_PATH]
+        path = path[:MAX_PATH_LENGTH]
         _, first, *others = path.split("/")
         key = (first, unquote(others[0])) if len(others) == 1 and self._is_sharded(first) else ("", "")
         activity, failure = Activity(self._runtime.node_id, path, *key, status="stopped"), failures.get(path)
@@ -228,12 +228,12 @@ def stack_of(cell: Cell) -> tuple[str, ...]:
         for frame, line in frames
         if module_of(frame).partition(".")[0] not in LIBRARIES
     ]
-    return tuple(lines[-MOST_FRAMES:])
+    return tuple(lines[-MAX_FRAMES:])
 
 
 def first_messages(items: Iterable[object]) -> tuple[str, ...]:
     """The first items of a mailbox, as texts."""
-    return tuple(map(message_text, islice(items, MOST_QUEUED)))
+    return tuple(map(message_text, islice(items, MAX_QUEUED)))
 
 
 def message_text(item: object) -> str:
@@ -242,7 +242,7 @@ def message_text(item: object) -> str:
     if isinstance(message, Call):
         return call_text(message)
     with catch_failures(lambda error: None):  # in a `__repr__` of the program
-        return shortened(masked_repr(repr(message)), LONGEST_MESSAGE)
+        return shortened(masked_repr(repr(message)), MAX_MESSAGE_LENGTH)
     return _name_of(message)
 
 

@@ -13,14 +13,14 @@ from casty_trio.durable.store_calls import BatchedCalls, StoreCalls, checked_lis
 from casty_trio.errors import StaleOwnerError, StoreUnavailableError
 from casty_trio.logs import PrefixedLog
 from casty_trio.model.entity import EntityStore, ShardClaim
-from casty_trio.stores.state_store import MOST_KEY_BYTES, StateClaim, StateCommit, is_storable
+from casty_trio.stores.state_store import MAX_KEY_BYTES, StateClaim, StateCommit, is_storable
 
 
 def _storable_ids(ids: Collection[str], shard_type: str, log: PrefixedLog) -> list[str]:
     """The ids of new entities that can be remembered. Logs each of the others."""
     for each in filterfalse(is_storable, ids):
         text = "%s: the entity %.200a is not remembered: ids have at most %d bytes, and no NUL characters"
-        log.warning(text, shard_type, each, MOST_KEY_BYTES)
+        log.warning(text, shard_type, each, MAX_KEY_BYTES)
     return list(filter(is_storable, ids))
 
 

@@ -13,9 +13,9 @@ from casty_trio.model.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.stores.state_index import StatePage, StateQuery, UnindexedState
 from casty_trio.stores.state_store import (
     LAST_POSITION,
+    MAX_ATTEMPTS,
     MAX_BLOCKING_FAILURES,
-    MOST_ATTEMPTS,
-    MOST_KEY_BYTES,
+    MAX_KEY_BYTES,
     NO_MESSAGES,
     CoveredEvent,
     FailedMessage,
@@ -23,13 +23,13 @@ from casty_trio.stores.state_store import (
     StateCommit,
     StateStore,
     StateSummary,
-    StoredAnswer,
     StoredEvent,
     StoredHistory,
     StoredMessage,
+    StoredReply,
     StoredState,
 )
-from casty_trio.validation import LONGEST_TIME
+from casty_trio.validation import MAX_DURATION
 
 
 async def check_state_store(create: Callable[[], StateStore]) -> None:
@@ -158,7 +158,7 @@ async def _check_commits(one: StateStore, other: StateStore) -> None:
         _require(found == [is_next], "a commit is accepted only if the row still has its last_commit")
 
 
-SIMILAR: Final = ("key", "KEY", "kéy", "key ", "k" * (MOST_KEY_BYTES - 1), "k" * MOST_KEY_BYTES)
+SIMILAR: Final = ("key", "KEY", "kéy", "key ", "k" * (MAX_KEY_BYTES - 1), "k" * MAX_KEY_BYTES)
 """Different ids, tags and names. In some databases, texts ignore case, accents or spaces at the end, or are cut."""
 
 
@@ -200,11 +200,11 @@ async def _store_past(store: StateStore, claim: StateClaim) -> list[int]:
     messages = *(StoredMessage(*key, text) for text in (b"1", b"2", b"aside")), StoredMessage(*key, b"timer", "soon", 1e6)
     await store.claim([claim])
     commit = StateCommit(
-        claim, 1, 1, b"1", 1, (b"event",), ((name,),), messages=messages, answers=(StoredAnswer(name, b"reply"),)
+        claim, 1, 1, b"1", 1, (b"event",), ((name,),), messages=messages, answers=(StoredReply(name, b"reply"),)
     )
     await _commit(store, commit)
     first, second, aside = (each.position for each in await store.messages([key], 10) if not each.name)
-    await store.record_attempts(claim, aside, MOST_ATTEMPTS + 1)
+    await store.record_attempts(claim, aside, MAX_ATTEMPTS + 1)
     return [first, second]
 
 
@@ -401,7 +401,7 @@ async def _check_pages(one: StateStore, other: StateStore) -> None:
     for values in ({}, {"status": b""}):
         _expect(await _find(other, "paged", "a%", **values), inside, "find() returns the ids with a prefix in their order")
         query = StateQuery("paged", tuple(values.items()), "a%")
-        for limited, count in ((replace(query, limit=4), 4), (replace(query, most_bytes=1), 1)):
+        for limited, count in ((replace(query, limit=4), 4), (replace(query, max_bytes=1), 1)):
             expected = StatePage(tuple((entity_id, b"10") for entity_id in inside[:count]), inside[count - 1])
             _expect(await other.find(limited), expected, "a page of find() ends at its limits, and has at least one state")
 
@@ -608,7 +608,7 @@ async def _check_messages(one: StateStore, other: StateStore) -> None:
     # programs give delays as integers, too
     timers = to_bob(b"late", "late", 2_000_000), to_bob(b"soon", "soon", 1e6), to_bob(b"now", "now")
     await _commit(one, StateCommit(bob, 0, 3, handled=(first,), messages=timers))
-    await _commit(one, StateCommit(bob, 0, 3, messages=(to_bob(b"never", "never", LONGEST_TIME),)))
+    await _commit(one, StateCommit(bob, 0, 3, messages=(to_bob(b"never", "never", MAX_DURATION),)))
     await _commit(one, StateCommit(bob, 0, 3, cancelled=("never",)))
     _expect(await texts(), [b"2", b"3", b"now", b"soon", b"late"], "messages() also returns the next timers")
     _expect(await texts(limit=1), [b"2", b"soon"], "messages() returns the timers that are due first")
@@ -629,25 +629,25 @@ async def _check_answers(one: StateStore, other: StateStore) -> None:
     ann, bob = _claim("ann", 1, kind="asked"), _claim("bob", 2, kind="asked")
     await one.claim([ann, bob])
     _require(
-        await one.commit([StateCommit(ann, 1, 1, answers=(StoredAnswer("a.0.1", b"yes"), StoredAnswer("a.0.2", b"")))])
+        await one.commit([StateCommit(ann, 1, 1, answers=(StoredReply("a.0.1", b"yes"), StoredReply("a.0.2", b"")))])
         == [True],
         "answers",
     )
     found = await other.answers(["a.0.1", "a.0.2", "a.0.3"])
     _expect(found, [b"yes", b"", None], "answer() returns the reply to an ask")
     again = [
-        StateCommit(bob, 1, 2, b"s", 1, answers=(StoredAnswer("a.0.3", b"3"), StoredAnswer("a.0.2", b"2"))),
+        StateCommit(bob, 1, 2, b"s", 1, answers=(StoredReply("a.0.3", b"3"), StoredReply("a.0.2", b"2"))),
         StateCommit(ann, 2, 2),
     ]
     _require(await other.commit(again) == [False, True], "a commit is refused if one of its asks was answered before")
     _require(await other.answers(["a.0.3"]) == [None], "a refused commit stores no answer")
-    replacing = StoredAnswer("a.0.2", b"new", replaces=True), StoredAnswer("a.0.4", b"4", replaces=True)
+    replacing = StoredReply("a.0.2", b"new", replaces=True), StoredReply("a.0.4", b"4", replaces=True)
     _require(await one.commit([StateCommit(ann, 3, 3, answers=replacing)]) == [True], "an answer may replace another one")
     _expect(await other.answers(["a.0.2", "a.0.4"]), [b"new", b"4"], "an answer with `replaces` is stored in any case")
-    await one.forget_answers(1e3)
-    _require(await other.answers(["a.0.1"]) == [b"yes"], "forget_answers() keeps later answers")
-    await one.forget_answers(-1e3)
-    _require(await other.answers(["a.0.1"]) == [None], "forget_answers() deletes old answers")
+    await one.forget_replies(1e3)
+    _require(await other.answers(["a.0.1"]) == [b"yes"], "forget_replies() keeps later answers")
+    await one.forget_replies(-1e3)
+    _require(await other.answers(["a.0.1"]) == [None], "forget_replies() deletes old answers")
 
 
 async def _check_kept_answers(one: StateStore, other: StateStore) -> None:
@@ -655,16 +655,16 @@ async def _check_kept_answers(one: StateStore, other: StateStore) -> None:
     await one.claim([claim])
     await _commit(one, StateCommit(claim, 1, 1, messages=(StoredMessage("keyed", "ann", b"outer"),)))
     [outer] = await one.messages([("keyed", "ann")], 1)
-    answers = StoredAnswer("k.0.1", b"day", keep=100), StoredAnswer("k.0.2", b"nested", message=outer.position)
+    answers = StoredReply("k.0.1", b"day", keep=100), StoredReply("k.0.2", b"nested", message=outer.position)
     await _commit(one, StateCommit(claim, 1, 2, answers=answers))
-    await one.record_attempts(claim, outer.position, MOST_ATTEMPTS + 1)
-    await one.forget_answers(-100)
+    await one.record_attempts(claim, outer.position, MAX_ATTEMPTS + 1)
+    await one.forget_replies(-100)
     _expect(await other.answers(["k.0.1"]), [b"day"], "an answer begins to age after its seconds of keep")
-    await one.forget_answers(-101)
+    await one.forget_replies(-101)
     _expect(await other.answers(["k.0.1"]), [None], "an answer with seconds of keep expires")
     _expect(await other.answers(["k.0.2"]), [b"nested"], "an answer stays as long as its message, also if that is set aside")
     await one.resolve(outer.position, retry=False)
-    await one.forget_answers(-1)
+    await one.forget_replies(-1)
     _expect(await other.answers(["k.0.2"]), [None], "an answer expires when its message is gone")
 
 
@@ -675,11 +675,11 @@ async def _check_age(one: StateStore, other: StateStore) -> None:
     _expect(await other.advance_age(seen, 10), seen + 30, "advance_age() never lowers the counter")
     _expect(await other.advance_age(seen + 100, 10), seen + 30, "advance_age() ignores a value that the counter has not had")
     await one.claim([claim])
-    await _commit(one, StateCommit(claim, 1, 1, answers=(StoredAnswer("d.0.1", b"yes"),)))
+    await _commit(one, StateCommit(claim, 1, 1, answers=(StoredReply("d.0.1", b"yes"),)))
     await one.record_attempts(claim, "d.0.2", 1)
     await other.advance_age(seen + 30, 20)
     for age, expected in ((20, (b"yes", 1)), (19, (None, 0))):
-        await one.forget_answers(age)
+        await one.forget_replies(age)
         found = *await other.answers(["d.0.1"]), await other.attempts("d.0.2")
         _expect(found, expected, "answers and attempts age by the counter, from its value at their commit")
 
@@ -689,12 +689,12 @@ async def _check_refusals(one: StateStore, other: StateStore) -> None:
     claim, beside = _claim("refused", 1, kind="refusing"), _claim("beside", 2, kind="refusing")
     key = claim.kind, claim.entity_id
     await one.claim([claim, beside])
-    await _commit(one, replace(_state(claim, 1, b"1"), answers=(StoredAnswer("b.0.1", b""),)))
+    await _commit(one, replace(_state(claim, 1, b"1"), answers=(StoredReply("b.0.1", b""),)))
     change = StateCommit(claim, 2, 2, b"2", 2, (b"event",), ((),), messages=(StoredMessage(*key, b"letter"),))
     refused = {
         "another claim": replace(change, claim=replace(claim, number=3)),
         "another last_commit": replace(change, last_commit=100),
-        "an answered ask": replace(change, answers=(StoredAnswer("b.0.2", b""), StoredAnswer("b.0.1", b""))),
+        "an answered ask": replace(change, answers=(StoredReply("b.0.2", b""), StoredReply("b.0.1", b""))),
     }
     for reason, commit in refused.items():
         _expect(await one.commit([commit]), [False], f"a single change with {reason} is refused")
@@ -845,22 +845,22 @@ async def _check_attempts(one: StateStore, other: StateStore) -> None:
     await one.record_attempts(ann, position, 1)
     for message in (position, "c.0.1"):
         _expect(await other.attempts(message), 0, "a message has no attempts until its own actor records one")
-        for count in (1, 0, 1, MOST_ATTEMPTS):
+        for count in (1, 0, 1, MAX_ATTEMPTS):
             await one.record_attempts(replace(bob, number=3), message, count)
             for former in (replace(bob, token=(0, 0)), replace(bob, cluster=2)):
                 await one.record_attempts(former, message, 0 if count else 1)
             _expect(await other.attempts(message), count, "attempts() returns the last count of the present owner")
-    _expect([each.attempts for each in await other.messages([key], 1)], [MOST_ATTEMPTS], "messages() returns the attempts")
-    await one.record_attempts(bob, position, MOST_ATTEMPTS + 1, "reason")
+    _expect([each.attempts for each in await other.messages([key], 1)], [MAX_ATTEMPTS], "messages() returns the attempts")
+    await one.record_attempts(bob, position, MAX_ATTEMPTS + 1, "reason")
     _expect(await other.messages([key], 1), [], "a message with too many attempts is set aside")
     aside = [(each.attempts, each.error) for each in await other.set_aside(0, 10)]
-    _expect(aside, [(MOST_ATTEMPTS + 1, "reason")], "set_aside() returns it")
+    _expect(aside, [(MAX_ATTEMPTS + 1, "reason")], "set_aside() returns it")
     await one.resolve(position, retry=True)
     _expect(await other.attempts(position), 0, "resolve(retry=True) deletes the attempts")
-    await one.forget_answers(1e3)
-    _expect(await other.attempts("c.0.1"), MOST_ATTEMPTS, "forget_answers() keeps later attempts")
-    await one.forget_answers(-1e3)
-    _expect(await other.attempts("c.0.1"), 0, "forget_answers() deletes old attempts of asks")
+    await one.forget_replies(1e3)
+    _expect(await other.attempts("c.0.1"), MAX_ATTEMPTS, "forget_replies() keeps later attempts")
+    await one.forget_replies(-1e3)
+    _expect(await other.attempts("c.0.1"), 0, "forget_replies() deletes old attempts of asks")
 
 
 async def _check_duplicate(one: StateStore, other: StateStore) -> None:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from casty_trio.actors.actor_task import running_task
 from casty_trio.actors.cell import ActorCell
 from casty_trio.actors.hosted_actor import HostedActor
-from casty_trio.actors.mailbox import PipedResult
+from casty_trio.actors.mailbox_items import PipedResult
 from casty_trio.actors.meters import WorkflowMeter
 from casty_trio.actors.timers import DelayUntil
 from casty_trio.actors.tracing_switch import untraced
@@ -36,13 +36,9 @@ from casty_trio.model.ref import ActorRef
 from casty_trio.model.workflow import UNDER_WAY, WorkflowInfo, WorkflowStatus
 from casty_trio.queues.records import LAST_TIME, Ticket, end_of_delay
 from casty_trio.serialization.state_codec import encode
-from casty_trio.workflows.attempts import HARMLESS_CRASHES, Attempt, StepAttempts
-from casty_trio.workflows.calls import CallWork
+from casty_trio.workflows.child_and_entity_calls import CallWork
 from casty_trio.workflows.execution import ENDED, End, Execution, PauseReason, Request
 from casty_trio.workflows.journal import Journal, call_prefix
-from casty_trio.workflows.ledger import Effects, Ledger, LoadedRun
-from casty_trio.workflows.limits import GROUP_SIZES, NodeLimits
-from casty_trio.workflows.observation import trace_of_start
 from casty_trio.workflows.program import Program
 from casty_trio.workflows.queue_place import QueuePlaces, new_ticket
 from casty_trio.workflows.records import (
@@ -63,7 +59,11 @@ from casty_trio.workflows.records import (
     short_text,
 )
 from casty_trio.workflows.results import WorkflowResults, unknown_workflow
+from casty_trio.workflows.step_attempts import HARMLESS_CRASHES, Attempt, StepAttempts
+from casty_trio.workflows.step_limits import GROUP_SIZES, NodeLimits
 from casty_trio.workflows.stuck_calls import SetAsideCalls
+from casty_trio.workflows.telemetry import trace_of_start
+from casty_trio.workflows.transaction import Effects, Ledger, LoadedRun
 from casty_trio.workflows.workflow_type import WorkflowType
 
 REVIEW: Final = "review"

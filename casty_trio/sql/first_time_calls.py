@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 from casty_trio.errors import StoreLayoutError, UsageError
 from casty_trio.sql.drivers import Driver, async_driver, run_to_end, sync_driver
-from casty_trio.stores.state_store import MOST_KEY_BYTES, is_storable
+from casty_trio.stores.state_store import MAX_KEY_BYTES, is_storable
 from casty_trio.validation import refuse
 
 T = TypeVar("T")
@@ -110,7 +110,7 @@ def prune_calls_sync(session: object, /, *, older_than: timedelta) -> int:
 
 async def _record_call(driver: Driver, call_id: str) -> bool:
     if not call_id or not is_storable(call_id):
-        refuse("call_id", call_id, f"self.ctx.call_id, or another string of 1 to {MOST_KEY_BYTES} bytes without NUL")
+        refuse("call_id", call_id, f"self.ctx.call_id, or another string of 1 to {MAX_KEY_BYTES} bytes without NUL")
     if not await driver.in_transaction():
         raise UsageError(NO_TRANSACTION)
     return bool(await _with_table(driver, partial(driver.fetch, RECORD, call_id=call_id)))

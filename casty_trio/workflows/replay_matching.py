@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 import msgspec
 
-from casty_trio.actors.keyed_asks import DIGEST_BYTES, fingerprint
+from casty_trio.actors.idempotency_keys import DIGEST_BYTES, fingerprint
 from casty_trio.entities.entity_type import Method
 from casty_trio.errors import CastyError
 from casty_trio.serialization.state_codec import encode

@@ -57,8 +57,8 @@ class MessagesWaiting(msgspec.Struct, frozen=True):
 MESSAGES_WAITING = MessagesWaiting()
 
 
-@message("casty_trio.UnclearMessage")
-class UnclearMessage(msgspec.Struct, frozen=True):
+@message("casty_trio.InDoubtMessage")
+class InDoubtMessage(msgspec.Struct, frozen=True):
     """A message whose commit has failed on a node that has lost the store. The next owner finds the outcome in the row.
 
     Attributes:

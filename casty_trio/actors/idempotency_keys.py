@@ -49,7 +49,7 @@ KEY_LIFETIME: Final = 24 * 60 * 60
 EMPTY: Final[dict[int, object]] = {id(list): (), id(tuple): (), id(dict): {}, id(set): frozenset()}
 """The results of the usual default factories, by the id of the factory, which need not be hashable."""
 
-MOST_LEVELS: Final = 200
+MAX_LEVELS: Final = 200
 """The deepest nesting of a value that has a fingerprint."""
 
 DIGEST_BYTES: Final = 16
@@ -93,7 +93,7 @@ def fingerprint(value: object) -> bytes:
     Raises:
         EncodeError: the value is nested too deeply, or contains itself.
     """
-    return _digest(value, MOST_LEVELS, False)[:DIGEST_BYTES]
+    return _digest(value, MAX_LEVELS, False)[:DIGEST_BYTES]
 
 
 def request_fingerprint(value: object) -> bytes:
@@ -106,7 +106,7 @@ def request_fingerprint(value: object) -> bytes:
     Raises:
         EncodeError: see `fingerprint`.
     """
-    whole, given = fingerprint(value), _digest(value, MOST_LEVELS, True)[:DIGEST_BYTES]
+    whole, given = fingerprint(value), _digest(value, MAX_LEVELS, True)[:DIGEST_BYTES]
     return whole if given == whole else whole + given
 
 
@@ -117,7 +117,7 @@ def is_same_request(first: bytes, second: bytes) -> bool:
 
 def _digest(value: object, levels: int, only_given: bool) -> bytes:
     if not levels:
-        raise EncodeError(f"a call with an idempotency key has a value with more than {MOST_LEVELS} levels, or with a cycle")
+        raise EncodeError(f"a call with an idempotency key has a value with more than {MAX_LEVELS} levels, or with a cycle")
     if isinstance(value, Enum):
         return _digest(value.value, levels - 1, only_given)
     if (fields := _fields_of(value)) is not None:

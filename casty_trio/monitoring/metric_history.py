@@ -13,13 +13,13 @@ from typing import Final
 
 import msgspec
 
-from casty_trio.monitoring.details import History, Point
+from casty_trio.monitoring.inspector_results import History, Point
 from casty_trio.monitoring.reports import Histogram, NodeReport, TypeReport
 
 STEP: Final = 5.0
 """Seconds between two samples."""
 
-MOST_SAMPLES: Final = 60
+MAX_SAMPLES: Final = 60
 
 NO_DURATIONS: Final = Histogram()
 
@@ -53,7 +53,7 @@ class Samples:
 
     def __init__(self, first: NodeReport) -> None:
         self._last = first
-        self.recent: deque[Sample] = deque(maxlen=MOST_SAMPLES)
+        self.recent: deque[Sample] = deque(maxlen=MAX_SAMPLES)
 
     def add(self, report: NodeReport, steps: int) -> None:
         """Add the work since the last report. It covers several steps if the node was frozen."""
@@ -65,7 +65,7 @@ class Samples:
         if report.store is not None:
             commits = report.store.commits - (NO_DURATIONS if last.store is None else last.store.commits)
             store = Work(commits.count / seconds, 0.0, report.store.unstored, report.store.actors, _or_none(commits))
-        self.recent += [Sample(types, store)] * min(steps, MOST_SAMPLES)
+        self.recent += [Sample(types, store)] * min(steps, MAX_SAMPLES)
 
 
 def _work_of(now: TypeReport, before: TypeReport | None, seconds: float) -> Work:

@@ -3,7 +3,7 @@
 | In this order | It waits for |
 | --- | --- |
 | ``limit_per_node`` | a place among the attempts of its step on this node |
-| ``rate`` | a permit; see `rates.py` |
+| ``rate`` | a permit; see `rate_waiters.py` |
 | ``crashes`` | the turn of its workflow, if that is suspected of crashing nodes; see `StepAttempts` |
 | ``thread`` | a place among the plain functions |
 | ``max_steps`` | a place among all attempts on this node |
@@ -27,8 +27,8 @@ import anyio
 from casty_trio.actors.base_runtime import BaseRuntime
 from casty_trio.actors.meters import StepMeter
 from casty_trio.model.deadlines import ScheduledCall
-from casty_trio.workflows.rates import NodeRates
-from casty_trio.workflows.steps import StepOptions
+from casty_trio.workflows.rate_waiters import NodeRates
+from casty_trio.workflows.step_decorator import StepOptions
 
 MAX_THREADS: Final = 40
 """The plain functions that run as steps on one node at the same time."""

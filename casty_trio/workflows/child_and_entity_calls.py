@@ -7,17 +7,17 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple, cast
 
-from casty_trio.actors.keyed_asks import fingerprint
+from casty_trio.actors.idempotency_keys import fingerprint
 from casty_trio.entities.entity_type import Method
 from casty_trio.entities.gateway import EntityGateway
 from casty_trio.entities.proxy import EntityTarget, RemoteMethod
 from casty_trio.errors import UsageError
-from casty_trio.queues.queue import Queue
+from casty_trio.queues.queue_options import Queue
 from casty_trio.serialization.state_codec import encode
 from casty_trio.workflows.execution import Execution, Request
-from casty_trio.workflows.matching import Arguments
 from casty_trio.workflows.queue_place import start_options
 from casty_trio.workflows.records import PLAIN_START, StartOptions
+from casty_trio.workflows.replay_matching import Arguments
 from casty_trio.workflows.workflow_options import WorkflowOptions
 
 

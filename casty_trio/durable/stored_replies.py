@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from casty_trio.actors.keyed_asks import KEY_LIFETIME, AskKey, is_same_request, keyed_ask_id
+from casty_trio.actors.idempotency_keys import KEY_LIFETIME, AskKey, is_same_request, keyed_ask_id
 from casty_trio.actors.refs import ReplySlot, format_ask_id
 from casty_trio.errors import DecodeError, EncodeError, KeyReusedError, ReplyNotSentError, StateVersionError
-from casty_trio.stores.state_store import StoredAnswer
+from casty_trio.stores.state_store import StoredReply
 
 if TYPE_CHECKING:
     from casty_trio.held_calls import HeldCall
@@ -45,7 +45,7 @@ def encode_reply(reply: HeldCall | None, codec: StateCodec) -> bytes:
 
 def keyed_answer(
     actor: tuple[str, str], key: AskKey, reply: HeldCall | None, codec: StateCodec, *, is_final: bool
-) -> StoredAnswer:
+) -> StoredReply:
     """The answer to an ask with a key. ``actor`` is the kind and id of the asked actor.
 
     Unless the answer ``is_final``, an ask of a later round is handled again, and replaces it.
@@ -59,7 +59,7 @@ def keyed_answer(
         raise EncodeError(f"the reply to an ask with an idempotency key has to be stored: {error}") from error
     stored = msgspec.msgpack.encode(KeyedReply(key.fingerprint, encoded, None if is_final else key.round))
     ask_id = format_ask_id(keyed_ask_id(actor, key))
-    return StoredAnswer(ask_id, stored, min(key.keep, KEY_LIFETIME), key.message, replaces=key.round > 0)
+    return StoredReply(ask_id, stored, min(key.keep, KEY_LIFETIME), key.message, replaces=key.round > 0)
 
 
 def repeat_reply(path: str, slot: ReplySlot, stored: bytes, codec: StateCodec) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime
 
-from casty_trio.stores.state_store import MOST_KEY_BYTES, is_storable
+from casty_trio.stores.state_store import MAX_KEY_BYTES, is_storable
 from casty_trio.validation import check_count, check_text, refuse
 
 
@@ -81,4 +81,4 @@ def check_limit(what: str, limit: object) -> None:
 def check_stored_text(what: str, text: str) -> None:
     check_text(what, text)
     if not is_storable(text):
-        refuse(what, text, f"a string of at most {MOST_KEY_BYTES} bytes without NUL characters")
+        refuse(what, text, f"a string of at most {MAX_KEY_BYTES} bytes without NUL characters")

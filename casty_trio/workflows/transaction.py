@@ -18,10 +18,10 @@ from casty_trio.entities.messages import Raised, Returned
 from casty_trio.errors import NonRetryableError, RetryAfter, StepFailedError
 from casty_trio.held_calls import hold
 from casty_trio.model.failures import describe_error, leaf_errors
-from casty_trio.workflows.attempts import Attempt, Failed, StepAttempts, StepWork
 from casty_trio.workflows.execution import ENDED, RUNNING, Execution, PauseReason, Request
 from casty_trio.workflows.journal import REPLIED, Journal
 from casty_trio.workflows.records import JournalEntry, OpenOperation, Operation, StepFailure, WorkflowState, short_text
+from casty_trio.workflows.step_attempts import Attempt, Failed, StepAttempts, StepWork
 from casty_trio.workflows.usage import Usage, UsageRecorder, add_usage
 
 OPENED_PER_ENTRY: Final = 100

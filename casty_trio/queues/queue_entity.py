@@ -21,10 +21,10 @@ from casty_trio.entities.running_method import running_method
 from casty_trio.errors import UnknownQueueError
 from casty_trio.held_calls import hold
 from casty_trio.model.ref import ActorRef
-from casty_trio.queues.items import Items
-from casty_trio.queues.line import Line, Standing
-from casty_trio.queues.queue import QueueInfo
+from casty_trio.queues.dequeue_order import Line, Standing
+from casty_trio.queues.queue_options import QueueInfo
 from casty_trio.queues.records import QUEUE_TYPE, Limits, QueueState, Ticket, ticket_message, ticket_of
+from casty_trio.queues.row_cache import Items
 
 BATCH: Final = 100
 """The tickets that one method admits or examines. A timer continues with the others."""

@@ -36,7 +36,7 @@ from casty_trio.event_loop import current_time
 FIRST_PAUSE: Final = 0.25
 """Seconds of the first pause. Each further one takes twice as long."""
 
-LONGEST_PAUSE: Final = 1.0
+MAX_PAUSE: Final = 1.0
 """Seconds of the longest pause in a rebalance. A node that leaves has no such limit, because it would cancel the work."""
 
 HURRY_INTERVAL: Final = 0.05
@@ -90,7 +90,7 @@ class ShardPreparation:
             self._end_backlogs(self._long_backlogs)
         self._working = [entity for entity in self._working if self._works(entity)]
         if self.rules.mode is Mode.SERVING and not self._working:
-            self._begin_pause(math.inf if must_move else LONGEST_PAUSE)
+            self._begin_pause(math.inf if must_move else MAX_PAUSE)
         if self.rules.mode is Mode.PAUSED:
             self._check_pause()
         self._hurry_asks()

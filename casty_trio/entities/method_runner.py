@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from casty_trio.actors.actor_task import running_task
-from casty_trio.actors.keyed_asks import KEY_LIFETIME, AskKey, keyed_ask_id
+from casty_trio.actors.idempotency_keys import KEY_LIFETIME, AskKey, keyed_ask_id
 from casty_trio.actors.refs import format_ask_id
 from casty_trio.actors.runtime import ActorRuntime
 from casty_trio.actors.tracing_switch import untraced
@@ -26,7 +26,6 @@ from casty_trio.durable.runner import DurableMethods, Runner
 from casty_trio.durable.state import DELETED_STATE, NewState
 from casty_trio.durable.transaction import ActorStorage, Transaction
 from casty_trio.entities.application_errors import application_error_in, fields_of
-from casty_trio.entities.contained_methods import is_contained
 from casty_trio.entities.context import EntityContext
 from casty_trio.entities.django_connections import close_broken_async_connections
 from casty_trio.entities.entity_object import EntityObject, ObjectClass
@@ -37,6 +36,7 @@ from casty_trio.entities.nested_calls import NestedCalls
 from casty_trio.entities.recurring_timers import RecurringTimers
 from casty_trio.entities.resources import OpenResources
 from casty_trio.entities.running_method import RunningMethod, current_method
+from casty_trio.entities.state_reuse import is_contained
 from casty_trio.errors import (
     ApplicationError,
     EncodeError,
@@ -52,7 +52,7 @@ from casty_trio.model.context import ActorContext, Behavior
 from casty_trio.model.failures import describe_error, escaped
 from casty_trio.model.restart_strategies import Directive, OneForOneStrategy
 from casty_trio.serialization.generated_defaults import check_private_attributes
-from casty_trio.stores.state_store import NO_MESSAGES, StoredAnswer
+from casty_trio.stores.state_store import NO_MESSAGES, StoredReply
 
 CONTINUE: Final = OneForOneStrategy(decider=lambda failure: Directive.resume)
 """A method that fails has changed nothing, so its entity continues."""
@@ -332,7 +332,7 @@ class EntityHost(Runner):
             record = nested.record_failure(invocation.run.error)
             if record is not None:
                 record_id = _failure_record_id(transaction.storage, nested.call_id)
-                answer = StoredAnswer(record_id, record, nested.keep, nested.position, replaces=True)
+                answer = StoredReply(record_id, record, nested.keep, nested.position, replaces=True)
                 transaction.outcome.answers.append(answer)
 
     def _reply(self, transaction: Transaction, call: Call, reply: Reply) -> None:
@@ -380,7 +380,7 @@ def _failure_record_id(storage: ActorStorage, call_id: str) -> str:
 
 
 async def _read_failure_record(storage: ActorStorage, call_id: str) -> bytes | None:
-    return (await storage.read_answers([_failure_record_id(storage, call_id)]))[0]
+    return (await storage.read_replies([_failure_record_id(storage, call_id)]))[0]
 
 
 def _encode_result(method: Method, result: object) -> bytes:

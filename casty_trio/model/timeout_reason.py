@@ -7,7 +7,7 @@ import msgspec
 from casty_trio.errors import AskTimeoutError, WaitedFor
 from casty_trio.model.failures import escaped
 
-MOST_CHARACTERS = 300
+MAX_CHARACTERS = 300
 """The length at which each text is cut, so that a `Delay` fits into the smallest frame."""
 
 
@@ -28,8 +28,8 @@ class Delay(msgspec.Struct, frozen=True, array_like=True):
 
     def escape(self) -> Delay:
         """Make the texts of a peer safe for errors and logs."""
-        text, details = escaped(self.text, MOST_CHARACTERS), escaped(self.details, MOST_CHARACTERS)
-        return Delay(self.node and escaped(self.node, MOST_CHARACTERS), self.waited_for, text, details)
+        text, details = escaped(self.text, MAX_CHARACTERS), escaped(self.details, MAX_CHARACTERS)
+        return Delay(self.node and escaped(self.node, MAX_CHARACTERS), self.waited_for, text, details)
 
 
 def silent_node(node: str) -> Delay:

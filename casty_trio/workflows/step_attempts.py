@@ -1,6 +1,6 @@
 """The attempts of steps. Each is a background task of the workflow's entity, on the event loop of the node.
 
-An attempt first waits for its limits; see `limits.py`. Meanwhile it is no open work, so its workflow can move or stop.
+An attempt first waits for its limits; see `step_limits.py`. Meanwhile it is no open work, so its workflow can move or stop.
 
 An attempt changes nothing itself: it leaves its result, and notifies the entity. After its time limit, it has failed, but it
 *lingers* until its clean-up and its threads have ended. The next attempt waits for that, and so does the compensation.
@@ -39,9 +39,9 @@ from casty_trio.held_calls import hold
 from casty_trio.model.failures import leaf_errors
 from casty_trio.model.traced_message import TraceContext
 from casty_trio.serialization.annotation_codec import AnnotationCodec
-from casty_trio.workflows.limits import GROUP_SIZES, Admission, NodeLimits
-from casty_trio.workflows.observation import count_attempt, step_meter, step_span
-from casty_trio.workflows.steps import StepOptions, encode_error, encode_result
+from casty_trio.workflows.step_decorator import StepOptions, encode_error, encode_result
+from casty_trio.workflows.step_limits import GROUP_SIZES, Admission, NodeLimits
+from casty_trio.workflows.telemetry import count_attempt, step_meter, step_span
 from casty_trio.workflows.usage import Usage, UsageRecorder
 
 THREAD_INTERVAL: Final = 0.1

@@ -19,8 +19,7 @@ from casty_trio.entities.messages import Call, Tick
 from casty_trio.entities.recurring_timers import SkippedRuns
 from casty_trio.errors import DeclaredScheduleError, UnknownScheduleError
 from casty_trio.held_calls import hold
-from casty_trio.model.entity import Passivation
-from casty_trio.model.recurrence import (
+from casty_trio.model.cron_and_intervals import (
     MAX_LATENESS,
     Cron,
     Every,
@@ -30,6 +29,7 @@ from casty_trio.model.recurrence import (
     is_skipped,
     zone_of,
 )
+from casty_trio.model.entity import Passivation
 from casty_trio.model.ref import ActorRef
 from casty_trio.schedules.declarations import Declarations, NodeRule
 from casty_trio.schedules.records import SCHEDULE_TYPE, Definition, Run, ScheduleState, workflow_id
