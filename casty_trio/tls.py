@@ -25,7 +25,7 @@ from anyio.abc import ByteStream
 from casty_trio.env import Env, RealEnv
 from casty_trio.errors import HandshakeError, SettingsError
 from casty_trio.logs import Log, library_logger
-from casty_trio.model.address import certificate_uri, vouches
+from casty_trio.model.address import certificate_uri, is_valid_for_peer
 from casty_trio.model.failures import escaped
 
 log: Log = library_logger("tls")
@@ -115,7 +115,7 @@ class Config:
         Raises:
             SettingsError: it is for another cluster, role or node.
         """
-        if not vouches(self._loaded.uris, system, role, node_id):
+        if not is_valid_for_peer(self._loaded.uris, system, role, node_id):
             raise SettingsError(
                 f"{self._files[0]} is for {', '.join(self._loaded.uris)}, and peers would refuse it here: "
                 f"use a certificate for {certificate_uri(system, role, node_id if role == 'node' else '')}"

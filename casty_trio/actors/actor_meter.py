@@ -28,19 +28,19 @@ class ActorMeter:
 
     Attributes:
         type: the meter of its type.
-        method: the meter for the present call; None if no call is timed now.
-        outcome: the outcome of the present call, unless it fails.
+        method: the meter for the current call; None if no call is timed now.
+        outcome: the outcome of the current call, unless it fails.
         failures: the number of failures of this actor.
     """
 
     __slots__ = (
         "_arrived",
-        "_began",
         "_behavior",
         "_clock",
         "_first_stamp",
         "_later_stamps",
         "_mailbox",
+        "_started_at",
         "failures",
         "method",
         "outcome",
@@ -57,7 +57,7 @@ class ActorMeter:
         self._clock = clock
         self._mailbox = mailbox
         self._behavior = behavior
-        self._first_stamp = self._arrived = self._began = 0.0
+        self._first_stamp = self._arrived = self._started_at = 0.0
         self._later_stamps: deque[tuple[int, float]] | None = None
 
     def count_running(self, change: int, *, is_hosted: bool) -> None:
@@ -115,30 +115,30 @@ class ActorMeter:
 
     # --- Calls --------------------------------------------------------------------------------------------------------
 
-    def begin(self, message: object, *, has_waited: bool) -> None:
+    def start(self, message: object, *, has_waited: bool) -> None:
         """Begin to time a call. ``has_waited`` is whether the message belongs to the item of the last `on_taken`."""
         if type(message) is MessagesWaiting:  # a stored timer is due: the actor only reads it now
             return
         find = self.type.method_of
         self.method = self.type.by_class[type(message)] if find is None else find(message)
-        self._began = self._clock()
+        self._started_at = self._clock()
         if not has_waited:
-            self._arrived = self._began
+            self._arrived = self._started_at
 
     def start_again(self) -> None:
-        """Count the time of the present call so far as waiting."""
-        self._began = self._clock()
+        """Count the time of the current call so far as waiting."""
+        self._started_at = self._clock()
 
     def end(self) -> None:
-        """End the present call, if there is one."""
+        """End the current call, if there is one."""
         method = self.method
         if method is not None:
             self.method = None
-            if self._began == self._arrived:  # an ask of an idle actor
+            if self._started_at == self._arrived:  # an ask of an idle actor
                 method.waiting.counts[0] += 1
             else:
-                method.waiting.add(self._began - self._arrived)
-            method.handling.add(self._clock() - self._began)
+                method.waiting.add(self._started_at - self._arrived)
+            method.handling.add(self._clock() - self._started_at)
             if self.outcome == "ok":
                 method.ok += 1
             else:
@@ -146,7 +146,7 @@ class ActorMeter:
         self.outcome = "ok"
 
     def end_with(self, outcome: str, message: object) -> None:
-        """End the call for the present message, timed or not. ``message`` is None between two messages."""
+        """End the call for the current message, timed or not. ``message`` is None between two messages."""
         if self.method is not None:
             self.outcome = outcome
             self.end()

@@ -64,7 +64,7 @@ class ActorTask:
         """The path of the actor. For a background task, the name of its function follows in brackets."""
         return f"{self.cell.path} ({self._label})" if self._label else self.cell.path
 
-    def begin_step(self) -> None:
+    def start_step(self) -> None:
         """Count the tasks that are started from now on as parts of this one, because it may wait for them."""
         self._step += 1
         _owner.set((self, self._step))
@@ -79,7 +79,7 @@ class ActorTask:
         _owner.set(None)
 
     def call(self, function: Callable[[M, S], R], message: M, slot: S) -> R:
-        """Handle an ask in the present task as if it ran in this one, which waits meanwhile."""
+        """Handle an ask in the current task as if it ran in this one, which waits meanwhile."""
         self.is_in_call = True
         try:
             return self.context.run(function, message, slot)

@@ -269,7 +269,7 @@ class AskTurn:
     All askers of a system share the millisecond: many of them would otherwise keep the other tasks waiting together.
 
     Attributes:
-        ends: the end of the present turn, in scheduler time. An ask that begins later has to await `begin_next`.
+        ends: the end of the current turn, in scheduler time. An ask that begins later has to await `start_next`.
         asks_left: the number of asks that may still end in this turn. The asker counts it down.
     """
 
@@ -280,7 +280,7 @@ class AskTurn:
         self.ends: float = 0.0
         self.asks_left: int = 0
 
-    async def begin_next(self) -> None:
+    async def start_next(self) -> None:
         """Let other tasks run, and begin the next turn."""
         ends = self.ends
         self.asks_left = 0

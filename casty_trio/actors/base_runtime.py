@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 
 from casty_trio.actors.dead_letters import DeadLetterRef, DeadLetterReporter
 from casty_trio.actors.deadline_task import Deadlines
-from casty_trio.actors.fairness_gate import HandlerGate
+from casty_trio.actors.fairness_gate import FairnessGate
 from casty_trio.actors.meters import Meters
 from casty_trio.actors.recent_problems import RecentProblems
 from casty_trio.actors.refs import ReplySlot
@@ -87,7 +87,7 @@ class BaseRuntime(ABC):
         self.high_water_mask: int = min(1 << (self.settings.high_water.bit_length() - 1), 1024) - 1
         self.env: Env = env if env is not None else default_env.get()()
         self.uid: int = self.env.uid()
-        self.gate: HandlerGate | None = HandlerGate() if self.clustered and not self.env.has_virtual_time else None
+        self.gate: FairnessGate | None = FairnessGate() if self.clustered and not self.env.has_virtual_time else None
         self.log: PrefixedLog = PrefixedLog(library_logger("actors"), "node", self.node_id)
         self.repeat_log: RepeatLog = RepeatLog(self.log, current_time, self.call_later)
         self.slow_actors: SlowActors = SlowActors(self.settings.slow_after, self.watch_deadline, self.log, self.repeat_log)
@@ -254,7 +254,7 @@ class BaseRuntime(ABC):
         """Register a local actor under the keys of its behaviour."""
 
     @abstractmethod
-    def begin_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]:
+    def start_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]:
         """Load the state of a durable actor. The result is the behaviour that handles its messages."""
 
     @abstractmethod

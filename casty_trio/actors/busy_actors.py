@@ -19,15 +19,15 @@ MAX_NAMED: Final = 10
 
 async def log_busy_actors(log: Log, top_level: Children[ActorCell[Any]]) -> None:
     """Log which actors are still busy 1, 2, 4, ... seconds after all actors of a system have begun to stop."""
-    began, next_log = current_time(), 1.0
+    started_at, next_log = current_time(), 1.0
     while True:
-        await anyio.sleep_until(began + next_log)
-        passed = current_time() - began  # more than planned if a handler has blocked the loop
+        await anyio.sleep_until(started_at + next_log)
+        passed = current_time() - started_at  # more than planned if a handler has blocked the loop
         busy = list(busy_tasks(top_level))
         if busy:
             named = ", ".join(f"{task.name} {waiting_place(task)}" for task in busy[:MAX_NAMED])
             more = f" and {len(busy) - MAX_NAMED} more" if len(busy) > MAX_NAMED else ""
-            log.warning("still busy %.0f s after the actors began to stop: %s%s", passed, named, more)
+            log.warning("still busy %.0f s after the actors started_at to stop: %s%s", passed, named, more)
         next_log = 2 * passed
 
 

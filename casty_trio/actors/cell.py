@@ -4,7 +4,7 @@
 | --- | --- | --- |
 | `life` | `life_cycle` | the state, and the allowed transitions |
 | `mailbox` | `mailbox_channel` | queues the messages, and wakes the task |
-| `dispatcher` | `dispatch` | turns the next item of the mailbox into the `present` message |
+| `dispatcher` | `dispatch` | turns the next item of the mailbox into the `current` message |
 | `behavior` | `current_behavior` | keeps the handler, and applies its results |
 | `supervision` | `supervision` | queues signals, cancels a handler, decides about failures |
 | `children` | `children` | the nursery for children and background tasks |
@@ -15,7 +15,7 @@
 The parts do not import the cell. Its ref (`local_refs`), its context (`context`), `OpenWork` and `TaskRun` are built on it.
 
 A step of the actor is a plain call that returns a `Pending`: the loop awaits only what has to wait. So an actor with plain
-handlers needs no coroutine per message and no cancel scope, and an asker can run its handler; see `ActorCell.answer`.
+handlers needs no coroutine per message and no cancel scope, and an asker can run its handler; see `ActorCell.handle_directly`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from casty_trio.actors.actor_meter import ActorMeter
 from casty_trio.actors.actor_task import ActorTask
 from casty_trio.actors.children import Children
 from casty_trio.actors.current_behavior import CurrentBehavior
-from casty_trio.actors.current_message import PresentMessage
+from casty_trio.actors.current_message import CurrentMessage
 from casty_trio.actors.dispatch import ENVELOPES, Dispatcher, DispatchPause, NoMessage, Pending, WatchNotice
 from casty_trio.actors.life_cycle import ENDED, RESTARTING, RUNNING, STARTING, LifeCycle
 from casty_trio.actors.optional_parts import OptionalParts
@@ -66,26 +66,26 @@ class Batch:
     """Limits the number of messages that an actor handles before other tasks run.
 
     Attributes:
-        left: the number of messages that the present batch may still handle.
+        left: the number of messages that the current batch may still handle.
     """
 
-    __slots__ = ("_began", "_limit", "left")
+    __slots__ = ("_limit", "_started_at", "left")
 
-    def __init__(self, largest: int) -> None:
+    def __init__(self, max_size: int) -> None:
         self.left: int = 0
-        self._limit = min(FIRST_BATCH, largest)
-        self._began: float | None = None
+        self._limit = min(FIRST_BATCH, max_size)
+        self._started_at: float | None = None
 
-    def begin(self, now: float) -> None:
-        self.left, self._began = self._limit, now
+    def start(self, now: float) -> None:
+        self.left, self._started_at = self._limit, now
 
     def end(self) -> None:
-        self.left, self._began = 0, None
+        self.left, self._started_at = 0, None
 
-    def adapt_limit(self, now: float, largest: int) -> None:
-        """Messages are left after the present batch: adapt the next one to its duration."""
-        if self._began is not None:
-            self._limit = max(1, self._limit // 4) if now - self._began > LONG_BATCH else min(2 * self._limit, largest)
+    def adapt_limit(self, now: float, max_size: int) -> None:
+        """Messages are left after the current batch: adapt the next one to its duration."""
+        if self._started_at is not None:
+            self._limit = max(1, self._limit // 4) if now - self._started_at > LONG_BATCH else min(2 * self._limit, max_size)
 
 
 @final
@@ -121,6 +121,7 @@ class ActorCell(Generic[R]):
         "busy_since",
         "children",
         "context",
+        "current",
         "dispatcher",
         "extras",
         "last_failure",
@@ -130,7 +131,6 @@ class ActorCell(Generic[R]):
         "name",
         "parent",
         "policy",
-        "present",
         "ref",
         "runtime",
         "supervision",
@@ -158,15 +158,15 @@ class ActorCell(Generic[R]):
         self.ref: R = new_ref(self)
         self.context: ActorContext[Any] = new_context(self)
         self.life: LifeCycle = LifeCycle()
-        self.present: PresentMessage = PresentMessage(self.ref, policy)
+        self.current: CurrentMessage = CurrentMessage(self.ref, policy)
         self.extras: OptionalParts = OptionalParts(self)
         self.behavior: CurrentBehavior = CurrentBehavior(runtime, self.ref, policy, self.context, behavior, known)
         type_meter = parent.meter or runtime.meters.type_for(name, policy.type_kind)
         self.meter: ActorMeter = ActorMeter(type_meter, runtime.clock, mailbox, self.behavior)
         mailbox.meter = self.meter if runtime.meters.is_on else None
-        self.dispatcher: Dispatcher = Dispatcher(runtime, self.ref, policy, mailbox, self.present, self.extras, self.meter)
+        self.dispatcher: Dispatcher = Dispatcher(runtime, self.ref, policy, mailbox, self.current, self.extras, self.meter)
         self.supervision: Supervision = Supervision(
-            runtime, self.ref, parent, self.life, self.behavior, self.present, self.meter, policy.stops_escalation
+            runtime, self.ref, parent, self.life, self.behavior, self.current, self.meter, policy.stops_escalation
         )
         self.children: Children[ActorCell[Any]] | None = None
         self.task: ActorTask | None = None
@@ -221,8 +221,8 @@ class ActorCell(Generic[R]):
     @property
     def busy_for(self) -> float | None:
         """The seconds for which the actor has awaited the current handler, or its start; None if it awaits neither."""
-        began = self.busy_since if self.life.state is STARTING else self.runtime.slow_actors.handler_started_at(self)
-        return None if began is None else self.runtime.clock() - began
+        started_at = self.busy_since if self.life.state is STARTING else self.runtime.slow_actors.handler_started_at(self)
+        return None if started_at is None else self.runtime.clock() - started_at
 
     @property
     def queued(self) -> int:
@@ -246,7 +246,7 @@ class ActorCell(Generic[R]):
 
     def describe_wait(self) -> str:
         """`waiting_place`, after the name of the current method if the actor is an entity."""
-        place, message = self.waiting_place(), self.present.message
+        place, message = self.waiting_place(), self.current.message
         return f"{self.ref.method_of(message)} {place}".lstrip() if place and message is not None else place
 
     # --- The loop -----------------------------------------------------------------------------------------------------
@@ -275,7 +275,7 @@ class ActorCell(Generic[R]):
             raise cancellations from None
         finally:
             try:
-                task.begin_step()
+                task.start_step()
                 await self._close()
             finally:
                 self._end()
@@ -301,7 +301,7 @@ class ActorCell(Generic[R]):
     async def _wait(self) -> Pending:
         """Wait for a message or a signal, and begin a batch. If one is already there, only let other tasks run.
 
-        Returns None, or the result of a handler that `answer` has called meanwhile.
+        Returns None, or the result of a handler that `handle_directly` has called meanwhile.
         """
         if self.mailbox.items or self.supervision.signals:
             await self.runtime.loop.checkpoint()
@@ -311,7 +311,7 @@ class ActorCell(Generic[R]):
             except anyio.get_cancelled_exc_class():
                 if self._handed is None:  # otherwise, the result comes first; the next wait raises again
                     raise
-        self._batch.begin(self.runtime.clock())
+        self._batch.start(self.runtime.clock())
         try:
             if isinstance(self._handed, BaseException):
                 raise self._handed
@@ -338,7 +338,7 @@ class ActorCell(Generic[R]):
                 pending, is_first = self._handle(item), False
             else:  # the same for a plain message, without the calls, which would take a third of its time
                 dispatcher.handled += 1
-                self.present.slot, self.present.message = None, item
+                self.current.slot, self.current.message = None, item
                 result = self.behavior.handler(self.context, item)
                 if result is None or result is SAME:
                     if cls is not last_class:
@@ -362,20 +362,20 @@ class ActorCell(Generic[R]):
 
     @allow_ctrl_c
     def _handle(self, item: object, ask: ReplySlot | None = None) -> Pending:
-        """Pass an item of the mailbox to the handler, or the message of an ask that `answer` handles."""
+        """Pass an item of the mailbox to the handler, or the message of an ask that `handle_directly` handles."""
         message: Any = self.dispatcher.open(item) if ask is None else self.dispatcher.open_ask(item, ask)
         kind: object = type(message)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
         if kind is NoMessage:
             return message.pending  # type: ignore[no-any-return] # it is a `NoMessage`
-        slot, behavior, is_metered = self.present.slot, self.behavior, self.mailbox.meter is not None
+        slot, behavior, is_metered = self.current.slot, self.behavior, self.mailbox.meter is not None
         if is_metered:
-            self.meter.begin(self.present.message, has_waited=ask is None)
+            self.meter.start(self.current.message, has_waited=ask is None)
         if kind is WatchNotice:
             result = behavior.handle_signal(message.signal)
-        elif self.present.cause is None or self.runtime.tracer is None:
+        elif self.current.cause is None or self.runtime.tracer is None:
             result = behavior.handler(self.context, message)
         else:
-            result = self.runtime.tracer.begin_handler(self, self.present.cause).run(behavior.handler, self.context, message)
+            result = self.runtime.tracer.start_handler(self, self.current.cause).run(behavior.handler, self.context, message)
         pending = None if result is None or result is SAME else self._apply(result)
         if slot is not None and slot.closed and self.extras.used_stash is not None:
             self.extras.used_stash.detach(slot)  # the handler may have stashed the message before it answered
@@ -391,7 +391,7 @@ class ActorCell(Generic[R]):
             self.meter.type.by_class[type(message)].ok += 1
             return self._apply(result)
         self.meter.on_taken()
-        self.meter.begin(message, has_waited=True)
+        self.meter.start(message, has_waited=True)
         pending = self._apply(result)
         if pending is None:
             self.meter.end()
@@ -407,7 +407,7 @@ class ActorCell(Generic[R]):
             return None
         if pending is STOPPED:
             self.meter.end()
-            self.present.slot = self.present.message = None  # the handler may have passed the reply ref on
+            self.current.slot = self.current.message = None  # the handler may have passed the reply ref on
         return pending
 
     async def _finish(self, pending: Coroutine[Any, Any, Any] | DispatchPause | TaskBehavior[Any]) -> Pending:
@@ -426,8 +426,8 @@ class ActorCell(Generic[R]):
         is_starting = self.behavior.handler is None
         if not is_starting:
             self.mailbox.stamps_each = True
-            slow_actors.begin_handler(self, self.runtime.clock(), self.policy.handler_timeout)
-        task.begin_step()
+            slow_actors.start_handler(self, self.runtime.clock(), self.policy.handler_timeout)
+        task.start_step()
         try:
             result = await pending
         finally:
@@ -436,13 +436,13 @@ class ActorCell(Generic[R]):
         if is_starting:
             return self._finish_start(result)
         if self.extras.used_stash is not None:
-            self.dispatcher.detach_answered()
+            self.dispatcher.detach_replied_ask()
         return None if result is None else self._apply(result)
 
     # --- Asks of an idle actor ----------------------------------------------------------------------------------------
 
     @delay_ctrl_c
-    def answer(self, slot: ReplySlot) -> bool:
+    def handle_directly(self, slot: ReplySlot) -> bool:
         """Handle the message of an ask in the asker's task, while the actor's own task waits. This saves two task switches.
 
         The actor's task continues only if there is more to do. It then gets the exception of the handler, or the result if
@@ -461,13 +461,13 @@ class ActorCell(Generic[R]):
             slot.held_by = self.ref
             self.mailbox.put_front([AskedMessage(message, slot)])
             return False
-        began = 0.0 if gate is None else real_time()
+        started_at = 0.0 if gate is None else real_time()
         try:
             self._handed = task.call(self._handle, message, slot)
         except BaseException as error:  # noqa: BLE001 - it is raised again in the actor's task, where supervision decides
             self._handed = error
         if gate is not None:
-            gate.charge(began)
+            gate.charge(started_at)
         if self._handed is not None:
             self.mailbox.wake()
             return False
@@ -569,7 +569,7 @@ class ActorCell(Generic[R]):
         self.policy.before_children_stop(supervision.failure)
         self.extras.cancel_timers()
         if not self.life.is_stopping:  # the actor stops by itself: its children get the usual grace
-            self.life.begin_stop()
+            self.life.enter_stopping()
             supervision.escalate_waiting()
             supervision.stop_at = current_time() + self.runtime.settings.grace
         if not self.policy.is_hosted:  # now, because a child may wait for an answer
@@ -581,7 +581,7 @@ class ActorCell(Generic[R]):
     def _end(self) -> None:
         """Leave the last messages, free the name, and notify the watchers. No cancellation can interrupt this."""
         failure = self.supervision.failure
-        self.life.begin_stop()  # Ctrl-C may have interrupted `_close`
+        self.life.enter_stopping()  # Ctrl-C may have interrupted `_close`
         self.supervision.drop_signals()
         self.dispatcher.leave_all(failure, has_started=self.behavior.handler is not None)
         self.runtime.retire(self.mailbox.sent, self.dispatcher.handled)
@@ -620,7 +620,7 @@ class ActorCell(Generic[R]):
         if self.ended:
             return None
         is_sooner = stop_at < self.supervision.stop_at
-        self.life.begin_stop()
+        self.life.enter_stopping()
         self.policy.on_stop_requested()
         self.extras.cancel_timers()
         self.supervision.limit_stop(stop_at)

@@ -66,7 +66,7 @@ C = TypeVar("C", bound=Child)
 
 
 def _guarded(cell: Child, run: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Awaitable[None]]:
-    """The function for a task of an actor. On a node, it passes the `HandlerGate`."""
+    """The function for a task of an actor. On a node, it passes the `FairnessGate`."""
     gate = cell.runtime.gate
     return run if gate is None else partial(gate.guard, run)
 
@@ -76,13 +76,13 @@ class BackgroundTask(msgspec.Struct, eq=False):
 
     Attributes:
         patience: for how many seconds a planned stop of the actor waits for this task; 0 if it does not.
-        began: when the task was started, in scheduler time.
+        started_at: when the task was started, in scheduler time.
         scope: the cancel scope of the task.
         task: the task, once it runs.
     """
 
     patience: float
-    began: float = msgspec.field(default_factory=current_time)
+    started_at: float = msgspec.field(default_factory=current_time)
     scope: StopScope = msgspec.field(default_factory=StopScope)
     task: ActorTask | None = None
 
@@ -310,7 +310,7 @@ class Children(Generic[C]):
     async def _run_task(self, run: Callable[[], Awaitable[object]], name: str, task: BackgroundTask) -> None:
         assert self._owner is not None  # only actors have background tasks
         task.task = ActorTask(self._owner, self, name)
-        task.task.begin_step()
+        task.task.start_step()
         try:
             with catch_task_failures(self._task_failed), task.scope:
                 await run()

@@ -1,4 +1,4 @@
-"""The behaviour of one actor: its present handler, its wrappers, and the effect of each result of a handler."""
+"""The behaviour of one actor: its current handler, its wrappers, and the effect of each result of a handler."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ class BehaviorHost(Protocol):
 
     clock: Callable[[], float]
 
-    def begin_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]: ...
+    def start_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]: ...
     def check_services(self, ref: ActorRef[Any], behavior: Behavior[Any], keys: Iterable[ServiceKey[Any]]) -> None: ...
     def offer_services(self, ref: ActorRef[Any], keys: Iterable[ServiceKey[Any]]) -> None: ...
 
 
 class CurrentBehavior:
-    """Keeps the present handler of an actor, and replaces it as the results of handlers and setups demand.
+    """Keeps the current handler of an actor, and replaces it as the results of handlers and setups demand.
 
     Parameters:
         runtime: the runtime of the system.
@@ -72,7 +72,7 @@ class CurrentBehavior:
         hooks_started: the number of wrappers whose `pre_start` has returned.
         handler: the function for the next message. None until a start or restart has produced the first one.
         receive: the behaviour to which the handler belongs.
-        task: the present behaviour, if it comes from ``Behaviors.task``. Its function then stands for the handler, from its
+        task: the current behaviour, if it comes from ``Behaviors.task``. Its function then stands for the handler, from its
             first ``receive`` on.
     """
 
@@ -149,7 +149,7 @@ class CurrentBehavior:
         if is_wrapped(result):
             return self._adopt_wrappers(cast("Behavior[Any]", result))
         if isinstance(result, Durable):
-            return self._policy.load(partial(self._runtime.begin_durable, self._ref, cast("Any", result)))
+            return self._policy.load(partial(self._runtime.start_durable, self._ref, cast("Any", result)))
         if inspect.isawaitable(result):
             return _result_of(result)
         raise _not_a_behavior(self._ref.path, result)
@@ -226,7 +226,7 @@ class CurrentBehavior:
                 await _run_hook(each.post_stop, self.context)
 
     def forget_handler(self) -> None:
-        """Drop the handlers of the present instance, before a restart."""
+        """Drop the handlers of the current instance, before a restart."""
         self.handler = self.receive = self.task = None
 
     def clear(self) -> None:
@@ -248,8 +248,8 @@ async def _run_hook(hook: Hook | None, *arguments: object) -> None:
 def _not_a_behavior(path: str, result: object) -> UsageError:
     """The error for a setup or handler that returned no behaviour."""
     if result is None or result is SAME:
-        return UsageError(f"{path} began with {result!r}: begin with Behaviors.receive(...) or setup(...)")
+        return UsageError(f"{path} started_at with {result!r}: begin with Behaviors.receive(...) or setup(...)")
     if result is DELETED or result is ERASED or type(result) is Persisted:
         what = "Behaviors.deleted()" if result is DELETED or result is ERASED else "Behaviors.persisted(...)"
         return UsageError(f"a handler of {path} returned {what}: only handlers of durable actors can")
-    return UsageError(f"a handler of {path} returned {result!r}: return a Behavior, or None to keep the present one")
+    return UsageError(f"a handler of {path} returned {result!r}: return a Behavior, or None to keep the current one")

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from casty_trio.model.traced_message import TraceContext
 
 
-class PresentMessage:
+class CurrentMessage:
     """The message that an actor handles now, and its ask. A failure or a cancellation of the handler affects only these.
 
     Attributes:
@@ -23,7 +23,7 @@ class PresentMessage:
         slot: the ask that has brought the message; None for other messages.
         has_earlier: whether the program may still work on earlier messages, as the function of a task behaviour does.
         cause: the context of the trace that has come with the message; None without one.
-        loaded: when the actor began and ended to load its state, in seconds since 1970, until a trace shows that.
+        loaded: when the actor started_at and ended to load its state, in seconds since 1970, until a trace shows that.
     """
 
     __slots__ = ("_policy", "cause", "has_earlier", "loaded", "message", "ref", "slot")
@@ -38,7 +38,7 @@ class PresentMessage:
         self.loaded: tuple[float, float] | None = None
 
     def ask_of(self, message: object) -> ReplySlot | None:
-        """The ask to which a message of the program belongs. A handler may have derived it from the present one."""
+        """The ask to which a message of the program belongs. A handler may have derived it from the current one."""
         return None if self.has_earlier and message is not self.message else self.slot
 
     def on_stashed(self, message: object) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, cast
 
 from casty_trio.actors.actor_task import ActorTask, running_task
-from casty_trio.actors.current_message import PresentMessage
+from casty_trio.actors.current_message import CurrentMessage
 from casty_trio.errors import UsageError
 from casty_trio.model.failures import circular_ask_error
 
@@ -40,7 +40,7 @@ def actor_running_in(runtime: object, task: ActorTask | None) -> ActorCell[Any] 
 
 
 def refuse_circular_ask(asked: ActorCell[Any]) -> None:
-    """Raise if an actor cannot answer the caller because its present handler waits, directly or not, for the caller.
+    """Raise if an actor cannot answer the caller because its current handler waits, directly or not, for the caller.
 
     Raises:
         CircularAskError: the handler waits for the caller; `SelfAskError` if the caller is the actor itself.
@@ -69,12 +69,12 @@ def is_held(slot: ReplySlot) -> bool:
 
 
 def blocking_actor(slot: ReplySlot) -> ActorCell[Any] | None:
-    """The actor whose present handler has to end before an ask is answered.
+    """The actor whose current handler has to end before an ask is answered.
 
     None if the ask is still being delivered, or if its message was handled without a reply: then another actor may reply.
     """
     holder: Any = getattr(slot, "held_by", None)
-    if isinstance(holder, PresentMessage):
+    if isinstance(holder, CurrentMessage):
         holder = holder.ref if holder.slot is slot else None
     return None if slot.closed or holder is None or waits_in_receive(holder.cell) else cast("ActorCell[Any]", holder.cell)
 

@@ -99,7 +99,7 @@ class DeferredMessages:
         self._items: list[object] = []
         self._asks: list[ReplySlot] = []  # of the items
         self._last_admitted: WakeUp | None = None  # the actor handles all items up to this one
-        self._work_began = math.inf
+        self._work_started_at = math.inf
         self._closed_until = -math.inf
         self._has_worked_long = False
         self._works_in_background = False  # or did so last; a handler would delay the asks of other actors in any case
@@ -110,7 +110,7 @@ class DeferredMessages:
     @property
     def needs_review(self) -> bool:
         """Whether items are deferred, or the actor was working when it was last observed."""
-        return bool(self._items) or self._work_began < math.inf
+        return bool(self._items) or self._work_started_at < math.inf
 
     @property
     def has_admitted(self) -> bool:
@@ -124,7 +124,7 @@ class DeferredMessages:
 
     @property
     def _has_long_work(self) -> bool:
-        return current_time() - self._work_began >= LONG_WORK
+        return current_time() - self._work_started_at >= LONG_WORK
 
     def admit_queued(self) -> None:
         """Let the actor handle the items that are in its mailbox now."""
@@ -138,13 +138,13 @@ class DeferredMessages:
 
     def observe(self, busy_since: float = math.inf) -> None:
         """Note whether the actor works. ``busy_since`` is the start of its handler, if one is running."""
-        began = min(busy_since, self._work.began)
-        if began < math.inf:
-            self._works_in_background = self._work.began < math.inf
-            self._work_began, self._closed_until = min(self._work_began, began), math.inf
-        elif self._work_began < math.inf:
-            duration = current_time() - self._work_began
-            self._work_began, self._closed_until = math.inf, current_time() + duration
+        started_at = min(busy_since, self._work.started_at)
+        if started_at < math.inf:
+            self._works_in_background = self._work.started_at < math.inf
+            self._work_started_at, self._closed_until = min(self._work_started_at, started_at), math.inf
+        elif self._work_started_at < math.inf:
+            duration = current_time() - self._work_started_at
+            self._work_started_at, self._closed_until = math.inf, current_time() + duration
             self._has_worked_long = self._has_worked_long or duration >= LONG_WORK
 
     def defers(self, item: object) -> bool:

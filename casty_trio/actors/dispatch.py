@@ -8,7 +8,7 @@ program gets. It calls no handler: `ActorCell` does that.
 | a plain message | the message |
 | `AskedMessage` | its message; `SKIPPED` if the asker has given up |
 | `KeyedMessage` in an `AskedMessage` | its message; `SKIPPED` unless the actor is durable |
-| `TracedMessage`, also inside any other envelope | its message. The context is left in `PresentMessage.cause` |
+| `TracedMessage`, also inside any other envelope | its message. The context is left in `CurrentMessage.cause` |
 | `AdaptedMessage` | the result of the adapter's function |
 | `Timer`, `PipedResult`, `StoredItem` | its message; `SKIPPED` for a cancelled timer or an outdated stored message |
 | `WatchedActorEnded` | a `WatchNotice`; `SKIPPED` if the watch has ended |
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from casty_trio.actors.actor_meter import ActorMeter
     from casty_trio.actors.actor_task import ActorTask
     from casty_trio.actors.base_runtime import BaseRuntime
-    from casty_trio.actors.current_message import PresentMessage
+    from casty_trio.actors.current_message import CurrentMessage
     from casty_trio.actors.optional_parts import OptionalParts
     from casty_trio.actors.policy import ActorPolicy
 
@@ -120,7 +120,7 @@ class Dispatcher:
     _ref: MailboxRef[Any]
     _policy: ActorPolicy
     _mailbox: MailboxChannel[Any]
-    _present: PresentMessage
+    _current: CurrentMessage
     _extras: OptionalParts
     _meter: ActorMeter
     handled: int = 0
@@ -129,7 +129,7 @@ class Dispatcher:
     # --- To the handler -----------------------------------------------------------------------------------------------
 
     def open(self, item: Any) -> object:
-        """Make an item that was taken from the mailbox the present message. For the result, see the module."""
+        """Make an item that was taken from the mailbox the current message. For the result, see the module."""
         self.end_message()
         if self._mailbox.meter is not None:
             self._meter.on_taken()
@@ -149,13 +149,13 @@ class Dispatcher:
         if type(item) in ENVELOPES:
             return self._open_envelope(self._policy.screen(item))
         self.handled += 1
-        self._present.message = item
+        self._current.message = item
         return item
 
     def open_ask(self, message: Any, slot: ReplySlot) -> object:
         """Like `open`, for the message of an ask. It need not have been in the mailbox."""
-        present = self._present
-        present.slot, slot.held_by = slot, present
+        current = self._current
+        current.slot, slot.held_by = slot, current
         if slot.watched:
             self._extras.watches.add_ask(slot)
         if type(message) is KeyedMessage:
@@ -172,16 +172,16 @@ class Dispatcher:
         if type(message) is AdaptedMessage:
             return self._open_envelope(message)
         if type(message) is TracedMessage:
-            present.cause, message = message.context, message.message
+            current.cause, message = message.context, message.message
         self.handled += 1
-        present.message = message
+        current.message = message
         return message
 
     def _open_envelope(self, item: Any) -> object:
         match item:
             case None | WakeUp() | Timer(closed=True):
                 return SKIPPED
-            case StoredItem() if not item.begin(item):
+            case StoredItem() if not item.start(item):
                 return SKIPPED
             case KeyedMessage():  # its ask has ended on the way, and without the key it might take effect twice
                 self._ref.discard(item, ENDED_ASK)
@@ -195,10 +195,10 @@ class Dispatcher:
                 return self._read_stored_messages()
             case AdaptedMessage():
                 self.handled += 1  # also if `adapt` raises
-                return item.adapt(self._make_present(item.message))  # as in dead letters, it is present without the change
+                return item.adapt(self._make_current(item.message))  # as in dead letters, it is current without the change
             case TracedMessage():
                 self.handled += 1
-                return self._make_present(item)
+                return self._make_current(item)
             case _:
                 return self._open_own_message(item)
 
@@ -210,19 +210,19 @@ class Dispatcher:
             self._extras.timers.fired(item)
         if type(item) is not PipedResult:  # an entity that gets results is not idle
             self.own_messages += 1
-        return self._make_present(item.message, item.cause if type(item) is StoredItem else None)
+        return self._make_current(item.message, item.cause if type(item) is StoredItem else None)
 
-    def _make_present(self, message: object, cause: TraceContext | None = None) -> object:
+    def _make_current(self, message: object, cause: TraceContext | None = None) -> object:
         if type(message) is TracedMessage:
             cause, message = message.context, message.message
-        self._present.cause, self._present.message = cause, message
+        self._current.cause, self._current.message = cause, message
         return message
 
     def _open_notice(self, item: WatchedActorEnded) -> WatchNotice | NoMessage:
         ref = self._extras.watches.end_watch(item.ref)
         if ref is None:
             return SKIPPED
-        signal = self._present.message = events.Terminated(ref, item.failure)
+        signal = self._current.message = events.Terminated(ref, item.failure)
         return WatchNotice(signal)
 
     def _read_stored_messages(self) -> NoMessage:
@@ -239,36 +239,36 @@ class Dispatcher:
 
     # --- After the handler --------------------------------------------------------------------------------------------
 
-    def detach_answered(self) -> None:
+    def detach_replied_ask(self) -> None:
         """An awaited handler may have stashed its message and answered it. Then the message stays without its ask."""
-        slot, stash = self._present.slot, self._extras.used_stash
+        slot, stash = self._current.slot, self._extras.used_stash
         if slot is not None and stash is not None and slot.closed and slot.deadline > self._runtime.clock():
             stash.detach(slot)
 
     def end_message(self) -> None:
-        """The present message was handled: what happens to the actor from now on does not affect its ask."""
-        present, slot = self._present, self._present.slot
-        present.slot = present.message = present.cause = None
+        """The current message was handled: what happens to the actor from now on does not affect its ask."""
+        current, slot = self._current, self._current.slot
+        current.slot = current.message = current.cause = None
         if self._meter.method is not None:
             self._meter.end()
-        if slot is not None and not slot.closed and slot.held_by is present:  # else its message is in the stash
-            self._policy.on_unanswered(slot)
+        if slot is not None and not slot.closed and slot.held_by is current:  # else its message is in the stash
+            self._policy.on_reply_pending(slot)
 
     def report_unhandled(self) -> None:
-        """The handler does not know the present message. Publish it, and fail its ask unless the message is in the stash."""
-        present, slot = self._present, self._present.slot
+        """The handler does not know the current message. Publish it, and fail its ask unless the message is in the stash."""
+        current, slot = self._current, self._current.slot
         self._meter.outcome = "refused"
-        if not isinstance(present.message, events.Event):  # otherwise, each `UnhandledMessage` could cause the next
-            self._runtime.publish(events.UnhandledMessage, present.message, self._ref)
-        if slot is not None and slot.held_by is present and self._extras.durable is None:  # a durable one fails it later
+        if not isinstance(current.message, events.Event):  # otherwise, each `UnhandledMessage` could cause the next
+            self._runtime.publish(events.UnhandledMessage, current.message, self._ref)
+        if slot is not None and slot.held_by is current and self._extras.durable is None:  # a durable one fails it later
             slot.fail(unhandled_error(self._ref.path))
 
     def report_cancelled(self, why: str) -> None:
         """Turn the message whose handler was cancelled into a dead letter, unless it is an ask, which fails instead."""
-        message, self._present.message = self._present.message, None
+        message, self._current.message = self._current.message, None
         if self._meter.method is not None:
             self._meter.end_with("failed", message)
-        is_lost = self._present.slot is None and self._extras.durable is None  # a durable actor reads stored messages again
+        is_lost = self._current.slot is None and self._extras.durable is None  # a durable actor reads stored messages again
         if is_lost and message is not None and not isinstance(message, events.Terminated):
             self._runtime.dead_letter(message, self._ref, f"its handler was cancelled: {why}")
 
@@ -290,9 +290,9 @@ class Dispatcher:
             has_started: whether the actor has had a handler since its last start or restart.
         """
         self.report_cancelled("the actor had to stop")
-        if self._present.slot is not None:
-            repeat_or_fail(self._present.slot, ActorStoppedError(f"{self._ref.path} stopped while it handled the message"))
-            self._present.slot = None
+        if self._current.slot is not None:
+            repeat_or_fail(self._current.slot, ActorStoppedError(f"{self._ref.path} stopped while it handled the message"))
+            self._current.slot = None
         for item in self.take_all():
             if type(item) is PipedResult:
                 self._runtime.dead_letter(item.message, self._ref, LEFT)

@@ -1,7 +1,7 @@
 """Gives heartbeats and connections their turn, however many actors of a node are ready to run.
 
 An event loop runs all tasks that are ready before it looks at sockets and timers again. If a thousand handlers are ready,
-the node would answer no heartbeat until the last one has run. So the tasks of actors pass a `HandlerGate` whenever they
+the node would answer no heartbeat until the last one has run. So the tasks of actors pass a `FairnessGate` whenever they
 continue.
 
 The gate adds up the time that actors take. After `TURN` seconds it closes, and their tasks wait in a queue. It stays closed
@@ -33,7 +33,7 @@ FREE_ROUNDS: Final = 10
 HALF_TURN: Final = TURN / 2
 
 
-class HandlerGate:
+class FairnessGate:
     """Limits the time that the actors of a node take before its other tasks run.
 
     Attributes:
@@ -48,9 +48,9 @@ class HandlerGate:
         self._waiting: deque[Callable[[], object]] = deque()  # functions that continue the tasks
 
     @delay_ctrl_c
-    def charge(self, began: float) -> None:
+    def charge(self, started_at: float) -> None:
         """Count the time for which an actor has run since a `real_time`."""
-        self.time_left -= real_time() - began
+        self.time_left -= real_time() - started_at
         if self.time_left <= HALF_TURN:
             self._until_half_turn.unpark()
 
@@ -59,7 +59,7 @@ class HandlerGate:
         return GuardedCoroutine(run(*args), self)
 
     def enqueue(self) -> object:
-        """Add the present task to the queue. Returns the value that its coroutine has to yield to the scheduler.
+        """Add the current task to the queue. Returns the value that its coroutine has to yield to the scheduler.
 
         The wait cannot be cancelled, because the task may have got a result, such as a lock, that it has not seen yet.
         """
@@ -115,7 +115,7 @@ class GuardedCoroutine(WrappedCoroutine):
 
     __slots__ = ("_gate", "_held")
 
-    def __init__(self, coroutine: Coroutine[Any, Any, None], gate: HandlerGate) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, None], gate: FairnessGate) -> None:
         super().__init__(coroutine)
         self._gate = gate
         self._held: tuple[Callable[[Any], Any], object] | None = None  # the next step, while the task is in the queue
@@ -126,12 +126,12 @@ class GuardedCoroutine(WrappedCoroutine):
         if gate.time_left <= 0:
             self._held = step
             return gate.enqueue()
-        began = real_time()
-        gate.closes_at = began + gate.time_left
+        started_at = real_time()
+        gate.closes_at = started_at + gate.time_left
         try:
             return step[0](step[1])
         finally:
-            gate.charge(began)
+            gate.charge(started_at)
             del step, value  # they may contain an exception whose traceback refers to this frame: leave no cycle
 
     def throw(self, error: Any, /, *_: Any) -> Any:

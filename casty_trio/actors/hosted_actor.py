@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from casty_trio.actors.cell import ActorCell
 
-FIRST_LOOK: Final = 0.02
+MIN_CHECK_INTERVAL: Final = 0.02
 """The shortest time after which open work is looked at again, in seconds."""
 
 DOWNED_GRACE: Final = 1.0
@@ -89,7 +89,7 @@ class HostedActor(ActorPolicy):
     @property
     def waits_for_work(self) -> bool:
         """Whether the actor has handled its queued messages, and continues only until its open work is done."""
-        return self.planned_stop is not None and self.planned_stop.next_look is not None
+        return self.planned_stop is not None and self.planned_stop.next_check is not None
 
     def stop_after_queue(self, message: object, timeout: float) -> None:
         """Begin a planned stop.
@@ -119,9 +119,9 @@ class HostedActor(ActorPolicy):
     def review_stop(self) -> None:
         """Let a planned stop that waits for open work check now whether it still has to."""
         request = self.planned_stop
-        if request is not None and request.next_look is not None:
-            request.next_look.closed = True
-            request.next_look = None
+        if request is not None and request.next_check is not None:
+            request.next_check.closed = True
+            request.next_check = None
             self.cell.mailbox.put(request)
 
     def stop_before_successor(self) -> None:
@@ -149,8 +149,8 @@ class HostedActor(ActorPolicy):
         """Whether a stop that has waited for so many seconds still has to wait. Then also schedule the next check."""
         if not self.has_open_work(waited):
             return False
-        request.next_look = ScheduledCall(current_time() + max(FIRST_LOOK, min(waited / 8, 1.0)), self.review_stop)
-        self.cell.runtime.watch_deadline(request.next_look)
+        request.next_check = ScheduledCall(current_time() + max(MIN_CHECK_INTERVAL, min(waited / 8, 1.0)), self.review_stop)
+        self.cell.runtime.watch_deadline(request.next_check)
         return True
 
     def has_open_work(self, waited: float) -> bool:
@@ -217,7 +217,7 @@ class HostedActor(ActorPolicy):
             self.cell.runtime.watch_deadline(item.end_limit)
         return item
 
-    def on_unanswered(self, slot: ReplySlot) -> None:
+    def on_reply_pending(self, slot: ReplySlot) -> None:
         self.work.add_ask(slot)
 
     def on_stop_requested(self) -> None:

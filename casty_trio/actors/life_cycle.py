@@ -33,7 +33,7 @@ class ActorState(Enum):
         RUNNING: the actor handles messages.
         RESTARTING: the old instance ends, and the back-off passes. Messages wait. Only a stop has an effect.
         FINISHING: the actor still handles messages, but its end is certain: a failure stops it, whatever its strategies say.
-        STOPPING: the present handler may finish, then the children stop and the hooks run. No other message is handled.
+        STOPPING: the current handler may finish, then the children stop and the hooks run. No other message is handled.
         ENDED: the name is free, and messages become dead letters.
     """
 
@@ -76,7 +76,7 @@ class LifeCycle:
             raise AssertionError(f"an actor that is {self.state.value} cannot become {state.value}")
         self.state = state
 
-    def begin_stop(self) -> None:
+    def enter_stopping(self) -> None:
         """Enter `STOPPING`, unless the actor is there or beyond."""
         if not self.is_stopping:
             self.enter(STOPPING)

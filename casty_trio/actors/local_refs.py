@@ -197,9 +197,9 @@ class LocalRef(MailboxRef[M]):
             self.check_queue()  # `tell` checks only at some values of ``sent``, which dropped messages do not change
 
     def is_abandoned(self, item: object) -> bool:
-        """Whether nobody waits for the reply to an item. An ask that the present handler has answered does not count."""
+        """Whether nobody waits for the reply to an item. An ask that the current handler has answered does not count."""
         return (
-            type(item) is AskedMessage and item.slot.closed and item.slot is not self.cell.present.slot
+            type(item) is AskedMessage and item.slot.closed and item.slot is not self.cell.current.slot
         )  # see `ActorStash.detach`
 
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
@@ -228,7 +228,7 @@ class LocalRef(MailboxRef[M]):
 
     @property
     def _refusal(self) -> str:
-        """The reason why an ask of the present task fails at once; empty if it may be answered."""
+        """The reason why an ask of the current task fails at once; empty if it may be answered."""
         cell, children = self.cell, self.cell.children
         if cell.life.state is STOPPING and not cell.policy.is_hosted:
             return "the actor is stopping"
@@ -318,7 +318,7 @@ class AdapterRef(WatchableRef[M]):
 
 
 def find_adapter(lookup: Callable[[str], ActorRef[Any] | None], path: str, number: int) -> AdapterRef[Any] | None:
-    """An adapter that was sent to another process. Number 0 stands for the `own_adapter` of the present actor."""
+    """An adapter that was sent to another process. Number 0 stands for the `own_adapter` of the current actor."""
     actor = lookup(path.removesuffix(ADAPTER)) if path.endswith(ADAPTER) else None
     if not isinstance(actor, LocalRef):
         return None

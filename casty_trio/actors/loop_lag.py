@@ -10,7 +10,7 @@ WINDOW: Final = 60.0
 """Seconds for which a delay is reported, so that a scrape finds it after the loop runs again."""
 
 
-class LoopLateness:
+class LoopLag:
     """Computes the delays from a callback that should run in the loop at regular intervals.
 
     Parameters:

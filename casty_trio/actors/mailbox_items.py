@@ -31,7 +31,7 @@ class StopAfterQueue(msgspec.Struct, eq=False):
         timeout: the seconds that the actor has to stop after its stop message.
         end_limit: stops the actor after these seconds; None before the actor handles its stop message.
         waits_since: the time since which the stop waits for open work, in scheduler time.
-        next_look: the deadline of the next check of the open work. Meanwhile, this item is not in the mailbox.
+        next_check: the deadline of the next check of the open work. Meanwhile, this item is not in the mailbox.
         forced: whether the actor stops even if it has open work.
     """
 
@@ -39,7 +39,7 @@ class StopAfterQueue(msgspec.Struct, eq=False):
     timeout: float
     end_limit: ScheduledCall | None = None
     waits_since: float | None = None
-    next_look: ScheduledCall | None = None
+    next_check: ScheduledCall | None = None
     forced: bool = False
 
 
@@ -76,13 +76,13 @@ class StoredItem(msgspec.Struct, eq=False):
     """A stored message in the mailbox of a durable actor. It stays in the store until the actor has handled it.
 
     Attributes:
-        begin: called with this item when its turn comes. It returns whether the actor still has to handle the message.
+        start: called with this item when its turn comes. It returns whether the actor still has to handle the message.
         stored: the row of the store.
         message: the decoded message.
         cause: the context of the trace that was stored with it.
     """
 
-    begin: Callable[[StoredItem], bool]
+    start: Callable[[StoredItem], bool]
     stored: Any
     message: object
     cause: TraceContext | None = None

@@ -38,7 +38,7 @@ MAX_CLASSES: Final = 50
 MAX_CLASSES_IN_ALL: Final = 500
 """The limit of message classes in all types together."""
 
-SHORTEST: Final = BUCKETS[0]
+FIRST_BUCKET: Final = BUCKETS[0]
 """Most durations are in the first bucket, and a comparison is faster than a search."""
 
 WORDS: Final = re.compile(r"[A-Za-z]{3,}(?=\d+$)|(?:[A-Za-z]*(?:[-_.]|$))*")
@@ -85,7 +85,7 @@ class Durations:
         self.sum: float = 0.0
 
     def add(self, seconds: float) -> None:
-        self.counts[0 if seconds <= SHORTEST else bisect_left(BUCKETS, seconds)] += 1
+        self.counts[0 if seconds <= FIRST_BUCKET else bisect_left(BUCKETS, seconds)] += 1
         self.sum += seconds
 
 

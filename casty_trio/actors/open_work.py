@@ -39,21 +39,21 @@ class OpenWork:
         return waited < self._cell.runtime.all_settings.entities.stop_timeout and self.has_busy_children
 
     @property
-    def began(self) -> float:
+    def started_at(self) -> float:
         """The start of the oldest open work, in scheduler time; infinity if there is none.
 
         Asks do not count while the actor stores a change, because their replies may only wait for the commit.
         """
         asks = self._asks if self.has_asks and not self._cell.extras.is_storing else None
-        began = [] if asks is None else [asks.earliest]
-        began += [task.began for task in self._background_tasks()]
-        began += [cell.busy_since for cell in self._descendants() if cell.busy_since and cell.handles_message]
-        return min(began, default=math.inf)
+        started_at = [] if asks is None else [asks.earliest]
+        started_at += [task.started_at for task in self._background_tasks()]
+        started_at += [cell.busy_since for cell in self._descendants() if cell.busy_since and cell.handles_message]
+        return min(started_at, default=math.inf)
 
     def describe(self) -> str:
         """The work that is lost if the actor stops now, for the log; empty if there is none."""
         counts = {
-            "handlers": int(self._cell.present.message is not None and self._cell.behavior.handler is not None),
+            "handlers": int(self._cell.current.message is not None and self._cell.behavior.handler is not None),
             "background tasks": len(self._background_tasks()),
             "unanswered asks": 0 if self._asks is None else self._asks.open,
         }

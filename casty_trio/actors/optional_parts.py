@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine
 
     from casty_trio.actors.base_runtime import BaseRuntime
-    from casty_trio.actors.current_message import PresentMessage
+    from casty_trio.actors.current_message import CurrentMessage
     from casty_trio.actors.mailbox_channel import MailboxChannel
     from casty_trio.actors.refs import MailboxRef, ReplySlot
 
@@ -44,7 +44,7 @@ class PartsOwner(Protocol):
 
     runtime: BaseRuntime
     mailbox: MailboxChannel[Any]
-    present: PresentMessage
+    current: CurrentMessage
 
     @property
     def ref(self) -> MailboxRef[Any]: ...
@@ -74,7 +74,7 @@ class OptionalParts:
     @property
     def stash(self) -> ActorStash[Any]:
         if self.used_stash is None:
-            self.used_stash = ActorStash(self._owner.runtime, self._owner.ref, self._owner.mailbox, self._owner.present)
+            self.used_stash = ActorStash(self._owner.runtime, self._owner.ref, self._owner.mailbox, self._owner.current)
         return self.used_stash
 
     @property

@@ -1,6 +1,6 @@
 """The interface of a system to its durable actors. They build on the cell, so this folder cannot import them.
 
-A cell does not use it: it calls `BaseRuntime.begin_durable` and `BaseRuntime.read_stored_messages`.
+A cell does not use it: it calls `BaseRuntime.start_durable` and `BaseRuntime.read_stored_messages`.
 """
 
 from __future__ import annotations

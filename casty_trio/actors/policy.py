@@ -79,13 +79,13 @@ class ActorPolicy:
         """The turn of an internal item has come. Returns the item to handle, or None to skip it."""
         return item
 
-    def on_unanswered(self, slot: ReplySlot) -> None:
+    def on_reply_pending(self, slot: ReplySlot) -> None:
         """The handler of an ask has returned without a reply."""
 
     # --- Durable actors -----------------------------------------------------------------------------------------------
 
     def recovers_lost_changes(self, error: AskError) -> bool:
-        """The last changes cannot be stored, so the present state is invalid. The actor stops if this returns False."""
+        """The last changes cannot be stored, so the current state is invalid. The actor stops if this returns False."""
         return False
 
     def on_erased(self) -> None:

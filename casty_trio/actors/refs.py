@@ -61,11 +61,11 @@ class ReplySlot(ActorRef[Any]):
 
     callee: Callee | None
     """The idle actor that has to handle `called_with`; else None. The caller of `deliver` passes the ask to
-    `ActorCell.answer` after the routing, because a handler may change the parts that route messages."""
+    `ActorCell.handle_directly` after the routing, because a handler may change the parts that route messages."""
     called_with: object
     """The message that the callee gets: routing may have changed it."""
     held_by: object
-    """The ref in whose mailbox or stash the message waits, or the `PresentMessage` of the actor that has taken it out;
+    """The ref in whose mailbox or stash the message waits, or the `CurrentMessage` of the actor that has taken it out;
     unset before that."""
     kept_for: Callable[[], tuple[WaitedFor, str]] | None
     """Returns the reason why the message waits in a buffer; None or unset if it is in none. See `actors.timeout_reasons`."""
@@ -186,8 +186,8 @@ class AdaptedMessage(msgspec.Struct, eq=False):
 class Callee(Protocol):
     """An idle actor; implemented by `ActorCell`."""
 
-    def answer(self, slot: ReplySlot) -> bool:
-        """Handle `ReplySlot.called_with` in the present task. Returns whether the handler is done with the message."""
+    def handle_directly(self, slot: ReplySlot) -> bool:
+        """Handle `ReplySlot.called_with` in the current task. Returns whether the handler is done with the message."""
         ...
 
 

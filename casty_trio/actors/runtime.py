@@ -31,7 +31,7 @@ from casty_trio.actors.refs import AskableRef, ReplySlot
 from casty_trio.actors.service_nursery import ServiceNursery
 from casty_trio.actors.subscriptions import LocalReceptionist, SystemEventStream
 from casty_trio.actors.system_shutdown import Shutdown
-from casty_trio.actors.timeout_reasons import Delays
+from casty_trio.actors.timeout_reasons import TimeoutExplainer
 from casty_trio.actors.tracing_switch import open_tracer
 from casty_trio.actors.tree import draw
 from casty_trio.actors.watchdog import Watchdog
@@ -97,7 +97,7 @@ class ActorRuntime(BaseRuntime):
     ) -> None:
         super().__init__(name, settings, env, node_id)
         self._process = os.getpid()
-        self._delays = Delays(self)
+        self._timeout_explainer = TimeoutExplainer(self)
         self.event_stream: SystemEventStream = SystemEventStream(self)
         self._root: Children[ActorCell[Any]] = Children("")
         self.services: LocalReceptionist = LocalReceptionist(self)
@@ -224,7 +224,7 @@ class ActorRuntime(BaseRuntime):
         self._root.add(cell)
         return cell
 
-    def begin_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]:
+    def start_durable(self, ref: ActorRef[Any], behavior: Durable[Any]) -> Awaitable[Behavior[Any]]:
         if self.persistence is None:
             raise UsageError(
                 f"{ref.path} is durable: give its system a store, such as store=SqliteStore('state.db'); the actors of a "
@@ -333,7 +333,7 @@ class ActorRuntime(BaseRuntime):
                 raise message_factory_error(msg_factory) from None
             raise
         slot.may_call = False
-        is_handled = slot.callee is not None and slot.callee.answer(slot)
+        is_handled = slot.callee is not None and slot.callee.handle_directly(slot)
         if not slot.closed:
             self.asks.add(slot)  # also without a time-out, because the end of the system closes it
             try:
@@ -344,7 +344,7 @@ class ActorRuntime(BaseRuntime):
         elif (turn := self._ask_turn).asks_left and now < turn.ends:
             turn.asks_left -= 1
         else:
-            await turn.begin_next()
+            await turn.start_next()
         return slot.result()
 
     def _check_plain_ref(self, ref: ActorRef[Any], watch: bool, idempotency_key: str | None) -> None:
@@ -357,7 +357,7 @@ class ActorRuntime(BaseRuntime):
             raise UsageError(f"{ref!r} is no durable actor, so it cannot remember an idempotency key")
 
     def explain_delay(self, slot: ReplySlot) -> Delay | None:
-        return self._delays.explain(slot)
+        return self._timeout_explainer.explain(slot)
 
     # --- Events and counts --------------------------------------------------------------------------------------------
 

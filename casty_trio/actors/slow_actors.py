@@ -53,7 +53,7 @@ class SlowActors:
         self._watch_deadline = watch_deadline
         self._log = log
         self._repeat_log = repeat_log
-        self._began: dict[WatchedActor, float] = {}
+        self._started_at: dict[WatchedActor, float] = {}
         self._limits: dict[WatchedActor, ScheduledCall] = {}
         self._long_queues: set[WatchedActor] = set()
         self._checked_at = -math.inf
@@ -61,9 +61,9 @@ class SlowActors:
 
     # --- Handlers -----------------------------------------------------------------------------------------------------
 
-    def begin_handler(self, cell: WatchedActor, now: float, timeout: float) -> None:
+    def start_handler(self, cell: WatchedActor, now: float, timeout: float) -> None:
         """The actor awaits the result of a handler. After ``timeout`` seconds, the handler is cancelled."""
-        self._began[cell] = now
+        self._started_at[cell] = now
         if now + self._slow_after < self._next_check.deadline:
             self._check_at(now + self._slow_after)
         if timeout < math.inf:
@@ -72,18 +72,18 @@ class SlowActors:
 
     def end_handler(self, cell: WatchedActor) -> None:
         """The handler has ended, or the actor waits for something that is no handler."""
-        self._began.pop(cell, None)
+        self._started_at.pop(cell, None)
         if cell in self._limits:
             self._limits.pop(cell).close()
 
     @property
     def handlers(self) -> Mapping[WatchedActor, float]:
         """The actors that await a handler, each with the time of its start. The oldest comes first."""
-        return self._began
+        return self._started_at
 
     def handler_started_at(self, cell: WatchedActor) -> float | None:
         """The start of the handler that an actor awaits, in scheduler time; None if it awaits none."""
-        return self._began.get(cell)
+        return self._started_at.get(cell)
 
     def _check_at(self, deadline: float) -> None:
         self._next_check.close()
@@ -94,12 +94,12 @@ class SlowActors:
         """Log the handlers that have reached one of the `WARNING_STEPS` since the last check."""
         before, now = self._checked_at, current_time()
         self._checked_at, next_due = now, math.inf
-        for cell, began in list(self._began.items()):
+        for cell, started_at in list(self._started_at.items()):
             slow_after = max(self._slow_after, cell.expected_duration)
-            times = (began + step * slow_after for step in WARNING_STEPS)
+            times = (started_at + step * slow_after for step in WARNING_STEPS)
             due = next((time for time in times if time > before), math.inf)
             if due <= now:
-                self._warn(cell, "slow handlers", f"has been handling one message for {now - began:.0f} s")
+                self._warn(cell, "slow handlers", f"has been handling one message for {now - started_at:.0f} s")
                 due = next((time for time in times if time > now), math.inf)
             next_due = min(next_due, due)
         self._check_at(max(next_due, now + self._slow_after / 10))  # not more often: a check looks at all handlers

@@ -30,7 +30,7 @@ from opentelemetry.context import Context
 from opentelemetry.trace import Link, NonRecordingSpan, Span, SpanContext, SpanKind, StatusCode, TraceFlags, TraceState
 
 from casty_trio.actors.baggage import MAX_ENTRIES, encode_baggage, with_baggage
-from casty_trio.actors.current_message import PresentMessage
+from casty_trio.actors.current_message import CurrentMessage
 from casty_trio.actors.signals import UndecidedFailure
 from casty_trio.errors import ApplicationError
 from casty_trio.logs import Log, library_logger
@@ -41,7 +41,7 @@ from casty_trio.model.ref import Destination
 from casty_trio.model.traced_message import LAST_TIME, MAX_BAGGAGE, TraceContext, TracedMessage
 from casty_trio.serialization.type_names import wire_name
 
-LONGEST_CHAIN: Final = 60.0
+MAX_CHAIN_DURATION: Final = 60.0
 """Seconds after the first message of a trace from which a tell or a timer begins a new trace, with a link to the old one."""
 
 MAX_HOPS: Final = 32
@@ -85,7 +85,7 @@ def current_context(context: Context) -> Generator[None]:
 class TracedActor(Protocol):
     """The member of an `ActorCell` that spans describe."""
 
-    present: PresentMessage
+    current: CurrentMessage
 
 
 class OpenSpan(NamedTuple):
@@ -157,7 +157,7 @@ class TracedAsk:
         self._span: OpenSpan | None = None
 
     def __call__(self, reply_to: object) -> Any:
-        message, self._span = self._tracer.begin_send(self._ref, self._msg_factory(reply_to), may_begin_trace=True)
+        message, self._span = self._tracer.start_send(self._ref, self._msg_factory(reply_to), may_start_trace=True)
         return message
 
     def __enter__(self) -> TracedAsk:
@@ -203,7 +203,7 @@ class Tracer:
         if not _is_traced(parent):
             yield
             return
-        opened = self._begin(name, SpanKind.INTERNAL, parent, attributes, cause, may_link=True)
+        opened = self._start_or_link(name, SpanKind.INTERNAL, parent, attributes, cause, may_link=True)
         try:
             with current_context(opened.context):
                 yield
@@ -216,7 +216,7 @@ class Tracer:
 
     def tell(self, ref: Any, message: Any) -> Any:
         """Record a tell. Returns the message in its envelope, or as it is outside a trace."""
-        message, span = self.begin_send(ref, message, may_begin_trace=False)
+        message, span = self.start_send(ref, message, may_start_trace=False)
         if span is not None:
             span.end()
         return message
@@ -226,11 +226,11 @@ class Tracer:
         is_needed = type(msg_factory) is not TracedAsk and callable(msg_factory) and getattr(ref, "_tracer", None)
         return TracedAsk(self, ref, msg_factory) if is_needed else None
 
-    def begin_send(self, ref: Any, message: Any, *, may_begin_trace: bool) -> tuple[Any, OpenSpan | None]:
+    def start_send(self, ref: Any, message: Any, *, may_start_trace: bool) -> tuple[Any, OpenSpan | None]:
         """Return the message in its envelope, and its ``send`` span. Only the call of a method may begin a trace."""
         parent = trace.get_current_span()
         is_traced = _is_traced(parent)
-        if not is_traced and (parent is _SILENT or not may_begin_trace):
+        if not is_traced and (parent is _SILENT or not may_start_trace):
             return message, None
         content, entity_id = _content_of(message)
         if not _is_call(content) and (not is_traced or _is_internal(content)):
@@ -272,17 +272,17 @@ class Tracer:
 
     # --- Receivers ----------------------------------------------------------------------------------------------------
 
-    def begin_handler(self, cell: TracedActor, cause: TraceContext) -> OpenSpan:
-        """Begin the ``process`` span for the present message of an actor, and record for what the message has waited."""
-        present, parent = cell.present, _span_of(cause)
-        loaded, present.loaded = present.loaded, None
-        may_link = present.slot is None  # the caller of an ask still waits, so its trace has not ended
+    def start_handler(self, cell: TracedActor, cause: TraceContext) -> OpenSpan:
+        """Begin the ``process`` span for the current message of an actor, and record for what the message has waited."""
+        current, parent = cell.current, _span_of(cause)
+        loaded, current.loaded = current.loaded, None
+        may_link = current.slot is None  # the caller of an ask still waits, so its trace has not ended
         if not _is_traced(parent) or not (_is_sampled(parent) or (may_link and self._is_far(cause))):
             return self._opened(parent, _context_after(cause))
-        name, attributes = self._describe_current(present)
+        name, attributes = self._describe_current(current)
         processing = _with_operation(attributes, "process")
         now = self._wall_time()
-        opened = self._begin(f"process {name}", SpanKind.CONSUMER, parent, processing, cause, may_link=may_link)
+        opened = self._start_or_link(f"process {name}", SpanKind.CONSUMER, parent, processing, cause, may_link=may_link)
         if opened.span.is_recording():
             is_new_trace = opened.span.get_span_context().trace_id != parent.get_span_context().trace_id
             parent = opened.span if is_new_trace else parent
@@ -292,25 +292,25 @@ class Tracer:
         return opened
 
     def leave_task(self) -> None:
-        """Undo `OpenSpan.enter_task` in the present task, unless the program has begun another span since."""
+        """Undo `OpenSpan.enter_task` in the current task, unless the program has begun another span since."""
         received = cast("tuple[Span, Context] | None", contexts.get_value(_RECEIVED))
         if received is not None and received[0] is trace.get_current_span():
             contexts.attach(received[1])
 
     def start_commit(self, cell: TracedActor) -> OpenSpan | None:
-        """Begin the ``commit`` span for the change of the present handler; None unless the handler is sampled."""
+        """Begin the ``commit`` span for the change of the current handler; None unless the handler is sampled."""
         parent = trace.get_current_span()
         if not _is_sampled(parent):
             return None
-        name, attributes = self._describe_current(cell.present)
+        name, attributes = self._describe_current(cell.current)
         return OpenSpan(self._start(f"commit {name}", SpanKind.INTERNAL, parent, attributes), Context(), self._wall_time)
 
     # --- Spans --------------------------------------------------------------------------------------------------------
 
     def _is_far(self, cause: TraceContext) -> bool:
-        return cause.hops >= MAX_HOPS or self._wall_time() - cause.since > LONGEST_CHAIN
+        return cause.hops >= MAX_HOPS or self._wall_time() - cause.since > MAX_CHAIN_DURATION
 
-    def _begin(
+    def _start_or_link(
         self,
         name: str,
         kind: SpanKind,
@@ -342,17 +342,17 @@ class Tracer:
         at: float | None = None,
     ) -> Span:
         """Start a span. Samplers and processors see the baggage of ``base``, by default that of the current context."""
-        context, began = trace.set_span_in_context(parent, base), self._wall_time() if at is None else at
-        return self._tracer.start_span(name, context, kind, attributes, start_time=_nanoseconds(began))
+        context, started_at = trace.set_span_in_context(parent, base), self._wall_time() if at is None else at
+        return self._tracer.start_span(name, context, kind, attributes, start_time=_nanoseconds(started_at))
 
     def _record(
-        self, name: str, parent: Span, attributes: dict[str, Any], base: Context, began: float, ended: float
+        self, name: str, parent: Span, attributes: dict[str, Any], base: Context, started_at: float, ended: float
     ) -> None:
-        self._start(name, SpanKind.INTERNAL, parent, attributes, base, began).end(_nanoseconds(ended))
+        self._start(name, SpanKind.INTERNAL, parent, attributes, base, started_at).end(_nanoseconds(ended))
 
-    def _describe_current(self, present: PresentMessage) -> tuple[str, dict[str, Any]]:
-        destination = present.ref._destination  # pyright: ignore[reportPrivateUsage] # hidden from programs only
-        return self._describe(destination, present.message)
+    def _describe_current(self, current: CurrentMessage) -> tuple[str, dict[str, Any]]:
+        destination = current.ref._destination  # pyright: ignore[reportPrivateUsage] # hidden from programs only
+        return self._describe(destination, current.message)
 
     def _describe(self, destination: Destination, message: Any) -> tuple[str, dict[str, Any]]:
         """The end of a span's name, and its attributes. The name contains no path, because a path may contain ids."""

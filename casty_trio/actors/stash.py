@@ -16,7 +16,7 @@ from casty_trio.serialization.size_estimate import estimate_size
 
 if TYPE_CHECKING:
     from casty_trio.actors.base_runtime import BaseRuntime
-    from casty_trio.actors.current_message import PresentMessage
+    from casty_trio.actors.current_message import CurrentMessage
     from casty_trio.actors.mailbox_items import StoredItem
 
 M = TypeVar("M")
@@ -34,7 +34,7 @@ class ActorStash(context.Stash[M]):
     _runtime: BaseRuntime
     _ref: MailboxRef[Any]
     _mailbox: MailboxChannel[Any]
-    _present: PresentMessage
+    _current: CurrentMessage
     _asked: int = 0  # `id` of the last ask whose message was added: a ref would keep its connection in memory
     _bytes: int = 0  # at least the memory of the items, if it is limited
     _items: list[object] = field(default_factory=lambda: [])
@@ -66,14 +66,14 @@ class ActorStash(context.Stash[M]):
         if self.stored is not None and self.stored.message is message:
             self._items.append(self.stored)  # its message stays in the store, and is counted when it is handled
             self.stored = None
-            self._present.on_stashed(message)
+            self._current.on_stashed(message)
             return
-        slot = self._present.ask_of(message)
-        answered = slot is not None and slot.closed and slot.deadline > self._runtime.clock()
+        slot = self._current.ask_of(message)
+        has_reply = slot is not None and slot.closed and slot.deadline > self._runtime.clock()
         item = message if self._runtime.tracer is None else self._runtime.tracer.carry(message)
-        if slot is None or answered:  # nobody waits, but the message still has to be handled
+        if slot is None or has_reply:  # nobody waits, but the message still has to be handled
             self._items.append(item)
-            self._present.on_stashed(message)
+            self._current.on_stashed(message)
         else:
             self._asked, slot.returnable = id(slot), False
             slot.held_by = self._ref  # as in the mailbox: only this actor can reply

@@ -253,13 +253,13 @@ class SystemEventStream(EventStream):
 REPORT_INTERVAL: Final = 0.05
 """The shortest time in seconds between two reports of combined changes, whose work may be expensive."""
 
-LONGEST_REPORT_INTERVAL: Final = 3.0
+MAX_REPORT_INTERVAL: Final = 3.0
 """The interval grows up to this value, so that reports take only a tenth of the time."""
 
 
 def next_report(started: float, ended: float) -> float:
-    """The earliest time of the next report of combined changes, after one that began and ended at these times."""
-    return ended + min(max(REPORT_INTERVAL, 9 * (ended - started)), LONGEST_REPORT_INTERVAL)
+    """The earliest time of the next report of combined changes, after one that started_at and ended at these times."""
+    return ended + min(max(REPORT_INTERVAL, 9 * (ended - started)), MAX_REPORT_INTERVAL)
 
 
 class RemoteListings:

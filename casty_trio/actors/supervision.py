@@ -6,14 +6,14 @@ background task arrives as a signal, which the loop raises before the next messa
 
 | Decision | The actor | The siblings that the strategy includes |
 | --- | --- | --- |
-| resume | continues with its present behaviour; it stops if it has none yet | are not affected |
+| resume | continues with its current behaviour; it stops if it has none yet | are not affected |
 | restart | enters `RESTARTING` | get a `RestartOrder` |
 | stop | ends with the failure | stop |
 | escalate | ends with the failure, which `Children.escalate` passes on | are not affected |
 
-In each case, the ask of the present message fails, and the message is not handled again.
+In each case, the ask of the current message fails, and the message is not handled again.
 
-A signal waits for the present handler, but not forever. If the signal will end the instance, the handler is cancelled when
+A signal waits for the current handler, but not forever. If the signal will end the instance, the handler is cancelled when
 its grace period is over.
 """
 
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from casty_trio.actors.base_runtime import BaseRuntime
     from casty_trio.actors.children import Child, Children
     from casty_trio.actors.current_behavior import CurrentBehavior
-    from casty_trio.actors.current_message import PresentMessage
+    from casty_trio.actors.current_message import CurrentMessage
     from casty_trio.actors.dispatch import Dispatcher
     from casty_trio.model.ref import ActorRef
 
@@ -70,7 +70,7 @@ class Supervision:
     _parent: Children[Any]
     _life: LifeCycle
     _behavior: CurrentBehavior
-    _present: PresentMessage
+    _current: CurrentMessage
     _meter: ActorMeter
     _stops_escalation: bool
     signals: deque[Signal] | None = None
@@ -158,7 +158,7 @@ class Supervision:
         self.add_signal(OverdueHandler(error))
 
     def raise_cancelling_signal(self, dispatcher: Dispatcher) -> None:
-        """The scope was cancelled. Unless the actor stops, give up the present message, and raise the responsible signal."""
+        """The scope was cancelled. Unless the actor stops, give up the current message, and raise the responsible signal."""
         if self._life.is_stopping or not self.signals:
             return
         signal = next(filter(self._ends_instance, self.signals), self.signals[0])
@@ -169,12 +169,12 @@ class Supervision:
         if isinstance(signal, OverdueHandler):
             why = "it took too long"
         dispatcher.report_cancelled(why)
-        present = self._present
-        if present.slot is not None and present.slot.repeated:  # a durable actor was searching for the first reply
+        current = self._current
+        if current.slot is not None and current.slot.repeated:  # a durable actor was searching for the first reply
             error = OutcomeUnknownError(f"{self._ref.path} may have handled the message before, and was cancelled")
-            repeat_or_fail(present.slot, error)
-            present.slot = None
-        present.fail_ask(signal.failure, f"had its handler cancelled, because {why}")
+            repeat_or_fail(current.slot, error)
+            current.slot = None
+        current.fail_ask(signal.failure, f"had its handler cancelled, because {why}")
         raise signal
 
     # --- Decisions ----------------------------------------------------------------------------------------------------
@@ -182,13 +182,13 @@ class Supervision:
     def recovers_from(self, error: BaseException) -> bool:
         """Decide about a failure or a signal that the loop has raised. Returns whether the actor resumes or restarts."""
         if isinstance(error, RestartOrder):
-            return self._begin_restart(error)
+            return self._enter_restarting(error)
         failure = error.failure if isinstance(error, UndecidedFailure) else as_failure(error)
         assert failure is not None  # the caller has checked it
         verdict = self._verdict(failure, is_counted=not isinstance(error, StoredMessageFailure))
         if isinstance(verdict, RestartOrder):
             self._fail_message(failure, "and restarts")
-            return self._begin_restart(verdict)
+            return self._enter_restarting(verdict)
         if verdict is Directive.resume and self._behavior.handler is not None:
             self._fail_message(failure, "and goes on")
             return True
@@ -277,7 +277,7 @@ class Supervision:
 
     # --- The end of an instance ---------------------------------------------------------------------------------------
 
-    def _begin_restart(self, order: RestartOrder) -> bool:
+    def _enter_restarting(self, order: RestartOrder) -> bool:
         """Enter `RESTARTING`, unless the actor has to stop. Later failures of the old instance have no effect."""
         if self._life.has_to_stop:
             return False
@@ -318,13 +318,13 @@ class Supervision:
     # --- Reports ------------------------------------------------------------------------------------------------------
 
     def _fail_message(self, failure: Exception, consequence: str) -> None:
-        """Report a failure, fail the ask of the present message, and drop the message."""
-        self._present.fail_ask(failure, "failed")
-        message, self._present.message = self._present.message, None
+        """Report a failure, fail the ask of the current message, and drop the message."""
+        self._current.fail_ask(failure, "failed")
+        message, self._current.message = self._current.message, None
         self._meter.end_with("failed", message)
         # Otherwise, each `ActorFailed` could cause the next.
         is_published = not isinstance(message, events.ActorFailed)
-        method = "" if message is None else self._present.ref.method_of(message)
+        method = "" if message is None else self._current.ref.method_of(message)
         place = f" in {method.replace('%', '%%')}" if method else ""
         self.report(failure, f"%s failed{place}, {consequence}", method=method, published=is_published)
 

@@ -60,7 +60,7 @@ class TaskRun:
         _has_returned: whether the function has ended. A channel that outlives it has no effect on the actor.
         _last_ask: the ask of the message that was received last, if it was open when the function received again.
         _span: the ``process`` span of the message that was received last, until the function receives again.
-        _pause: is set when the present `DispatchPause` is over; None if there is none.
+        _pause: is set when the current `DispatchPause` is over; None if there is none.
     """
 
     def __init__(self, cell: ActorCell[Any], behavior: TaskBehavior[Any]) -> None:
@@ -87,8 +87,8 @@ class TaskRun:
             await check
         cell.behavior.forget_handler()  # as in a setup, the actor cannot resume after a failure before the first `receive`
         cell.behavior.task = self._behavior
-        cell.present.has_earlier = True
-        task.begin_step()
+        cell.current.has_earlier = True
+        task.start_step()
         try:
             await self._call()
         except BaseException as error:
@@ -97,7 +97,7 @@ class TaskRun:
             raise
         finally:
             task.end_step()
-            cell.present.has_earlier = False
+            cell.current.has_earlier = False
             has_ended, self._has_ended, self._has_returned = self._has_ended, True, True
             self._wake_all()  # tasks that the function has left behind
             cell.runtime.slow_actors.end_handler(cell)
@@ -136,9 +136,9 @@ class TaskRun:
 
     def _restore_last_ask(self) -> None:
         """Let a failure reach the last ask, also if the function has looked for another message in vain."""
-        present, slot = self._cell.present, self._last_ask
-        if present.slot is None and slot is not None and slot.held_by is present:
-            present.slot = slot
+        current, slot = self._cell.current, self._last_ask
+        if current.slot is None and slot is not None and slot.held_by is current:
+            current.slot = slot
 
     # --- The channel --------------------------------------------------------------------------------------------------
 
@@ -198,7 +198,7 @@ class TaskRun:
             if not self._receiving and not self._has_returned:
                 cell.busy_since = cell.runtime.clock()
                 if not self._has_ended:  # from then on, only the grace period applies
-                    cell.runtime.slow_actors.begin_handler(cell, cell.busy_since, cell.policy.handler_timeout)
+                    cell.runtime.slow_actors.start_handler(cell, cell.busy_since, cell.policy.handler_timeout)
 
     async def _wait(self) -> None:
         if self._is_mailbox_awaited or self._pause is not None:
@@ -224,18 +224,18 @@ class TaskRun:
         if self._cell.runtime.tracer is not None:
             self._cell.runtime.tracer.leave_task()
 
-    def _begin_span(self) -> None:
-        tracer, cause = self._cell.runtime.tracer, self._cell.present.cause
+    def _start_span(self) -> None:
+        tracer, cause = self._cell.runtime.tracer, self._cell.current.cause
         if tracer is not None and cause is not None:
-            self._span = tracer.begin_handler(self._cell, cause)
+            self._span = tracer.start_handler(self._cell, cause)
             self._span.enter_task()
 
     def _end_message(self) -> None:
         self._end_span()
-        dispatcher, slot = self._cell.dispatcher, self._cell.present.slot
+        dispatcher, slot = self._cell.dispatcher, self._cell.current.slot
         if slot is not None:
             self._last_ask = None if slot.closed else slot
-            dispatcher.detach_answered()
+            dispatcher.detach_replied_ask()
         dispatcher.end_message()
 
     def _take(self) -> object:
@@ -257,9 +257,9 @@ class TaskRun:
                 self._follow(opened.pending)
             else:
                 self._last_ask = None
-                self._begin_span()
+                self._start_span()
                 if cell.mailbox.meter is not None:
-                    cell.meter.begin(cell.present.message, has_waited=True)
+                    cell.meter.start(cell.current.message, has_waited=True)
                 cell.behavior.notify_observers(opened.signal if isinstance(opened, WatchNotice) else opened)
                 return self._message_for(opened.signal) if isinstance(opened, WatchNotice) else opened
         raise EndOfChannel

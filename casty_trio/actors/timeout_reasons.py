@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from casty_trio.actors.current_message import PresentMessage
+from casty_trio.actors.current_message import CurrentMessage
 from casty_trio.actors.refs import AskedMessage, ReplySlot
 from casty_trio.actors.watchdog import WAITS_FOR_STORE
 from casty_trio.errors import WaitedFor
@@ -53,7 +53,7 @@ class MailboxSearch(msgspec.Struct):
     details: str
 
 
-class Delays:
+class TimeoutExplainer:
     """Explains the open asks of one system."""
 
     def __init__(self, runtime: BaseRuntime) -> None:
@@ -69,7 +69,7 @@ class Delays:
         if ask_carrier is not None:
             return ask_carrier(slot)
         holder: Any = getattr(slot, "held_by", None)
-        if isinstance(holder, PresentMessage):
+        if isinstance(holder, CurrentMessage):
             ref: Any = holder.ref  # a `LocalRef`
             return self._after_mailbox(slot, ref.cell)
         if holder is not None:
@@ -80,7 +80,7 @@ class Delays:
         durable = cell.extras.durable
         if durable is not None and durable.holds_reply(slot):
             return self._here("store", "the message was handled, and its reply waited for the store")
-        if cell.present.slot is not slot:
+        if cell.current.slot is not slot:
             return self._here("reply", "the message was handled without a reply")
         seconds, place = self._duration(cell), cell.waiting_place()
         if place == WAITS_FOR_STORE:
@@ -112,7 +112,7 @@ class Delays:
 
     def _activity(self, cell: ActorCell[Any]) -> tuple[WaitedFor, str, str]:
         """The reason why an actor does not take its next message; see `MailboxSearch`."""
-        place, has_message = cell.waiting_place(), cell.present.message is not None
+        place, has_message = cell.waiting_place(), cell.current.message is not None
         if cell.policy.is_suspended() and not has_message:
             return "host", ", until the node is sure that it may run the actor", ""
         if place == WAITS_FOR_STORE:  # a flooded entity also does that most of the time, but it has a message then
@@ -126,8 +126,8 @@ class Delays:
         return "mailbox", activity, _details(cell, place)
 
     def _duration(self, cell: ActorCell[Any]) -> str:
-        began = self._runtime.slow_actors.handler_started_at(cell)
-        return "" if began is None else f" for {self._runtime.clock() - began:.1f} s"
+        started_at = self._runtime.slow_actors.handler_started_at(cell)
+        return "" if started_at is None else f" for {self._runtime.clock() - started_at:.1f} s"
 
     def _here(self, waited_for: WaitedFor, text: str, details: str = "") -> Delay:
         runtime = self._runtime
@@ -135,6 +135,6 @@ class Delays:
 
 
 def _details(cell: ActorCell[Any], place: str) -> str:
-    message = cell.present.message
+    message = cell.current.message
     name = "" if message is None else cell.ref.method_of(message) or type(message).__name__
     return f"{name} {place}".strip()

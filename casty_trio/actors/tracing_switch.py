@@ -45,7 +45,7 @@ def open_tracer(settings: TraceSettings, env: Env, node_id: Callable[[], str]) -
 
 
 def leave_trace() -> None:
-    """Let the present task forget the span that it has inherited from the code that started it."""
+    """Let the current task forget the span that it has inherited from the code that started it."""
     if _is_imported():
         from opentelemetry import context
 

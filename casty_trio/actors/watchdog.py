@@ -20,7 +20,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from casty_trio.actors.actor_task import ActorTask, borrowed_context, task_in
-from casty_trio.actors.loop_lag import LoopLateness
+from casty_trio.actors.loop_lag import LoopLag
 from casty_trio.actors.recent_problems import LIBRARIES
 from casty_trio.event_loop import EventLoop
 from casty_trio.event_loop.interface import module_of
@@ -57,8 +57,8 @@ class Watchdog:
         self._runtime = runtime
         self._recorder = recorder
         self._limit = limit
-        self._answered = True
-        self._asked_at = 0.0
+        self._has_pong = True
+        self._pinged_at = 0.0
         self._next_log = 0.0  # the duration after which the next warning is logged
         self._paths: list[str] = []
         self._attempt: object = None  # the attempt of a durable actor that the last checks have found
@@ -66,7 +66,7 @@ class Watchdog:
         self._logged: tuple[float, str, str] | None = None
         self._stop: Callable[[], None] | None = None
         every = limit / CHECKS_PER_LIMIT
-        self._lateness = LoopLateness(runtime.env.now, every)
+        self._lateness = LoopLag(runtime.env.now, every)
         self._endless_code = EndlessCodeDetector(every)
         if limit < math.inf:
             self._stop = runtime.env.observe_thread(every, self._check, f"{runtime.name} (watchdog)")
@@ -83,31 +83,31 @@ class Watchdog:
 
     def _check(self, frame: Callable[[], FrameType | None]) -> bool:
         """One check of the thread. Returns whether the thread continues."""
-        if not self._answered:
+        if not self._has_pong:
             self._find_actor(frame())
             self._find_message(frame())
             self._endless_code.check(frame())
             return True
         try:
-            self._ask()
+            self._ping()
         except RuntimeError:  # the event loop has ended, and the system was not closed properly
             return False
         return True
 
-    def _ask(self) -> None:
-        self._answered, self._attempt = False, None
-        self._asked_at, self._next_log = self._runtime.env.now(), self._limit
+    def _ping(self) -> None:
+        self._has_pong, self._attempt = False, None
+        self._pinged_at, self._next_log = self._runtime.env.now(), self._limit
         self._paths.clear()
-        self._runtime.loop.call_from_thread(self._answer)
+        self._runtime.loop.call_from_thread(self._pong)
 
     def _find_actor(self, frame: FrameType | None) -> None:
         now, found = self._runtime.env.now(), find_running_actor(self._runtime.loop, frame)
         if found is not None:
             path, where = found
             self._paths.append(path)
-            if now - self._asked_at >= self._next_log:
+            if now - self._pinged_at >= self._next_log:
                 self._next_log *= 10
-                self._log(now - self._asked_at, where)
+                self._log(now - self._pinged_at, where)
 
     def _find_message(self, frame: FrameType | None) -> None:
         """Record the message of a blocking durable handler. Checks count, not seconds, because of pauses of the process."""
@@ -123,20 +123,20 @@ class Watchdog:
     def _log(self, seconds: float, where: str) -> None:
         # If the checks found several actors, each one took a part of the time, and the warning names none of them.
         path = self._paths[0] if len(set(self._paths)) == 1 else ""
-        self._logged = self._asked_at, path, where
+        self._logged = self._pinged_at, path, where
         text = "the event loop has been blocked for %.1f s, so nothing else runs: %s is at %s"
         are_many = len(set(self._paths) - {""}) > 1
         nameless = "many actors are busy in turn, and the latest" if are_many else "code that belongs to no single actor"
         self._runtime.log.warning(text, seconds, path or nameless, where)
 
-    def _answer(self) -> None:
+    def _pong(self) -> None:
         """The callback in the loop: publishes `LoopBlocked` if a warning was logged."""
         self._lateness.beat()
         logged, self._logged = self._logged, None
         if logged is not None:
             since, path, where = logged
             self._runtime.publish(LoopBlocked, self._runtime.env.now() - since, path, where)
-        self._answered = True
+        self._has_pong = True
 
 
 def find_running_actor(loop: EventLoop, frame: FrameType | None) -> tuple[str, str] | None:

@@ -37,7 +37,7 @@ class ActorHandle:
     @property
     def current_ask(self) -> ReplySlot | None:
         """The ask that has brought the current message; None for other messages."""
-        return self._cell.present.slot
+        return self._cell.current.slot
 
     def end_message(self) -> None:
         """From now on, a cancellation of the actor does not fail the current ask."""
@@ -110,7 +110,7 @@ class ActorHandle:
     def detach_from_stash(self, slot: ReplySlot) -> None:
         """The handler has replied to an ask, and has stashed its message. Keep the message without the ask."""
         self._cell.extras.stash.detach(slot)
-        slot.held_by = self._cell.present
+        slot.held_by = self._cell.current
 
     def drop_stashed_copy(self, slot: ReplySlot) -> None:
         """An ask was repeated. Remove its earlier message from the stash."""

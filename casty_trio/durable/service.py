@@ -301,7 +301,7 @@ class PersistenceService:
             self._retention.keep(*key, behavior.event_retention)
         if self._runtime.tracer is not None:
             now = self._runtime.env.wall_time()
-            cell.present.loaded = now - (current_time() - began), now
+            cell.current.loaded = now - (current_time() - began), now
         self._runtime.publish(StateRecovered, cell.ref, current_time() - began, events)
         if stored.has_messages:
             actor.inbox.knows_all_timers = False
@@ -766,7 +766,7 @@ class PersistenceService:
             if self.calls.problem:
                 error = StoreUnavailableError(self.calls.problem)
                 cells = [*self._loading, *(actor.cell for actor in self._actors.values())]
-                present = [cell.present.slot for cell in cells if cell.busy_since is not None]  # such as a search for a key
+                present = [cell.current.slot for cell in cells if cell.busy_since is not None]  # such as a search for a key
                 cells = [cell for cell in cells if cell.mailbox.items]
                 asks = [slot for actor in self._changed for change in actor.changes for slot in change.asks]
                 asks += filter(None, present)
@@ -799,6 +799,6 @@ def _allow_repetitions(actor: DurableActor, *, is_in_doubt: bool) -> None:
     cell, changed = actor.cell, [slot for change in actor.changes for slot in change.asks]
     in_doubt = {id(slot) for slot in actor.changes.sent_asks() if is_in_doubt and slot.key is None}
     queued = [item.slot for item in cell.mailbox.items if type(item) is AskedMessage]
-    for slot in (*changed, cell.present.slot, *queued):
+    for slot in (*changed, cell.current.slot, *queued):
         if slot is not None and id(slot) not in in_doubt:
             slot.allow_repetition()

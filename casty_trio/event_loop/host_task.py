@@ -34,7 +34,7 @@ class HostTask(AbstractAsyncContextManager[None]):
         self._leaving: asyncio.Future[None] = loop.create_future()
         self._scope = anyio.CancelScope()
         self._body = cast("asyncio.Task[Any]", asyncio.current_task())
-        self._former_cancels = self._body.cancelling()
+        self._previous_cancels = self._body.cancelling()
         self._has_cancelled_body = False
         self._failure: BaseException | None = None
 
@@ -83,7 +83,7 @@ class HostTask(AbstractAsyncContextManager[None]):
         self._leaving.set_result(None)
         cancellation = await self._wait_for_host()
         is_own = self._has_cancelled_body and asyncio.current_task() is self._body
-        is_own = is_own and self._body.uncancel() <= self._former_cancels
+        is_own = is_own and self._body.uncancel() <= self._previous_cancels
         failure, self._failure = self._failure, None
         raised = [each for each in (_without_cancellations(error), failure) if each is not None]
         try:

@@ -103,13 +103,13 @@ class EventLoop(ABC):
 
     @abstractmethod
     def suspend(self) -> tuple[object, Callable[[], object]]:
-        """Delay the present task, which was about to continue. It still counts as woken, so no cancellation overtakes.
+        """Delay the current task, which was about to continue. It still counts as woken, so no cancellation overtakes.
 
         Returns:
             The value that the task's coroutine has to yield to the scheduler, and a function that continues the task.
         """
 
-    # --- The present task ---------------------------------------------------------------------------------------------
+    # --- The current task ---------------------------------------------------------------------------------------------
 
     @abstractmethod
     def current_task(self) -> NativeTask | None:

@@ -167,11 +167,11 @@ def certificate_uri(system: str, role: str, name: str = "") -> str:
     return "casty://" + "/".join(quote_name(part, safe="") for part in (system, role, name) if part)
 
 
-def vouches(uris: Iterable[str], system: str, role: str, node_id: str = "") -> bool:
+def is_valid_for_peer(uris: Iterable[str], system: str, role: str, node_id: str = "") -> bool:
     """Whether a certificate with these URIs is valid for a peer.
 
     Examples:
-        >>> vouches(["casty://shop/node"], "shop", "node", "node-1"), vouches(["casty://shop/client"], "shop", "node")
+        >>> is_valid_for_peer(["casty://shop/node"], "shop", "node", "node-1"), is_valid_for_peer(["casty://shop/client"], "shop", "node")
         (True, False)
     """
     whole = certificate_uri(system, role)

@@ -178,12 +178,12 @@ class ExplicitShards(AllocationStrategy):
         return self._named(shard, hosts) or self.otherwise.allocate(shard, hosts)
 
     def rebalance(self, hosts: Sequence[ShardHost], moving: int) -> Mapping[int, ShardHost]:
-        most = max(0, self.parallel - moving)
-        moves = _first_moves(hosts, lambda shard: self._named(shard, hosts), most)
+        limit = max(0, self.parallel - moving)
+        moves = _first_moves(hosts, lambda shard: self._named(shard, hosts), limit)
         named = {shard for host in hosts for shard in host.shards if self._named(shard, hosts)}
         free = [replace(host, shards=tuple(shard for shard in host.shards if shard not in named)) for host in hosts]
         others = self.otherwise.rebalance(free, moving + len(moves))
-        return dict(islice({**moves, **others}.items(), most))
+        return dict(islice({**moves, **others}.items(), limit))
 
     def _named(self, shard: int, hosts: Sequence[ShardHost]) -> ShardHost | None:
         node_id = self.homes.get(shard)
@@ -237,12 +237,12 @@ def _best_to_move(hosts: Sequence[ShardHost], loads: Mapping[int, Sequence[int]]
     return next(movable, (hosts[0].uid, loads[hosts[0].uid][-1]))
 
 
-def _first_moves(hosts: Sequence[ShardHost], choose: Callable[[int], ShardHost | None], most: int) -> dict[int, ShardHost]:
-    """Return up to ``most`` moves to the hosts that ``choose`` returns. Shards in `ShardHost.staying` come last."""
+def _first_moves(hosts: Sequence[ShardHost], choose: Callable[[int], ShardHost | None], limit: int) -> dict[int, ShardHost]:
+    """Return up to ``limit`` moves to the hosts that ``choose`` returns. Shards in `ShardHost.staying` come last."""
     pairs = [(place, shard, host) for host in hosts for place, shard in enumerate(reversed(host.shards))]
     pairs.sort(key=lambda each: (each[1] in each[2].staying, each[0]))  # from all hosts in turn
     chosen = ((shard, choose(shard), host) for _, shard, host in pairs)
-    return dict(islice(((shard, target) for shard, target, host in chosen if target and target.uid != host.uid), most))
+    return dict(islice(((shard, target) for shard, target, host in chosen if target and target.uid != host.uid), limit))
 
 
 def _preferred(shard: int, hosts: Sequence[ShardHost]) -> ShardHost:

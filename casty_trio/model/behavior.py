@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from casty_trio.errors import SettingsError, UsageError
 from casty_trio.model.allocation import AllocationStrategy
 from casty_trio.model.context import ActorContext, Behavior, Mailbox
-from casty_trio.model.entity import DAEMONS_MOST, Passivation, ShardEnvelope, daemon_index
+from casty_trio.model.entity import MAX_DAEMONS, Passivation, ShardEnvelope, daemon_index
 from casty_trio.model.events import SpyEvent, Terminated
 from casty_trio.model.lease import Lease
 from casty_trio.model.message_types import (
@@ -392,10 +392,10 @@ class Behaviors:
 
         Examples:
             >>> def parent() -> Behavior[str]:
-            ...     def begin(ctx: ActorContext[str]) -> Behavior[str]:
+            ...     def setup(ctx: ActorContext[str]) -> Behavior[str]:
             ...         worker = ctx.spawn(Behaviors.receive(lambda ctx, job: None), "worker")
             ...         return Behaviors.receive(lambda ctx, job: worker.tell(job))
-            ...     return Behaviors.setup(begin)
+            ...     return Behaviors.setup(setup)
         """
         return Setup(factory)
 
@@ -907,7 +907,7 @@ class Behaviors:
             8
         """
         check_callable("factory", factory)
-        check_count("count", count, 1, DAEMONS_MOST)
+        check_count("count", count, 1, MAX_DAEMONS)
         check_flag("proxy", proxy)
         check_seconds("keep_alive", keep_alive, positive=True)
         check_instance("allocation", allocation, AllocationStrategy)
@@ -1029,22 +1029,22 @@ def _missing(values: tuple[T, ...], known: tuple[T, ...]) -> tuple[T, ...]:
     return tuple([value for value in values if value not in known]) if values else ()
 
 
-def collect_later_wrappers(behavior: Behavior[Any], known: Blueprint, beginning: bool) -> tuple[Behavior[Any], Blueprint]:
+def collect_later_wrappers(behavior: Behavior[Any], known: Blueprint, is_starting: bool) -> tuple[Behavior[Any], Blueprint]:
     """Collect the wrappers of a behaviour that a running actor has returned.
 
     New hooks, observers and services replace those of earlier behaviours, so they do not pile up with each message. If the
-    behaviour has none of a kind, the present ones stay. The first strategies stay, because the restarts of the actor are
+    behaviour has none of a kind, the current ones stay. The first strategies stay, because the restarts of the actor are
     counted for them.
 
     Parameters:
         behavior: behaviour that a setup function or a handler has returned.
-        known: present blueprint of the actor.
-        beginning: whether the actor has no behaviour yet.
+        known: current blueprint of the actor.
+        is_starting: whether the actor has no behaviour yet.
     """
     spawned = known.spawned or known
     _, new = collect_wrappers(behavior)
-    behavior, found = collect_wrappers(behavior, known if beginning else spawned)
-    counting = known.fixed or not (beginning or known.strategies == spawned.strategies)
+    behavior, found = collect_wrappers(behavior, known if is_starting else spawned)
+    counting = known.fixed or not (is_starting or known.strategies == spawned.strategies)
     return behavior, replace(
         found,
         strategies=known.strategies if counting else found.strategies,
@@ -1058,6 +1058,6 @@ def collect_later_wrappers(behavior: Behavior[Any], known: Blueprint, beginning:
 
 
 def restarted_blueprint(known: Blueprint) -> Blueprint:
-    """The blueprint after a restart: the one at spawn, with the present strategies, whose counts continue."""
+    """The blueprint after a restart: the one at spawn, with the current strategies, whose counts continue."""
     base = known.spawned
     return known if base is None else replace(base, strategies=known.strategies, spawned=base, fixed=True)

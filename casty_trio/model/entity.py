@@ -178,7 +178,7 @@ class EntityStore(Protocol):
         """This node does not own a shard any more."""
 
 
-DAEMONS_MOST: Final = 10_000
+MAX_DAEMONS: Final = 10_000
 """Maximum number of daemons of one name. In the worst case, all of them start on one node at once."""
 
 _SEPARATOR: Final = "~"
@@ -205,7 +205,7 @@ def daemon_id(index: int, count: int) -> str:
         >>> tuple(shard_of(daemon_id(index, 4), 4) for index in range(4))
         (0, 1, 2, 3)
     """
-    check_count("the number of workers", count, 1, DAEMONS_MOST)
+    check_count("the number of workers", count, 1, MAX_DAEMONS)
     check_count("the index of a worker", index, 0, count - 1)
     head = f"{index}{_SEPARATOR}"
     # CRC is linear: flipping a bit of the suffix flips the same bits of the CRC, whatever the head is.

@@ -1,6 +1,6 @@
 """Signals to actors, and all events of nodes and clients except those of leases.
 
-New subscribers to events of the cluster or of a client first receive the present state as events of the same classes, and
+New subscribers to events of the cluster or of a client first receive the current state as events of the same classes, and
 then each change.
 """
 
@@ -574,7 +574,7 @@ class EventStream(ABC):
     def subscribe(self, ref: ActorRef[Any], event_type: type[Event] | EventTypes) -> None:
         """Send an actor all events of a class and its subclasses, until the actor ends or `unsubscribe` is called.
 
-        Events of the cluster, and those of a client, begin with the present state. An entity also ends when it is passivated
+        Events of the cluster, and those of a client, begin with the current state. An entity also ends when it is passivated
         or moves, so it has to subscribe in its `Behaviors.setup`.
 
         Parameters:

@@ -57,8 +57,8 @@ def describe_error(error: BaseException) -> str:
     errors = [error]
     if isinstance(error, BaseExceptionGroup):
         errors += islice(leaf_errors(cast("BaseException", error)), 3)
-    texts = [traceback.format_exception_only(each)[0].encode(errors="backslashreplace").decode() for each in errors]
-    first, *others = [" ".join(filter(None, map(str.strip, text.splitlines()))) for text in texts]
+    descriptions = [traceback.format_exception_only(each)[0].encode(errors="backslashreplace").decode() for each in errors]
+    first, *others = [" ".join(filter(None, map(str.strip, text.splitlines()))) for text in descriptions]
     return f"{first}: {'; '.join(others)}" if others else first
 
 

@@ -19,7 +19,7 @@ BITS: Final = 5
 
 WIDTH: Final = 2**BITS
 
-LARGEST_LEAF: Final = 128
+MAX_LEAF_SIZE: Final = 128
 
 ABSENT: Final = object()
 """Stands for the value of a key that does not exist."""
@@ -64,7 +64,7 @@ def _updated(node: _Node, changes: dict[Any, Any], used_bits: int) -> _Node:
         leaf = node | changes
         for key in (key for key, value in changes.items() if value is ABSENT):
             del leaf[key]
-        if len(leaf) <= LARGEST_LEAF or used_bits >= sys.hash_info.width:  # keys with equal hashes cannot be split
+        if len(leaf) <= MAX_LEAF_SIZE or used_bits >= sys.hash_info.width:  # keys with equal hashes cannot be split
             return leaf
         children: list[_Node] = [{} for _ in range(WIDTH)]
         changes = leaf

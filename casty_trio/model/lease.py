@@ -40,17 +40,17 @@ class Lease(ABC):
         """Release the lease. Do nothing if this holder does not have it: `KeepLease` tests the connection in this way."""
 
 
-def check_ttl(user: str, lease: Lease, least: float, reason: str) -> None:
-    """Refuse a lease that expires within less than ``least`` seconds.
+def check_ttl(user: str, lease: Lease, minimum: float, reason: str) -> None:
+    """Refuse a lease that expires within less than ``minimum`` seconds.
 
     Parameters:
         user: what needs the lease, for the error.
         lease: the lease of the program.
-        least: the shortest safe `Lease.ttl`.
+        minimum: the shortest safe `Lease.ttl`.
         reason: why a shorter one is not safe, for the error.
     """
-    if lease.ttl < least:
-        text = f"the lease of {user} expires after {lease.ttl:g} s, but {reason}: let it expire after {least:g} s or later"
+    if lease.ttl < minimum:
+        text = f"the lease of {user} expires after {lease.ttl:g} s, but {reason}: let it expire after {minimum:g} s or later"
         raise SettingsError(text)
 
 

@@ -61,7 +61,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
         port: advertised port of the node.
         node_id: id that the program gave to the node.
         roles: roles of the node, sorted.
-        status: present status.
+        status: current status.
         up_number: position in the order in which members came up, from 1; 0 before that.
         counter: number of times that the node has refuted a suspicion.
     """

@@ -21,7 +21,7 @@ from typing import Any, Union, cast, get_args, get_origin
 
 from casty_trio.model.context import Behavior
 
-FRAMES = 20
+MAX_SCOPES = 20
 """Maximum number of scopes in which names are looked up: enough for a few decorators and wrappers."""
 
 UNRESOLVABLE = (NameError, AttributeError, TypeError, SyntaxError, ValueError, LookupError)
@@ -193,7 +193,7 @@ def _read(read: Callable[[Any], Iterable[Any]], target: Any, name: str) -> tuple
     # `get_type_hints` also resolves text inside generics, but needs an object with annotations.
     holder = types.SimpleNamespace(__annotations__={"it": annotations[name]})
     frame: types.FrameType | None = None
-    while len(scopes) < FRAMES:
+    while len(scopes) < MAX_SCOPES:
         try:
             found = typing.get_type_hints(holder, function.__globals__, ChainMap(*scopes), include_extras=True)["it"]
             return tuple(read(found))

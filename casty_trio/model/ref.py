@@ -120,7 +120,7 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
         return Destination(path=self.path)
 
     def _traced(self, message: Any) -> Any:
-        """Record a message of `tell` or `send` in the present trace. Returns it with the context, if there is one."""
+        """Record a message of `tell` or `send` in the current trace. Returns it with the context, if there is one."""
         tracer = self._tracer
         return message if tracer is None else tracer.tell(self, message)
 

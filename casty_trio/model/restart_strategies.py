@@ -62,8 +62,8 @@ class Backoff:
 
     def __post_init__(self) -> None:
         check_seconds("Backoff.initial", self.initial, positive=True, finite=True)
-        least = f"seconds, {self.initial!r} (initial) or more and finite"
-        check_number("Backoff.maximum", self.maximum, least, self.initial, MAX_DURATION)
+        expected = f"seconds, {self.initial!r} (initial) or more and finite"
+        check_number("Backoff.maximum", self.maximum, expected, self.initial, MAX_DURATION)
         check_number("Backoff.factor", self.factor, "a number, 1 or more", 1)
         jitter = "a number from 0 to less than 1"
         check_number("Backoff.jitter", self.jitter, jitter, 0)

@@ -91,7 +91,7 @@ class Deregister(msgspec.Struct, Generic[M], frozen=True):
 
 
 class Find(msgspec.Struct, Generic[M], frozen=True):
-    """Asks the receptionist for the present `Listing` of a service.
+    """Asks the receptionist for the current `Listing` of a service.
 
     Attributes:
         key: the service.
@@ -103,7 +103,7 @@ class Find(msgspec.Struct, Generic[M], frozen=True):
 
 
 class Subscribe(msgspec.Struct, Generic[M], frozen=True):
-    """Asks the receptionist for the present `Listing` of a service, and for a new one whenever it changes.
+    """Asks the receptionist for the current `Listing` of a service, and for a new one whenever it changes.
 
     The subscription ends when the subscriber stops. If the subscriber is an actor of a client, it also ends at the next
     change while the client is not connected to this node.

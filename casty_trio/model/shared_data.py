@@ -24,7 +24,7 @@ I = TypeVar("I")  # noqa: E741 - the type of items
 
 TIMEOUT: Final = 5.0
 
-LARGEST_AMOUNT: Final = 2**48
+MAX_AMOUNT: Final = 2**48
 """Counters have 64 bits."""
 
 Level: TypeAlias = int | Literal["local", "majority", "all"]
@@ -121,7 +121,7 @@ class ValueChange(msgspec.Struct, frozen=True, array_like=True):
     kind: Kind
     action: Literal["add", "remove", "delete"]
     payload: bytes = b""
-    amount: Annotated[int, Meta(ge=-LARGEST_AMOUNT, le=LARGEST_AMOUNT)] = 0
+    amount: Annotated[int, Meta(ge=-MAX_AMOUNT, le=MAX_AMOUNT)] = 0
     item_type: Name = ""
 
     @property
@@ -144,13 +144,13 @@ class ValueChanges(AsyncIterator[T]):
     Parameters:
         wait: waits for the first value, or for the next change. A `SystemClosedError` after the first value ends the
             iteration.
-        read: returns the present value.
+        read: returns the current value.
     """
 
     def __init__(self, wait: Callable[[], Awaitable[None]], read: Callable[[], T]) -> None:
         self._wait = wait
         self._read = read
-        self._has_begun = self._is_closed = False
+        self._has_started = self._is_closed = False
 
     async def __anext__(self) -> T:
         if self._is_closed:
@@ -158,10 +158,10 @@ class ValueChanges(AsyncIterator[T]):
         try:
             await self._wait()
         except SystemClosedError:
-            if self._has_begun:
+            if self._has_started:
                 raise StopAsyncIteration from None
             raise
-        self._has_begun = True
+        self._has_started = True
         return self._read()
 
     def close(self) -> None:
@@ -272,7 +272,7 @@ class SharedValue(Generic[T]):
 
     @asynccontextmanager
     async def changes(self) -> AsyncGenerator[AsyncIterator[T]]:
-        """Follow the value. The iterator returns the present value first, and then the newest one after each change.
+        """Follow the value. The iterator returns the current value first, and then the newest one after each change.
         It ends when the system or client stops.
 
         Examples:
@@ -338,7 +338,7 @@ class SharedCounter(SharedValue[int]):
 
     async def add(self, amount: int = 1, *, write: Level = "local", timeout: float = TIMEOUT) -> None:
         """Add a number, which may be negative."""
-        if not isinstance(amount, int) or abs(amount) > LARGEST_AMOUNT:
+        if not isinstance(amount, int) or abs(amount) > MAX_AMOUNT:
             refuse("amount", amount, "an integer of at most 48 bits")
         await self._change("add", write, timeout, amount=amount)
 

@@ -102,7 +102,7 @@ class View(ABC):
     @property
     @abstractmethod
     def value(self) -> Any:
-        """The present value."""
+        """The current value."""
 
 
 class _FlagView(View):

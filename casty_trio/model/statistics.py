@@ -101,7 +101,7 @@ class PeerStatistics(msgspec.Struct, frozen=True):
         node_id: id of the other node; its address before the first connection.
         host: host that is dialled.
         port: port that is dialled.
-        uid: number of the other node's start in the present or last connection; 0 if there was none.
+        uid: number of the other node's start in the current or last connection; 0 if there was none.
         connected: whether there is a connection.
         dials: number of times that the node was dialled.
         held: number of messages that wait for a connection.

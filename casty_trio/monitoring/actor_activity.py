@@ -202,7 +202,7 @@ class Activities:
             rate=self._rate(cell),
             queued=_queued(cell),
             busy_for=busy_for,
-            message="" if busy_for is None or cell.present.message is None else _name_of(cell.present.message),
+            message="" if busy_for is None or cell.current.message is None else _name_of(cell.current.message),
             place=shortened(place.removeprefix("at ")),
         )
 

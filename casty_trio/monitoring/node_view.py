@@ -136,7 +136,7 @@ class NodeView:
             part,
             node=self._runtime.node_id,
             activity=activity,
-            message=message_text(cell.present.message) if activity.message else "",
+            message=message_text(cell.current.message) if activity.message else "",
             stack=stack_of(cell),
             mailbox=first_messages(cell.mailbox.items),
             state=None if state is None else bounded_value(state, LONGEST_STATE),

@@ -530,7 +530,7 @@ class PeerConnection:
         if slot is not None:
             slot.may_call = False
             if slot.callee is not None:  # the actor is idle: handle its message now
-                slot.callee.answer(slot)
+                slot.callee.handle_directly(slot)
 
     def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
         """Encode a ref for the other end."""

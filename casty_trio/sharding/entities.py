@@ -120,7 +120,7 @@ class HostedEntityContext(Context[Any]):
         cell, entity, request = self._cell, self._entity, self._entity.planned_stop
         cell.runtime.check_thread()
         got_stop_message = request is not None and request.end_limit is not None
-        handles_it = request is not None and cell.present.message is request.message
+        handles_it = request is not None and cell.current.message is request.message
         if got_stop_message and (handles_it or not entity.work.exists()):  # queued messages do not count
             # The same as returning `stopped()`, which a durable handler cannot return together with a new state.
             if not hold(cell.signal, STOPPED):
@@ -310,7 +310,7 @@ class HostedEntity(HostedActor):
         if isinstance(failure, StaleOwnerError) and not self.cell.is_durable:  # the program has a store of its own
             self.entities.router.request_higher_token(self.shard, self.fencing_token)
         if not self.cell.extras.is_storing:  # so the message of a cancelled handler has had no effect
-            self._leave_to_next_owner(self.cell.present.slot, failure)
+            self._leave_to_next_owner(self.cell.current.slot, failure)
 
     def blames_owner_change(self, failure: Exception) -> bool:
         """While a member is lost, a method may wait in vain for the entities that it calls."""
@@ -920,7 +920,7 @@ class EntityChildren(Children[ActorCell[Any]]):
         tasks = (
             task for entity in self._all if entity.cell.children is not None for task in entity.cell.children.open_work()
         )
-        return any(task.began <= before for task in tasks)
+        return any(task.started_at <= before for task in tasks)
 
     def finish(self) -> None:
         """Let all entities handle their queued messages and stop. Later messages become dead letters.

@@ -37,7 +37,7 @@ from msgspec.msgpack import encode
 from msgspec.structs import astuple, replace
 
 from casty_trio.errors import HandshakeError, LinkError, MessageTooLargeError, ProtocolError, SettingsError
-from casty_trio.model.address import vouches
+from casty_trio.model.address import is_valid_for_peer
 from casty_trio.model.failures import escaped
 from casty_trio.serialization.protocol_messages import StrictDecoder, strict_decoder
 from casty_trio.settings import LinkSettings
@@ -627,7 +627,7 @@ class Session:
             raise HandshakeError("self", f"uid {offer.uid} is in use at this end: did it dial itself?")
         if offer.role not in self._accept_roles:
             raise HandshakeError("role", f"no peer with role '{escaped(offer.role)}' is wanted here")
-        if self.peer_uris is not None and not vouches(self.peer_uris, offer.system, offer.role, offer.node_id):
+        if self.peer_uris is not None and not is_valid_for_peer(self.peer_uris, offer.system, offer.role, offer.node_id):
             who = f"{offer.role} '{escaped(offer.node_id)}' of '{escaped(offer.system)}'"
             held = escaped(", ".join(self.peer_uris)) or "nothing that begins with casty://"
             raise HandshakeError("certificate", f"the peer says it is {who}, but its certificate is for {held}")

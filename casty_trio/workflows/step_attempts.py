@@ -276,10 +276,10 @@ class StepAttempts:
                 await self._admit(attempt, attempt.admission)
                 if attempt.is_admitted:
                     self.unstarted.discard(attempt.number)
-                    task.patience, task.began = math.inf, current_time()
+                    task.patience, task.started_at = math.inf, current_time()
                     await self._run_step(attempt, partial(self._attempt, attempt))
             if attempt.is_admitted:
-                count_attempt(cell, attempt.name, _outcome_of(attempt.result), current_time() - task.began)
+                count_attempt(cell, attempt.name, _outcome_of(attempt.result), current_time() - task.started_at)
                 await self._linger(attempt)
         current_step.set(None)  # both refer to the attempt, and that to this task: leave no cycle
         current_method.set(None)

@@ -257,7 +257,7 @@ class TreeFactory:
                     await self.execute_async(ctx, job.operation)
                 except anyio.get_cancelled_exc_class():
                     if (
-                        cast("Any", ctx.self).cell.present.slot is None
+                        cast("Any", ctx.self).cell.current.slot is None
                     ):  # an ask fails; any other message becomes a dead letter
                         self.tracker.found[job.number] -= 1
                     raise

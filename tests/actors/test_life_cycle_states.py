@@ -35,6 +35,6 @@ async def test_restarted_actor_passes_through_its_states(monkeypatch: pytest.Mon
 
 def test_stopping_actor_cannot_restart() -> None:
     life = LifeCycle()
-    life.begin_stop()
+    life.enter_stopping()
     with pytest.raises(AssertionError, match="stopping cannot become restarting"):
         life.enter(ActorState.RESTARTING)

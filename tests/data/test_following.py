@@ -147,7 +147,7 @@ KEYS = st.integers(-40, 40) | st.integers(1, 5).map(lambda number: number * (2**
 def test_each_version_of_a_trie_equals_a_dict(batches: list[dict[int, object]]) -> None:
     versions: list[tuple[Trie, dict[int, object]]] = [(Trie(), {})]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(immutable_collections, "LARGEST_LEAF", 2)
+        patch.setattr(immutable_collections, "MAX_LEAF_SIZE", 2)
         for changes in batches:
             trie, plain = versions[-1]
             versions.append((trie.updated(changes), {k: v for k, v in (plain | changes).items() if v is not ABSENT}))

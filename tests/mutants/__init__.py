@@ -68,7 +68,7 @@ MUTANTS = [
         "L5",
         "an ask does not fail when the handler fails",
         "actors/test_supervision.py::test_ask_fails_at_once_if_its_message_fails",
-        ("PresentMessage.fail_ask", "....fail(failed)", "None"),
+        ("CurrentMessage.fail_ask", "....fail(failed)", "None"),
     ),
     _mutant(
         "L18",
@@ -573,7 +573,7 @@ MUTANTS = [
         "W3-certificate",
         "a certificate is valid for any node",
         "transport/test_tls_admission.py::test_credentials_decide_who_can_connect",
-        ("Session._checked", "vouches(...)", "True"),
+        ("Session._checked", "is_valid_for_peer(...)", "True"),
     ),
     _mutant(
         "W3-tls",
@@ -1217,7 +1217,7 @@ MUTANTS = [
         "M2-endless",
         "a chain of timers is one endless trace",
         "monitoring/test_traces_of_entities.py::test_chain_of_timers_is_cut_into_traces_of_a_minute",
-        ("Tracer._is_far", "LONGEST_CHAIN", "LAST_TIME"),
+        ("Tracer._is_far", "MAX_CHAIN_DURATION", "LAST_TIME"),
     ),
     _mutant(
         "M2-store",

@@ -25,7 +25,7 @@ from casty_trio import (
     daemon_id,
 )
 from casty_trio.errors import SettingsError, ShardCountError, UnsupportedTypeError
-from casty_trio.model.entity import DAEMONS_MOST, shard_of
+from casty_trio.model.entity import MAX_DAEMONS, shard_of
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation
 from tests.cluster.simulated_clusters import PORT, Cluster, cluster, run
@@ -468,7 +468,7 @@ def test_daemons_without_a_message_type_are_rejected() -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize("count", [1, 2, 7, 100, 1_000, DAEMONS_MOST])
+@pytest.mark.parametrize("count", [1, 2, 7, 100, 1_000, MAX_DAEMONS])
 def test_each_daemon_has_a_shard_of_its_own(count: int) -> None:
     """S4: so the numbers of workers on two members differ by one at most."""
     assert [shard_of(daemon_id(index, count), count) for index in range(count)] == list(range(count))

@@ -19,7 +19,7 @@ from casty_trio import tls
 from casty_trio.cli.certificates import CLOCK_TOLERANCE, CertifiedKey, _issue, _read, _subject, make_authority
 from casty_trio.env import Env, RealEnv
 from casty_trio.errors import HandshakeError, SettingsError
-from casty_trio.model.address import certificate_uri, vouches
+from casty_trio.model.address import certificate_uri, is_valid_for_peer
 from casty_trio.tls import Config
 from tests.transport.authority import LONG_AGO, NOW, Authority
 from tests.transport.streams import pipes
@@ -150,7 +150,7 @@ def test_expired_intermediate_certificate_raises_settings_error(ca: Authority, t
 def test_certificate_uri_covers_a_system_role_and_node_id(
     uri: str, system: str, role: str, node_id: str, covered: bool
 ) -> None:
-    assert vouches([uri], system, role, node_id) is (covered or role == "")
+    assert is_valid_for_peer([uri], system, role, node_id) is (covered or role == "")
 
 
 # --- Files that change ------------------------------------------------------------
