@@ -3,90 +3,73 @@ site_description: An actor framework for Python on Trio, with supervision, clust
 strict: true
 
 nav:
-  - Overview: index.md
-  - Tutorial: tutorial.md
-  - How-to:
-      - Entities:
+  - Start:
+      - Overview: index.md
+      - "Which tool for which job?": explanation/choosing.md
+      - Coming from:
+          - Temporal or DBOS: reference/coming-from-temporal-or-dbos.md
+          - Celery: reference/coming-from-celery.md
+          - casty or Akka: reference/coming-from.md
+  - State behind a web API:
+      - Tutorial: tutorials/web-api.md
+      - Guides:
           - Write an entity: how-to/write-an-entity.md
-          - Call exactly once: how-to/call-entities.md
-          - Do something later: how-to/set-timers.md
-          - Keep a history: how-to/keep-a-history.md
-          - Find entities: how-to/find-entities.md
           - Use a web server: how-to/web-server.md
-      - Workflows:
+          - Call exactly once: how-to/call-entities.md
+          - Queries and history: how-to/query-entities.md
+          - Connect a client: how-to/connect-a-client.md
+          - Test entities: how-to/test-entities.md
+          - Choose a store: how-to/choose-a-store.md
+          - Change stored classes: how-to/change-stored-classes.md
+      - How it works:
+          - Durability: explanation/durability.md
+  - Jobs and agents:
+      - Tutorial: tutorials/jobs.md
+      - Guides:
           - Write a workflow: how-to/write-a-workflow.md
-          - Wait for time and people: how-to/wait-in-a-workflow.md
-          - Run tasks and children: how-to/tasks-in-a-workflow.md
-          - Cancel and compensate: how-to/cancel-a-workflow.md
-          - Change and repair: how-to/change-a-workflow.md
-      - Background jobs:
-          - Run background jobs: how-to/run-background-jobs.md
+          - Run and cancel tasks: how-to/tasks-in-a-workflow.md
+          - Queue background jobs: how-to/run-background-jobs.md
           - Run on a schedule: how-to/run-on-a-schedule.md
-          - Start work from your transaction: how-to/start-from-a-transaction.md
+          - Start from a transaction: how-to/start-from-a-transaction.md
           - Use Django: how-to/use-django.md
           - Run agents: how-to/run-agents.md
           - Use other agent libraries: how-to/other-agent-libraries.md
-      - Actors:
-          - Write a behaviour: how-to/write-a-behaviour.md
-          - Ask an actor: how-to/ask-an-actor.md
-          - Wait without blocking: how-to/keep-an-actor-responsive.md
-          - Supervise actors: how-to/supervise-actors.md
-          - Hold a resource: how-to/hold-resources.md
-          - Slow down a producer: how-to/apply-back-pressure.md
-          - See what actors do: how-to/observe-actors.md
-          - Work with threads: how-to/use-threads.md
-          - Run on asyncio: how-to/asyncio.md
-      - Durable behaviours:
-          - Write a durable behaviour: how-to/write-a-durable-behaviour.md
-          - Event sourcing: how-to/event-sourcing.md
-      - Clusters:
-          - Form a cluster: how-to/run-a-cluster.md
-          - Shard a behaviour: how-to/shard-behaviours.md
-          - Passivate, remember, run daemons: how-to/passivate-entities.md
-          - Run a singleton: how-to/run-a-singleton.md
-          - Reach actors on other nodes: how-to/reach-other-nodes.md
-          - Publish and subscribe: how-to/publish-and-subscribe.md
-          - Share data: how-to/share-data.md
-          - Fence your own database: how-to/fence-your-database.md
-      - Clients and messages:
-          - Connect a client: how-to/connect-a-client.md
-          - Synchronous code and notebooks: how-to/call-from-sync-code.md
-          - Define messages: how-to/define-messages.md
-      - Testing:
-          - Test entities: how-to/test-entities.md
           - Test workflows: how-to/test-workflows.md
-          - Test actors: how-to/test-actors.md
-          - Simulate a cluster: how-to/simulate-a-cluster.md
-          - Test under faults: how-to/test-under-faults.md
-      - Stores:
-          - Choose a store: how-to/choose-a-store.md
-          - Change stored classes: how-to/change-stored-classes.md
-          - Build a read model: how-to/build-a-read-model.md
-          - Look into a store: how-to/inspect-a-store.md
-          - Back up and move: how-to/copy-a-store.md
-          - Delete data: how-to/delete-data.md
-      - Operations:
+          - Change and repair: how-to/change-a-workflow.md
+      - How it works:
+          - Workflows: explanation/workflows.md
+  - Actors and clusters:
+      - Tutorial: tutorials/actors.md
+      - Guides:
+          - Write a behaviour: how-to/write-a-behaviour.md
+          - Keep an actor responsive: how-to/keep-an-actor-responsive.md
+          - Supervise actors: how-to/supervise-actors.md
+          - Use asyncio and threads: how-to/asyncio.md
+          - Write a durable behaviour: how-to/write-a-durable-behaviour.md
+          - Form a cluster: how-to/run-a-cluster.md
+          - Sharding and singletons: how-to/shard-behaviours.md
+          - Services and topics: how-to/reach-other-nodes.md
+          - Share data: how-to/share-data.md
+          - Test and simulate: how-to/test-actors.md
+      - How it works:
+          - Actors: explanation/actors.md
+          - Clusters: explanation/cluster.md
+          - Sharding: explanation/sharding.md
+          - The simulator: explanation/simulation.md
+  - Operations:
+      - Guides:
           - Deploy a cluster: how-to/deploy.md
-          - Run on Kubernetes: how-to/kubernetes.md
-          - Run without a store: how-to/run-without-a-store.md
-          - Run on AWS or Azure: how-to/clouds.md
           - Secure a cluster: how-to/secure-a-cluster.md
-          - Roll out a new version: how-to/roll-out.md
-          - Shut down gracefully: how-to/shut-down.md
-          - Monitor a cluster: how-to/monitor.md
-          - Look inside a cluster: how-to/dashboard.md
-          - Trace a request: how-to/trace.md
-          - Find out what is wrong: how-to/troubleshoot.md
-  - Explanation:
-      - "Which tool for which job?": explanation/choosing.md
-      - Actors: explanation/actors.md
-      - Durability: explanation/durability.md
-      - Workflows: explanation/workflows.md
-      - Clusters: explanation/cluster.md
-      - Sharding: explanation/sharding.md
-      - Scale: explanation/scale.md
-      - The security model: explanation/security.md
-      - The simulator: explanation/simulation.md
+          - Roll out and shut down: how-to/roll-out.md
+          - Monitor and trace: how-to/monitor.md
+          - Use the dashboard: how-to/dashboard.md
+          - Manage a store: how-to/manage-a-store.md
+          - Troubleshoot: how-to/troubleshoot.md
+          - Run without a store: how-to/run-without-a-store.md
+          - Fencing and leases: how-to/fence-your-database.md
+      - How it works:
+          - Scale: explanation/scale.md
+          - The security model: explanation/security.md
   - Reference:
       - Glossary: reference/glossary.md
       - API: reference/api.md
@@ -104,8 +87,6 @@ nav:
           - Stored classes: reference/stored-classes.md
           - Compatible changes: reference/compatible-changes.md
           - Testing: reference/testing.md
-          - Coming from Celery: reference/coming-from-celery.md
-          - Coming from casty or Akka: reference/coming-from.md
       - Operations:
           - Settings: reference/settings.md
           - Command line: reference/command-line.md
@@ -139,6 +120,7 @@ theme:
     - content.code.copy
     - content.tabs.link # a choice such as "asyncio" holds for all pages
     - navigation.footer
+    - navigation.sections
     - navigation.tabs
     - navigation.tabs.sticky
     - navigation.top
@@ -177,7 +159,7 @@ plugins:
       handlers:
         python:
           options:
-            extensions: [griffe_public_redundant_aliases] # a face re-exports "X as X"
+            extensions: [griffe_public_redundant_aliases] # a public module re-exports "X as X"
             docstring_style: google
             docstring_options: { warn_missing_types: false } # the keywords of a class have no signature
             docstring_section_style: list

@@ -3,7 +3,7 @@
 `TestProbe` is an actor that records what it receives.
 `TestSystem` runs entities without ports, and moves their time. `simulate` runs whole systems in one thread on a virtual
 clock and an in-memory network. `run_plan` does this with a cluster and injects faults. `check_workflow` crashes and
-cancels a workflow at every point. See docs/how-to/test-actors.md and docs/how-to/simulate-a-cluster.md.
+cancels a workflow at every point. See docs/how-to/test-actors.md.
 """
 
 from casty_trio.testing import faults as faults

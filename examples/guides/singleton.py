@@ -11,7 +11,7 @@ import anyio
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Settings
 
 STORED = {"next": 1}
-"""Replaces a database. With a real one, protect the singleton with a lease: see docs/how-to/run-a-singleton.md."""
+"""Replaces a database. With a real one, protect the singleton with a lease: see docs/how-to/fence-your-database.md."""
 
 
 @dataclass(frozen=True)
