@@ -61,7 +61,7 @@ class ActorMeter:
         self._later_stamps: deque[tuple[int, float]] | None = None
 
     def count_running(self, change: int, *, is_hosted: bool) -> None:
-        """The actor is added to the tree (1), or removed from it (-1)."""
+        """Update the number of running actors: ``change`` is 1 when the actor is spawned, and -1 when it has ended."""
         self.type.count_running(change, is_hosted=is_hosted)
         if change < 0:
             self.type.backlog.pop(self, None)
@@ -86,28 +86,31 @@ class ActorMeter:
             self._later_stamps.append((mailbox.appended, self._clock()))
 
     def arrival(self, place: int = 0) -> float:
-        """When the first item of the mailbox has arrived, in scheduler time. Place -1 is the item that was just taken."""
+        """The arrival time of the mailbox item at index ``place``, in scheduler time. -1 is the item that was just taken."""
         number, stamps = self._mailbox.appended - len(self._mailbox.items) + place, self._later_stamps
         while stamps and stamps[0][0] <= number:
             self._first_stamp = stamps.popleft()[1]
         return self._first_stamp
 
     def backdate(self, count: int) -> None:
-        """The first items of the mailbox come from the store. They are as old as the request to read them, or older."""
+        """Set the arrival time of the first ``count`` mailbox items, which were just read from the store.
+
+        They get the arrival time of the request to read them, because they are at least that old.
+        """
         if count and self._mailbox.meter is not None and self._behavior.handler is not None:  # a start has no request
             stamps = self._later_stamps = self._later_stamps or deque()
             stamps.appendleft((self._mailbox.appended - len(self._mailbox.items) + count, self._first_stamp))
             self._first_stamp = self._arrived
 
     def on_taken(self) -> None:
-        """The actor has taken an item from its mailbox."""
+        """Record the arrival time of the item that the actor has just taken from its mailbox."""
         self._arrived = self._first_stamp if self._later_stamps is None else self.arrival(-1)
         if not self._mailbox.items:
             self._later_stamps = None
             self.type.backlog.pop(self, None)
 
     def end_untimed(self) -> None:
-        """A batch of tells has ended. If items are left, the next ones must not share their stamp."""
+        """Finish a batch of tells that shared one arrival time, so that later tells get an arrival time of their own."""
         if self._mailbox.items:
             self.stamp()
         else:
@@ -116,7 +119,7 @@ class ActorMeter:
     # --- Calls --------------------------------------------------------------------------------------------------------
 
     def start(self, message: object, *, has_waited: bool) -> None:
-        """Begin to time a call. ``has_waited`` is whether the message belongs to the item of the last `on_taken`."""
+        """Start to time the handler of a message. ``has_waited`` is False for an ask that has skipped the mailbox."""
         if type(message) is MessagesWaiting:  # a stored timer is due: the actor only reads it now
             return
         find = self.type.method_of
@@ -126,11 +129,11 @@ class ActorMeter:
             self._arrived = self._started_at
 
     def start_again(self) -> None:
-        """Count the time of the current call so far as waiting."""
+        """Restart the timing of the current call. The time so far counts as waiting, and not as handling."""
         self._started_at = self._clock()
 
     def end(self) -> None:
-        """End the current call, if there is one."""
+        """Record the waiting time, the handling time and the outcome of the current call, if it is timed."""
         method = self.method
         if method is not None:
             self.method = None
@@ -146,7 +149,7 @@ class ActorMeter:
         self.outcome = "ok"
 
     def end_with(self, outcome: str, message: object) -> None:
-        """End the call for the current message, timed or not. ``message`` is None between two messages."""
+        """Count the call for a message with the given outcome, also if it was not timed. Between messages, pass None."""
         if self.method is not None:
             self.outcome = outcome
             self.end()
@@ -154,6 +157,6 @@ class ActorMeter:
             self.type.by_class[type(message)].others[outcome] += 1
 
     def count_failure(self) -> None:
-        """A handler, a start, a hook or a background task has failed."""
+        """Count a failure of a handler, a start, a hook or a background task, for the actor and for its type."""
         self.failures += 1
         self.type.failures += 1

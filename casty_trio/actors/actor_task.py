@@ -1,7 +1,8 @@
-"""Answers the question "which actor does this code work for?" with a context variable.
+"""Tracks the actor for which the running code works, in a context variable.
 
 An actor has one `ActorTask` for its handlers, and one for each background task. A task that a handler starts, in a nursery
 or with ``asyncio.gather``, inherits the variable. It counts as a part of the handler until the handler returns.
+A *step* is one such period: an awaited handler, a start, or the stop.
 """
 
 from __future__ import annotations
@@ -65,21 +66,21 @@ class ActorTask:
         return f"{self.cell.path} ({self._label})" if self._label else self.cell.path
 
     def start_step(self) -> None:
-        """Count the tasks that are started from now on as parts of this one, because it may wait for them."""
+        """Count the tasks that are started from now on as parts of this task, because a handler may wait for them."""
         self._step += 1
         _owner.set((self, self._step))
 
     def end_step(self) -> None:
-        """Stop counting the tasks that were started so far: if they still run, this task does not wait for them."""
+        """Stop counting the tasks that were started so far as parts of this task: their handler has returned."""
         self._step += 1
 
     def end(self) -> None:
-        """Leave no cycle of references. The task calls this last."""
+        """Reset the context variable that refers to this object, to leave no reference cycle. The task calls this last."""
         self.end_step()
         _owner.set(None)
 
     def call(self, function: Callable[[M, S], R], message: M, slot: S) -> R:
-        """Handle an ask in the current task as if it ran in this one, which waits meanwhile."""
+        """Call the handler of an ask in the asker's task, with the context variables of the actor's own task."""
         self.is_in_call = True
         try:
             return self.context.run(function, message, slot)
@@ -87,7 +88,10 @@ class ActorTask:
             self.is_in_call = False
 
     def includes_caller(self, step: int) -> bool:
-        """Whether the calling code, which has inherited the variable in a step of this task, is a part of it."""
+        """Whether the calling code runs in this task, or in a task that its running handler has started.
+
+        ``step`` is the number of the handler run from which the caller has inherited its context variables.
+        """
         if self.is_in_call or self.loop.current_task() is self.native:
             return True
         return step == self._step and self.loop.may_run_within(self.native)
@@ -100,7 +104,7 @@ def running_task() -> ActorTask | None:
 
 
 def late_reply_reason(slot: ReplySlot) -> str:
-    """The reason in the dead letter of a late reply. If the ask was answered, it names the actor that replies again."""
+    """The reason for the dead letter of a late or second reply. It names the asked actor, or else the replying one."""
     task = running_task()
     actor = slot.asked or ("" if task is None else task.name)
     ask = f"the ask of {actor}" if actor.startswith("/") else "the ask"
@@ -114,7 +118,7 @@ def task_in(context: Context) -> ActorTask | None:
 
 
 def borrowed_context(frame: FrameType | None) -> Context | None:
-    """The context of an `ActorTask.call` in a stack; None if there is no such call."""
+    """The context variables of an actor whose handler runs in an asker's stack (`ActorTask.call`); otherwise None."""
     while frame is not None and frame.f_code is not ActorTask.call.__code__:
         frame = frame.f_back
     return None if frame is None else cast("ActorTask", frame.f_locals["self"]).context

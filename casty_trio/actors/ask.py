@@ -2,10 +2,10 @@
 
 The slot is the reply ref and travels with the message. A reply or a failure wakes the asking task directly. If the actor is
 idle, its handler runs in the task of the asker. Then an ask needs a task switch only if the handler is a coroutine function,
-fails or does not reply at once, or when `AskTurn` lets other tasks run. Asks have no cancel scope of their own: one task of
-the system sleeps until the earliest of all their deadlines.
+fails or does not reply immediately, or when `AskTurn` lets other tasks run. Asks have no cancel scope of their own: one
+task of the system sleeps until the earliest of all their deadlines.
 
-Only asks that go to durable entities are retried, which means sent again after a failure: on a node by
+Only asks that go to durable entities are retried after a failure: on a node by
 `SentEntityAsk.repeat` (`sharding.routing`), and on a client by `ClientAsks.repeat` (`client.asks`).
 """
 
@@ -39,20 +39,20 @@ if TYPE_CHECKING:
 
 
 TURN: Final = 0.001
-"""The longest time without a task switch while asks are answered, in seconds."""
+"""The longest time without a task switch while asks get their replies directly, in seconds."""
 
 ASKS_PER_TURN: Final = 1000
 """The largest number of asks without a task switch, in case the clock is coarse or does not advance."""
 
 
 def budget_of(slot: ReplySlot, now: float) -> float | None:
-    """The remaining seconds of an ask, as frames contain them; None means no limit."""
+    """The seconds until an ask times out, for the frame that carries it to another process; None means no limit."""
     left = slot.deadline - now
     return None if left == math.inf else left if left > 0 else 0.0
 
 
 def fail_unsent(runtime: BaseRuntime, fail: Callable[[AskError], None], error: Exception) -> None:
-    """See `ReplySlot.fail_unsent`; ``fail`` ends the ask."""
+    """Schedule ``fail`` with a `ReplyNotSentError`. Until other tasks run, the actor may still send another reply."""
     failed = ReplyNotSentError(f"the reply was not sent: {error}")
     failed.__cause__ = error
     runtime.watch_deadline(ScheduledCall(runtime.clock(), partial(fail, failed)))
@@ -102,7 +102,7 @@ class AskSlot(ReplySlot):
         self.asker: ActorTask | None = None
         self._caller_deadline = math.inf
         self._number = 0
-        self.copy_reply: Callable[[Any], Any] | None = None
+        self.copy_reply: Callable[[Any], object] | None = None
         self.may_call: bool = True
         self.repeated: int = 0
         self.given_id: AskId | None = None
@@ -133,11 +133,11 @@ class AskSlot(ReplySlot):
             if self.sent is not None:
                 self.given_id = self.lasting_id
 
-    def _tell_later(self, message: Any) -> HeldCall:
+    def _tell_later(self, message: object) -> HeldCall:
         self._runtime.check_thread()
         return super()._tell_later(message)
 
-    def _tell_now(self, message: Any) -> None:
+    def _tell_now(self, message: object) -> None:
         if running_thread() != self._runtime.thread:
             self._runtime.check_thread()
         if self.closed:
@@ -152,7 +152,7 @@ class AskSlot(ReplySlot):
         self._value = message
         self._close()
 
-    async def send(self, message: Any) -> None:
+    async def send(self, message: object) -> None:
         await checkpoint()
         self._tell_now(message)
 
@@ -176,7 +176,7 @@ class AskSlot(ReplySlot):
 
     @property
     def asked(self) -> str:
-        target: Any = self.target
+        target = self.target
         return target if isinstance(target, str) else getattr(target, "path", "")
 
     @property
@@ -192,7 +192,7 @@ class AskSlot(ReplySlot):
         return asker is not None
 
     def park(self, message: object, *, is_handled: bool) -> Awaitable[object]:
-        """Wait until the ask is over. The caller awaits the result at once, and calls `give_up` if this raises.
+        """Wait for the reply or the error. The caller awaits the result immediately, and calls `give_up` if that raises.
 
         The deadline of the caller's scopes is looked up only if a handler of this system may still read it. On Trio, that
         takes a fifth of the time of an ask over the network.
@@ -208,7 +208,7 @@ class AskSlot(ReplySlot):
         return self._parking.park(self._abort)
 
     def give_up(self) -> None:
-        """Notify the carrier that the caller was cancelled.
+        """Count the ask as cancelled, and notify its `Carrier`, such as the connection on which it was sent.
 
         The task of the caller does this when it runs again, and not in `_abort`: Trio aborts the waits of a scope in no
         fixed order, and the order of the notices must be reproducible.
@@ -264,12 +264,12 @@ class AskSlot(ReplySlot):
 
 
 class AskTurn:
-    """Lets other tasks run at least once per millisecond while asks are answered without a task switch.
+    """Lets other tasks run at least once per millisecond while asks get their replies without a task switch.
 
     All askers of a system share the millisecond: many of them would otherwise keep the other tasks waiting together.
 
     Attributes:
-        ends: the end of the current turn, in scheduler time. An ask that begins later has to await `start_next`.
+        ends: the end of the current turn, in scheduler time. An ask that starts later has to await `start_next`.
         asks_left: the number of asks that may still end in this turn. The asker counts it down.
     """
 
@@ -281,10 +281,10 @@ class AskTurn:
         self.asks_left: int = 0
 
     async def start_next(self) -> None:
-        """Let other tasks run, and begin the next turn."""
+        """Let other tasks run, and then start a new time slice for asks without a task switch."""
         ends = self.ends
         self.asks_left = 0
         await self._loop.checkpoint()
-        if not self.asks_left and ends == self.ends:  # no other asker has begun the next turn
+        if not self.asks_left and ends == self.ends:  # no other asker has started the next turn
             self.ends = self._loop.clock() + TURN
             self.asks_left = ASKS_PER_TURN

@@ -16,10 +16,11 @@ from opentelemetry.context import Context
 from casty_trio.model.traced_message import MAX_BAGGAGE
 
 MAX_ENTRIES: Final = 64
+"""The maximum number of baggage entries, as the W3C limits it."""
 
 
 def encode_baggage(on_dropped: Callable[[str], None]) -> str:
-    """The current baggage. ``on_dropped`` gets the name of each entry that does not fit into the limits."""
+    """Encode the current baggage as a query string. ``on_dropped`` gets the name of each entry beyond the limits."""
     entries, size = list[str](), -1  # the first entry has no separator
     for name, value in baggage.get_all().items():
         entry = urlencode({name: value}, errors="replace")

@@ -1,4 +1,4 @@
-"""The part of a system's runtime on which the cells are built. It knows no cell.
+"""The part of a system's runtime on which the cells are built. It does not import the cell.
 
 `ActorRuntime` extends it with the tree of actors. The abstract methods are the only calls from a cell up to that class.
 """
@@ -52,7 +52,7 @@ class BaseRuntime(ABC):
         clustered: whether the system is a node of a cluster.
         node_id: the name of the node; without a cluster, the name of the system.
         host: where other nodes reach this one; None without a cluster.
-        port: likewise.
+        port: the port for other nodes; None without a cluster.
         deadlines: the entries with a deadline, such as timers, except the asks of this system.
         loop: the event loop; unset before the block is entered.
         clock: returns the scheduler's time.
@@ -62,7 +62,7 @@ class BaseRuntime(ABC):
         tracer: creates spans while the system runs; None if it makes no traces.
         meters: the counters for the report.
         started_at: the scheduler's time when the block was entered.
-        stopped_at: likewise, when it ended.
+        stopped_at: the scheduler's time when the block ended.
     """
 
     loop: EventLoop
@@ -87,6 +87,7 @@ class BaseRuntime(ABC):
         self.high_water_mask: int = min(1 << (self.settings.high_water.bit_length() - 1), 1024) - 1
         self.env: Env = env if env is not None else default_env.get()()
         self.uid: int = self.env.uid()
+        # Local systems have no heartbeats, and code takes no time in simulations, so neither needs a gate.
         self.gate: FairnessGate | None = FairnessGate() if self.clustered and not self.env.has_virtual_time else None
         self.log: PrefixedLog = PrefixedLog(library_logger("actors"), "node", self.node_id)
         self.repeat_log: RepeatLog = RepeatLog(self.log, current_time, self.call_later)
@@ -128,7 +129,7 @@ class BaseRuntime(ABC):
         self.log.set_prefix(node_id)
 
     def check_running(self) -> None:
-        """Refuse what only works inside the block.
+        """Check that the system is inside its ``async with`` block.
 
         Raises:
             SystemClosedError: the system is not running.
@@ -161,7 +162,7 @@ class BaseRuntime(ABC):
         )
 
     def check_loop(self) -> None:
-        """Refuse a wait in another thread, or in another event loop of this one: the actors do not run meanwhile."""
+        """Raise a `UsageError` if the caller is in another thread or event loop than the system, where it must not wait."""
         self.check_thread()
         if not self.loop.is_running():
             raise UsageError(
@@ -208,7 +209,7 @@ class BaseRuntime(ABC):
         return self._incarnation
 
     def retire(self, sent: int, handled: int) -> None:
-        """Keep the counts of an actor that ends, for `ActorRuntime.count_messages`."""
+        """Add the message counts of an ending actor to the totals of `ActorRuntime.count_messages`."""
         self._retired_sent += sent
         self._retired_handled += handled
 

@@ -68,7 +68,7 @@ class BufferedEvents(BufferIterator[Any]):
             self.lag(1)
 
     def lag(self, count: int | None) -> None:
-        """Add a `Lagged`, or add the count to the last item if that is one."""
+        """Record ``count`` lost events as a `Lagged` item. Two such items in a row are merged."""
         if self._waiting and type(self._waiting[-1]) is Lagged:
             count = add_counts(self._waiting.pop().count, count)
         self._waiting.append(Lagged(count))

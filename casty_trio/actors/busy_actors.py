@@ -15,10 +15,11 @@ from casty_trio.event_loop import current_time
 from casty_trio.logs import Log
 
 MAX_NAMED: Final = 10
+"""The maximum number of actors in one log line."""
 
 
 async def log_busy_actors(log: Log, top_level: Children[ActorCell[Any]]) -> None:
-    """Log which actors are still busy 1, 2, 4, ... seconds after all actors of a system have begun to stop."""
+    """Log which actors are still busy 1, 2, 4, ... seconds after all actors of a system were told to stop."""
     started_at, next_log = current_time(), 1.0
     while True:
         await anyio.sleep_until(started_at + next_log)
@@ -27,7 +28,7 @@ async def log_busy_actors(log: Log, top_level: Children[ActorCell[Any]]) -> None
         if busy:
             named = ", ".join(f"{task.name} {waiting_place(task)}" for task in busy[:MAX_NAMED])
             more = f" and {len(busy) - MAX_NAMED} more" if len(busy) > MAX_NAMED else ""
-            log.warning("still busy %.0f s after the actors started_at to stop: %s%s", passed, named, more)
+            log.warning("still busy %.0f s after the actors were told to stop: %s%s", passed, named, more)
         next_log = 2 * passed
 
 

@@ -15,7 +15,8 @@
 The parts do not import the cell. Its ref (`local_refs`), its context (`context`), `OpenWork` and `TaskRun` are built on it.
 
 A step of the actor is a plain call that returns a `Pending`: the loop awaits only what has to wait. So an actor with plain
-handlers needs no coroutine per message and no cancel scope, and an asker can run its handler; see `ActorCell.handle_directly`.
+handlers needs no coroutine per message and no cancel scope, and an asker can run its handler; see
+`ActorCell.handle_directly`.
 """
 
 from __future__ import annotations
@@ -65,6 +66,8 @@ LONG_BATCH: Final = 0.005
 class Batch:
     """Limits the number of messages that an actor handles before other tasks run.
 
+    A batch saves a task switch per message. The checkpoint after it lets other actors run, and allows cancellation.
+
     Attributes:
         left: the number of messages that the current batch may still handle.
     """
@@ -83,7 +86,9 @@ class Batch:
         self.left, self._started_at = 0, None
 
     def adapt_limit(self, now: float, max_size: int) -> None:
-        """Messages are left after the current batch: adapt the next one to its duration."""
+        """Shrink the size of the next batch if the current one was slow; otherwise, double it up to ``max_size``."""
+        # With a fixed size, 64 messages of 4 ms each would delay the timers of all other actors by a quarter of a second, or
+        # more, because a timer needs several task switches.
         if self._started_at is not None:
             self._limit = max(1, self._limit // 4) if now - self._started_at > LONG_BATCH else min(2 * self._limit, max_size)
 
@@ -108,7 +113,7 @@ class ActorCell(Generic[R]):
         children: the actor's own children and background tasks; None before the first.
         task: the task for the handlers, while it runs.
         busy_since: since when the actor has been busy without a pause, if it has awaited something; else None.
-        last_failure: an `ActorFailedError` with the type of the failure that ended the actor, for watches that begin after
+        last_failure: an `ActorFailedError` with the type of the failure that ended the actor, for watches that start after
             its end. The original exception would keep all frames of its traceback alive.
         _handed: the result or the exception of a handler that has run in the task of an asker, until the loop takes it.
     """
@@ -196,7 +201,7 @@ class ActorCell(Generic[R]):
 
     @property
     def has_to_stop(self) -> bool:
-        """See `LifeCycle.has_to_stop`."""
+        """Whether the end of the actor is certain, so that no strategy resumes or restarts it."""
         return self.life.has_to_stop
 
     @property
@@ -231,7 +236,7 @@ class ActorCell(Generic[R]):
 
     @property
     def handles_message(self) -> bool:
-        """Whether a handler waits for something. A start, or the delay before a restart, does not count."""
+        """Whether the actor is inside an async handler. A start, or the delay before a restart, does not count."""
         return self.busy_since is not None and self.behavior.handler is not None
 
     @property
@@ -241,11 +246,11 @@ class ActorCell(Generic[R]):
         return 0.0 if runner is None or runner.time_limit == math.inf else runner.time_limit / 2
 
     def waiting_place(self) -> str:
-        """The lines at which the actor waits; empty if it waits only for its next message, or for its turn."""
+        """The source lines at which the actor awaits, such as ``at cart.py:12``; empty between two messages."""
         return "" if self.task is None or self.busy_since is None else waiting_place(self.task)
 
     def describe_wait(self) -> str:
-        """`waiting_place`, after the name of the current method if the actor is an entity."""
+        """The current method of an entity, and the source lines at which the actor awaits, for a log line."""
         place, message = self.waiting_place(), self.current.message
         return f"{self.ref.method_of(message)} {place}".lstrip() if place and message is not None else place
 
@@ -254,7 +259,7 @@ class ActorCell(Generic[R]):
     async def run(self) -> None:
         """Run the actor from its first behaviour to its end."""
         task = self.task = ActorTask(self, self.parent)
-        leave_trace()
+        leave_trace()  # the actor must not inherit the span of the code that has spawned it
         try:
             while True:
                 try:
@@ -287,7 +292,8 @@ class ActorCell(Generic[R]):
             pending = await self._wait() or self._handle_batch()
         if pending is STOPPED:
             return
-        # Both blocks stay open: a scope for each handler would cost more than the handler.
+        # Both blocks stay open: a scope for each handler would cost more than the handler. Entering the scope only when a
+        # handler suspends is not possible: it corrupts Trio's stack of scopes if the handler has opened scopes itself.
         with self.supervision.open_scope(), allow_clean_up() as clean_up:
             while type(pending) is not Instruction:
                 pending = await (self._wait() if pending is None else self._finish(pending))
@@ -299,7 +305,7 @@ class ActorCell(Generic[R]):
 
     @delay_ctrl_c
     async def _wait(self) -> Pending:
-        """Wait for a message or a signal, and begin a batch. If one is already there, only let other tasks run.
+        """Wait for a message or a signal, and start a batch. If one is already there, only let other tasks run.
 
         Returns None, or the result of a handler that `handle_directly` has called meanwhile.
         """
@@ -320,7 +326,7 @@ class ActorCell(Generic[R]):
             self._handed = None
 
     def _handle_batch(self) -> Pending:
-        """Continue the batch until it is over, or until a result has to be awaited. Signals come before messages."""
+        """Handle queued messages until the batch is over, or a result has to be awaited. Signals come before messages."""
         mailbox, dispatcher, batch, gate = self.mailbox, self.dispatcher, self._batch, self.runtime.gate
         has_bookkeeping = self.policy.is_hosted or mailbox.load is not None
         is_first, last_class = True, None
@@ -336,7 +342,7 @@ class ActorCell(Generic[R]):
             cls: Any = type(item)  # pyright: ignore[reportUnknownVariableType] # a message may be anything
             if cls is not last_class and (is_first or has_bookkeeping or cls in ENVELOPES):
                 pending, is_first = self._handle(item), False
-            else:  # the same for a plain message, without the calls, which would take a third of its time
+            else:  # `_handle` inlined for a plain message: the calls would take a third of its time
                 dispatcher.handled += 1
                 self.current.slot, self.current.message = None, item
                 result = self.behavior.handler(self.context, item)
@@ -378,13 +384,13 @@ class ActorCell(Generic[R]):
             result = self.runtime.tracer.start_handler(self, self.current.cause).run(behavior.handler, self.context, message)
         pending = None if result is None or result is SAME else self._apply(result)
         if slot is not None and slot.closed and self.extras.used_stash is not None:
-            self.extras.used_stash.detach(slot)  # the handler may have stashed the message before it answered
+            self.extras.used_stash.detach(slot)  # the handler may have stashed the message before it replied
         if pending is None and is_metered:
             self.meter.end()
         return pending
 
-    def _apply_untimed(self, message: object, result: Any) -> Pending:
-        """Apply the result for a plain message whose call is not timed. If the result has to be awaited, time it now."""
+    def _apply_untimed(self, message: object, result: object) -> Pending:
+        """Apply a handler's result for a tell that the batch has not timed. The timing starts now if it is a coroutine."""
         if self.mailbox.meter is None:
             return self._apply(result)
         if type(result) is Receive:
@@ -398,7 +404,7 @@ class ActorCell(Generic[R]):
         return pending
 
     def _apply(self, result: Any) -> Pending:
-        """Apply the result of a handler."""
+        """Apply the result of a handler. Returns what the loop has to await, `STOPPED`, or None for the next message."""
         if type(result) is CoroutineType:
             return result  # pyright: ignore[reportUnknownVariableType] # a handler may return anything
         pending = self.behavior.apply(result)
@@ -477,7 +483,7 @@ class ActorCell(Generic[R]):
     # --- Start and restart --------------------------------------------------------------------------------------------
 
     def _start(self) -> Pending:
-        """The first step of the loop: after the spawn, and after each failure from which the actor recovers."""
+        """Start, restart or resume the behaviour: after the spawn, and after each failure from which the actor recovers."""
         state, behavior, restart = self.life.state, self.behavior, self.supervision.restart
         self.busy_since = None
         self._batch.end()
@@ -514,7 +520,7 @@ class ActorCell(Generic[R]):
         return STOPPED if self.policy.is_hosted and self.life.is_stopping else self.behavior.initial
 
     async def _end_instance(self) -> None:
-        """Stop the timers, children and background tasks before a restart. The mailbox stays, and the stash joins it."""
+        """Stop the timers, children and background tasks before a restart, and put stashed messages back in the mailbox."""
         await self._wait_stored()
         self.extras.cancel_timers()
         self.extras.unstash_all()
@@ -532,7 +538,7 @@ class ActorCell(Generic[R]):
         return pending
 
     def complete_start(self) -> None:
-        """The actor is ready for its first message after a start or restart."""
+        """Enter `RUNNING` after a start or restart, and publish `ActorStarted` or `ActorRestarted`."""
         if self.life.state is STARTING:  # else a stop was requested meanwhile
             self.life.enter(RUNNING)
         restart, self.supervision.restart = self.supervision.restart, None
@@ -550,7 +556,8 @@ class ActorCell(Generic[R]):
         try:
             try:
                 await self.policy.before_close(self.supervision.failure)
-                await self._wait_stored()  # what the handler has started leaves with the commit, and ends here
+                # First, because the commit starts the handler's tasks and timers, which have to end here.
+                await self._wait_stored()
             finally:
                 await self._stop_children()
         finally:
@@ -572,14 +579,14 @@ class ActorCell(Generic[R]):
             self.life.enter_stopping()
             supervision.escalate_waiting()
             supervision.stop_at = current_time() + self.runtime.settings.grace
-        if not self.policy.is_hosted:  # now, because a child may wait for an answer
+        if not self.policy.is_hosted:  # now, because a child may wait for a reply
             self.dispatcher.leave_all(supervision.failure, has_started=self.behavior.handler is not None)
         if self.children is not None:
             self.dispatcher.fail_asks_of(self.children.contain)
             await self.children.close(supervision.stop_at)
 
     def _end(self) -> None:
-        """Leave the last messages, free the name, and notify the watchers. No cancellation can interrupt this."""
+        """Dispose of the unhandled messages, free the name, and notify the watchers. No cancellation can interrupt this."""
         failure = self.supervision.failure
         self.life.enter_stopping()  # Ctrl-C may have interrupted `_close`
         self.supervision.drop_signals()
@@ -595,7 +602,7 @@ class ActorCell(Generic[R]):
         self.task = None
         if failure is not None:
             self.last_failure = ActorFailedError(f"{self.path} failed: {type(failure).__name__}")
-        self.parent.forget(self)
+        self.parent.forget(self)  # before the watchers are notified, so that they can use the name again
         if watches is not None:
             watches.notify_all(self.ref, failure)
         self.runtime.publish(events.ActorStopped, self.ref, failure)

@@ -66,7 +66,7 @@ C = TypeVar("C", bound=Child)
 
 
 def _guarded(cell: Child, run: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Awaitable[None]]:
-    """The function for a task of an actor. On a node, it passes the `FairnessGate`."""
+    """Wrap the function of an actor's task so that it waits at the node's `FairnessGate`, if there is a gate."""
     gate = cell.runtime.gate
     return run if gate is None else partial(gate.guard, run)
 
@@ -89,7 +89,7 @@ class BackgroundTask(msgspec.Struct, eq=False):
 
 @dataclass(eq=False, repr=False, slots=True)
 class Children(Generic[C]):
-    """Names, nursery and end of the actors with one parent.
+    """The actors and background tasks of one parent. It names them, runs them in a nursery, and stops them.
 
     Attributes:
         path: the path of the parent; empty for the system.
@@ -132,7 +132,7 @@ class Children(Generic[C]):
                     remaining.append(cell.children)
 
     def background_tasks(self) -> list[ActorTask]:
-        """The tasks of `start_task` that run."""
+        """The running background tasks of the parent."""
         return [each.task for each in self._tasks if each.task is not None]
 
     def name_for(self, name: str | None) -> str:
@@ -148,7 +148,7 @@ class Children(Generic[C]):
             self._unnamed += 1
             return f"${self._unnamed}"
         if check_name(name).startswith("$"):
-            raise NameInUseError(f"{name!r}: names that begin with $ are given by the system")
+            raise NameInUseError(f"{name!r}: names that start with $ are given by the system")
         if name in self.cells:
             is_stopping = self.cells[name].life.has_to_stop
             remedy = "is still stopping: wait for its end" if is_stopping else "is alive: stop it first"
@@ -206,7 +206,7 @@ class Children(Generic[C]):
         def start(nursery: Nursery) -> None:
             context.run(partial(nursery.start_soon, run, *args, name=name))
 
-        if self._nursery is None:
+        if self._nursery is None:  # `spawn` is synchronous, but the nursery opens only when its task has run
             self._waiting.append(start)
             return
         try:
@@ -242,7 +242,10 @@ class Children(Generic[C]):
         return [each for index, each in enumerate(group) if index in affected and index != place]
 
     def start_beside(self, other: Children[C]) -> None:
-        """Start the supervisor task in the nursery of ``other``."""
+        """Start the task that holds the nursery of these children.
+
+        It runs beside the parent, in the nursery of ``other``.
+        """
         other._start(other._supervise_within, self, name=f"{self.path} (supervisor)")
 
     async def close(self, stop_at: float) -> None:
@@ -255,6 +258,7 @@ class Children(Generic[C]):
             raise
         finally:  # the children were cancelled as well, if their parent was
             if not self._done.is_set():
+                # The shield lets children end before the `post_stop` hooks of their parent, also after a cancellation (L10).
                 with anyio.CancelScope(shield=True):
                     await self._done.wait()
 
@@ -284,7 +288,7 @@ class Children(Generic[C]):
 
     @delay_ctrl_c
     async def supervise(self, outer: Nursery) -> None:
-        """The supervisor task: runs the children until `close`. ``outer`` is the nursery of this task."""
+        """Hold the nursery of the children open until `close`. ``outer`` is the nursery in which this task runs."""
         raised: BaseException | None = None
         try:
             async with open_nursery() as nursery:
@@ -296,7 +300,9 @@ class Children(Generic[C]):
                         outer.cancel_scope.cancel()
                     raise
         except BaseExceptionGroup as group:
-            raised = flatten(group, anyio.get_cancelled_exc_class())  # a group per level would be nested too deeply
+            # A group per level would be nested too deeply: Trio and Python take nested groups apart by recursion, and Trio
+            # writes the `repr` of each into its reason to cancel.
+            raised = flatten(group, anyio.get_cancelled_exc_class())
         finally:
             self._nursery = None
             self._closing.set()  # also after a cancellation: a new child would never run

@@ -46,7 +46,7 @@ Guard: TypeAlias = Callable[[], AbstractContextManager[object]]
 
 
 class BehaviorHost(Protocol):
-    """The members of `BaseRuntime` that a behaviour needs; see there."""
+    """The members of `BaseRuntime` that a behaviour needs."""
 
     clock: Callable[[], float]
 
@@ -171,7 +171,7 @@ class CurrentBehavior:
         await self._run_new_hooks(known)
         return behavior
 
-    def handle_signal(self, signal: Terminated) -> Any:
+    def handle_signal(self, signal: Terminated) -> object:
         """Pass the end of a watched actor to ``on_signal``, and return its result.
 
         Raises:
@@ -184,7 +184,7 @@ class CurrentBehavior:
             )
         return self._observe_and_handle(on_signal, self.context, signal)
 
-    def _observe_and_handle(self, handler: Handler, context: ActorContext[Any], message: object) -> Any:
+    def _observe_and_handle(self, handler: Handler, context: ActorContext[Any], message: object) -> object:
         self.notify_observers(message)
         return handler(context, message)
 
@@ -205,7 +205,7 @@ class CurrentBehavior:
         await self._run_new_hooks(0)
 
     async def _run_new_hooks(self, known: int) -> None:
-        """Run the start hooks of all wrappers but the first ``known``."""
+        """Run `pre_start` or `post_restart` of each lifecycle wrapper, except for the first ``known`` wrappers."""
         for number, each in enumerate(self.blueprint.hooks[known:], known):
             if number < self.hooks_started:
                 await _run_hook(each.post_restart, self.context)
@@ -214,13 +214,13 @@ class CurrentBehavior:
                 self.hooks_started += 1
 
     async def run_pre_restart(self, guard: Guard, failure: Exception) -> None:
-        """Run `pre_restart` of the wrappers that have started, also after a failure, which goes to the guard."""
+        """Run the `pre_restart` hooks of the started wrappers. ``guard`` catches each failure, so that all hooks run."""
         for each in reversed(self.blueprint.hooks[: self.hooks_started]):
             with guard():
                 await _run_hook(each.pre_restart, self.context, failure)
 
     async def run_post_stop(self, guard: Guard) -> None:
-        """Run all `post_stop` hooks, also after a failure, which goes to the guard."""
+        """Run the `post_stop` hooks, the innermost first. ``guard`` catches each failure, so that all hooks run."""
         for each in reversed(self.blueprint.hooks):
             with guard():
                 await _run_hook(each.post_stop, self.context)
@@ -230,7 +230,7 @@ class CurrentBehavior:
         self.handler = self.receive = self.task = None
 
     def clear(self) -> None:
-        """Drop everything of the program, because the actor has ended and its ref may live long."""
+        """Drop the handlers and wrappers of an ended actor, so that a long-lived ref does not keep them in memory."""
         self.forget_handler()
         self.initial, self.blueprint = SAME, NO_WRAPPERS
 
@@ -248,7 +248,7 @@ async def _run_hook(hook: Hook | None, *arguments: object) -> None:
 def _not_a_behavior(path: str, result: object) -> UsageError:
     """The error for a setup or handler that returned no behaviour."""
     if result is None or result is SAME:
-        return UsageError(f"{path} started_at with {result!r}: begin with Behaviors.receive(...) or setup(...)")
+        return UsageError(f"{path} started with {result!r}: start with Behaviors.receive(...) or setup(...)")
     if result is DELETED or result is ERASED or type(result) is Persisted:
         what = "Behaviors.deleted()" if result is DELETED or result is ERASED else "Behaviors.persisted(...)"
         return UsageError(f"a handler of {path} returned {what}: only handlers of durable actors can")

@@ -23,7 +23,7 @@ class CurrentMessage:
         slot: the ask that has brought the message; None for other messages.
         has_earlier: whether the program may still work on earlier messages, as the function of a task behaviour does.
         cause: the context of the trace that has come with the message; None without one.
-        loaded: when the actor started_at and ended to load its state, in seconds since 1970, until a trace shows that.
+        loaded: the start and the end of the loading of the state, in seconds since 1970, until a span has recorded them.
     """
 
     __slots__ = ("_policy", "cause", "has_earlier", "loaded", "message", "ref", "slot")
@@ -38,16 +38,23 @@ class CurrentMessage:
         self.loaded: tuple[float, float] | None = None
 
     def ask_of(self, message: object) -> ReplySlot | None:
-        """The ask to which a message of the program belongs. A handler may have derived it from the current one."""
+        """The ask that belongs to a message which the actor is about to stash; None if there is none.
+
+        A handler may stash a changed copy of the current message, so any message gets the current ask. In a task behaviour,
+        only the message that was received last gets it.
+        """
         return None if self.has_earlier and message is not self.message else self.slot
 
     def on_stashed(self, message: object) -> None:
-        """A message is in the stash, so it is not lost if its handler is cancelled."""
+        """Forget the current message if it was just stashed, so that a cancelled handler does not make it a dead letter."""
         if message is self.message:
             self.message = None
 
     def fail_ask(self, error: Exception, what: str) -> None:
-        """Fail the ask, if there is one. ``what`` says what has happened to the actor."""
+        """Fail the ask of the current message, or retry it if the failure comes from a change of the entity's owner.
+
+        ``what`` follows the actor's path in the error message, as ``"failed"`` does.
+        """
         if self.slot is None:
             return
         is_bug = not self._policy.blames_owner_change(error)

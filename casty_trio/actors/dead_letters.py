@@ -96,8 +96,8 @@ class DeadLetterRef(AskableRef[Any]):
     def address(self) -> ActorAddress:
         return self._address_of("/$dead-letters", 0)
 
-    def deliver(self, message: Any, slot: ReplySlot | None) -> None:
+    def deliver(self, message: object, slot: ReplySlot | None) -> None:
         self._check_thread()
         if slot is not None:
-            slot.fail(UnknownActorError(f"{self.path} answers nothing: it only counts and publishes messages"))
+            slot.fail(UnknownActorError(f"{self.path} never replies: it only counts and publishes messages"))
         self._report(message, self, "sent to the dead letters")

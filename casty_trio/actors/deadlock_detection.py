@@ -40,7 +40,7 @@ def actor_running_in(runtime: object, task: ActorTask | None) -> ActorCell[Any] 
 
 
 def refuse_circular_ask(asked: ActorCell[Any]) -> None:
-    """Raise if an actor cannot answer the caller because its current handler waits, directly or not, for the caller.
+    """Raise if an actor cannot reply to the caller because its current handler waits, directly or not, for the caller.
 
     Raises:
         CircularAskError: the handler waits for the caller; `SelfAskError` if the caller is the actor itself.
@@ -69,7 +69,7 @@ def is_held(slot: ReplySlot) -> bool:
 
 
 def blocking_actor(slot: ReplySlot) -> ActorCell[Any] | None:
-    """The actor whose current handler has to end before an ask is answered.
+    """The actor whose current handler has to end before an ask can get its reply.
 
     None if the ask is still being delivered, or if its message was handled without a reply: then another actor may reply.
     """
@@ -80,5 +80,5 @@ def blocking_actor(slot: ReplySlot) -> ActorCell[Any] | None:
 
 
 def waits_in_receive(cell: ActorCell[Any]) -> bool:
-    """Whether the actor is a task behaviour that takes its next message, whatever its other tasks wait for."""
+    """Whether the actor is a `Behaviors.task` that waits in ``receive``, so that it can take another message."""
     return cell.behavior.task is not None and cell.busy_since is None

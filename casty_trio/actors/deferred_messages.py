@@ -37,10 +37,10 @@ from casty_trio.actors.timers import Timer
 from casty_trio.event_loop import current_time
 
 ASK_RESERVE: Final = 2.5
-"""Seconds before its timeout at which a closed actor handles an ask after all: half of the default timeout."""
+"""Seconds before its timeout at which a deferred ask is handled after all: half of the default timeout."""
 
 LONG_WORK: Final = 1.0
-"""Seconds of work after which an actor stays closed if its node is short of time."""
+"""Seconds of work after which an entity defers all further messages if its leaving node is short of time."""
 
 
 class Mode(Enum):
@@ -48,7 +48,7 @@ class Mode(Enum):
 
     Attributes:
         SERVING: the shard waits for long work, and its other entities handle their messages.
-        PAUSED: no entity begins new work, so that all of them come to rest at the same time.
+        PAUSED: no entity starts new work, so that all of them come to rest at the same time.
         READY: all entities are at rest, or their time is over.
         STOPPING: the entities stop.
     """
@@ -60,7 +60,7 @@ class Mode(Enum):
 
 
 class ShardRules(msgspec.Struct):
-    """The rules for all entities of a shard.
+    """The state of a shard's move, from which its entities decide whether to defer a message.
 
     Attributes:
         mode: the progress of the shard.
@@ -109,12 +109,12 @@ class DeferredMessages:
 
     @property
     def needs_review(self) -> bool:
-        """Whether items are deferred, or the actor was working when it was last observed."""
+        """Whether `review` has to be called again: items are deferred, or the actor was working at the last check."""
         return bool(self._items) or self._work_started_at < math.inf
 
     @property
     def has_admitted(self) -> bool:
-        """Whether the mailbox contains items that the actor will handle in any mode."""
+        """Whether the mailbox contains items that cannot be deferred: those of `admit_queued`, or results of tasks."""
         return self._last_admitted is not None or any(type(item) is PipedResult for item in self._mailbox.items)
 
     @property
@@ -133,11 +133,14 @@ class DeferredMessages:
             self._mailbox.put(self._last_admitted)
 
     def end_admission(self) -> None:
-        """Apply the rules to the rest of the admitted items."""
+        """Revoke `admit_queued`: the items that are still in the mailbox may be deferred again."""
         self._last_admitted = None
 
     def observe(self, busy_since: float = math.inf) -> None:
-        """Note whether the actor works. ``busy_since`` is the start of its handler, if one is running."""
+        """Record when the actor's open work starts and ends, which decides for how long its messages are deferred.
+
+        ``busy_since`` is the start time of the running handler, if there is one.
+        """
         started_at = min(busy_since, self._work.started_at)
         if started_at < math.inf:
             self._works_in_background = self._work.started_at < math.inf
@@ -148,7 +151,7 @@ class DeferredMessages:
             self._has_worked_long = self._has_worked_long or duration >= LONG_WORK
 
     def defers(self, item: object) -> bool:
-        """Keep an item that the actor has taken out of its mailbox, unless the actor has to handle it now."""
+        """Defer an item that the actor has taken from its mailbox. Returns False if the actor has to handle it now."""
         if self._last_admitted is not None:
             if item is self._last_admitted:
                 self._last_admitted = None
@@ -169,12 +172,15 @@ class DeferredMessages:
         return True
 
     def review(self) -> None:
-        """Put the items back into the mailbox if the actor may handle one of them now."""
+        """Put the deferred items back into the mailbox if the actor may handle one of them now."""
         if (self._has_tells and self._takes_tells) or any(map(self._takes_ask, self._asks)):
             self.put_back()
 
     def put_back(self, *, force: bool = False) -> None:
-        """Put the items at the front of the mailbox. Without ``force``, they stay here while others are admitted."""
+        """Put the deferred items at the front of the mailbox.
+
+        Without ``force``, do nothing while the mailbox contains items that are exempt from deferral; see `admit_queued`.
+        """
         if self._items and (force or self._last_admitted is None):
             self._mailbox.put_back(self._items)
             self._items, self._asks = [], []
@@ -189,6 +195,7 @@ class DeferredMessages:
         return []
 
     def _admit_tells_and(self, last: object) -> None:
+        """Let the actor handle all deferred tells and then ``last``, so that each sender's messages keep their order."""
         tells = [item for item in self._items if type(item) is not AskedMessage]
         self._items = [item for item in self._items if type(item) is AskedMessage]
         self._last_admitted = WakeUp()
@@ -220,7 +227,7 @@ class DeferredMessages:
         return self._is_open or (not slot.closed and (is_late or is_nested or slot.is_urgent))
 
     def _may_overtake(self, item: object) -> bool:
-        """Whether an item does not come from outside, and the actor handles it now."""
+        """Whether an item is an internal one, such as a timer or a task's result, that may pass the deferred messages."""
         match item:
             case PipedResult() | StopAfterQueue() | WakeUp() | Timer(closed=True):
                 return True

@@ -103,7 +103,7 @@ NOT_DURABLE: Final = (
     "it is not durable, so it cannot remember an idempotency key: ask without one, or use Behaviors.durable_state"
 )
 
-ENDS_CHILDREN: Final = "the actor waits for the end of its children, so it cannot answer them"
+ENDS_CHILDREN: Final = "the actor waits for the end of its children, so it cannot reply to them"
 """The reason why an ask of a child fails while its parent stops or restarts."""
 
 
@@ -129,7 +129,7 @@ class Dispatcher:
     # --- To the handler -----------------------------------------------------------------------------------------------
 
     def open(self, item: Any) -> object:
-        """Make an item that was taken from the mailbox the current message. For the result, see the module."""
+        """Unwrap a mailbox item, and make it the current message. Returns the message, a `WatchNotice` or a `NoMessage`."""
         self.end_message()
         if self._mailbox.meter is not None:
             self._meter.on_taken()
@@ -153,7 +153,7 @@ class Dispatcher:
         return item
 
     def open_ask(self, message: Any, slot: ReplySlot) -> object:
-        """Like `open`, for the message of an ask. It need not have been in the mailbox."""
+        """Unwrap the message of an ask, and make it the current message. Returns it, or `SKIPPED` if the ask is refused."""
         current = self._current
         current.slot, slot.held_by = slot, current
         if slot.watched:
@@ -195,7 +195,7 @@ class Dispatcher:
                 return self._read_stored_messages()
             case AdaptedMessage():
                 self.handled += 1  # also if `adapt` raises
-                return item.adapt(self._make_current(item.message))  # as in dead letters, it is current without the change
+                return item.adapt(self._make_current(item.message))  # a dead letter shows the message before `adapt`
             case TracedMessage():
                 self.handled += 1
                 return self._make_current(item)
@@ -203,7 +203,7 @@ class Dispatcher:
                 return self._open_own_message(item)
 
     def _open_own_message(self, item: Timer | PipedResult | StoredItem | StopAfterQueue) -> object:
-        """Open a message that the actor has sent to itself. It counts as sent only now."""
+        """Unwrap the message of a timer, a task, the store or a planned stop, and count it as sent and as handled."""
         self._mailbox.sent += 1
         self.handled += 1
         if type(item) is Timer:
@@ -234,19 +234,19 @@ class Dispatcher:
         self.handled += len(self._mailbox.remove(lambda item: type(item) is MessagesWaiting))
 
     def pause_if_suspended(self) -> DispatchPause | None:
-        """The wait of an actor that its policy has suspended; None if it may run."""
+        """A pause that lasts until the actor's policy lets it run again; None if the actor is not suspended."""
         return DispatchPause(self._policy.wait_resumed()) if self._policy.is_suspended() else None
 
     # --- After the handler --------------------------------------------------------------------------------------------
 
     def detach_replied_ask(self) -> None:
-        """An awaited handler may have stashed its message and answered it. Then the message stays without its ask."""
+        """If the handler has both stashed the current message and replied to it, keep the message as a plain tell."""
         slot, stash = self._current.slot, self._extras.used_stash
         if slot is not None and stash is not None and slot.closed and slot.deadline > self._runtime.clock():
             stash.detach(slot)
 
     def end_message(self) -> None:
-        """The current message was handled: what happens to the actor from now on does not affect its ask."""
+        """Forget the current message after its handler, so that a later failure of the actor does not fail its ask."""
         current, slot = self._current, self._current.slot
         current.slot = current.message = current.cause = None
         if self._meter.method is not None:
@@ -255,7 +255,7 @@ class Dispatcher:
             self._policy.on_reply_pending(slot)
 
     def report_unhandled(self) -> None:
-        """The handler does not know the current message. Publish it, and fail its ask unless the message is in the stash."""
+        """Publish the current message as an `UnhandledMessage`, and fail its ask unless the message is in the stash."""
         current, slot = self._current, self._current.slot
         self._meter.outcome = "refused"
         if not isinstance(current.message, events.Event):  # otherwise, each `UnhandledMessage` could cause the next
@@ -281,7 +281,7 @@ class Dispatcher:
                 item.slot.fail(ActorStoppedError(f"{self._ref.path}: {ENDS_CHILDREN}"))
 
     def leave_all(self, failure: Exception | None, *, has_started: bool) -> None:
-        """Leave the message whose handler was cancelled, if there is one, and the queued and stashed messages.
+        """Dispose of all messages of a stopping actor: the one whose handler was cancelled, and queued and stashed ones.
 
         Each queued message makes room for a waiting sender, whose message then follows them.
 
@@ -307,7 +307,7 @@ class Dispatcher:
             yield self._mailbox.take()
 
     def leave(self, item: object, failure: Exception | None = None, *, has_started: bool = True) -> None:
-        """Leave one message of `take_all` to the next instance of the actor, or turn it into a dead letter."""
+        """Pass an unhandled message to the next instance of an entity or a singleton, or turn it into a dead letter."""
         if self._policy.takes_over(item, failure):
             return
         self._mailbox.release(item)
@@ -316,5 +316,5 @@ class Dispatcher:
         if failure is not None and not has_started and not isinstance(failure, StaleOwnerError):  # that is no bug
             reason, error = f"failed before it could handle anything: {describe_error(failure)}", ActorFailedError
             if type(item) is AskedMessage and item.slot.repeated:
-                error = OutcomeUnknownError  # a former instance may have handled it, so the next one is asked again
+                error = OutcomeUnknownError  # a previous instance may have handled it, so the next one is asked again
         self._ref.discard(item, reason, error, failure)

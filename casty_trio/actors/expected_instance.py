@@ -35,7 +35,7 @@ class ExpectedInstance(WatchableRef[Any]):
         return self._address
 
     def found(self, instances: Iterable[ActorRef[Any]]) -> None:
-        """Set the running actors. If there are none, the watchers are notified at once."""
+        """Set the running actors. If there are none, the watchers are notified immediately."""
         self._running = dict.fromkeys(instances)
         if self._watchers:
             self._watch()
@@ -72,7 +72,7 @@ class ExpectedInstance(WatchableRef[Any]):
                 if isinstance(instance, WatchableRef):
                     instance.remove_watcher(self)
 
-    def deliver(self, message: Any, slot: ReplySlot | None) -> None:
+    def deliver(self, message: object, slot: ReplySlot | None) -> None:
         for instance in self._running or ():
             bound_to(instance).tell(message)
         if not self._running:

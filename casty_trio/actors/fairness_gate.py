@@ -1,7 +1,7 @@
 """Gives heartbeats and connections their turn, however many actors of a node are ready to run.
 
 An event loop runs all tasks that are ready before it looks at sockets and timers again. If a thousand handlers are ready,
-the node would answer no heartbeat until the last one has run. So the tasks of actors pass a `FairnessGate` whenever they
+the node would reply to no heartbeat until the last one has run. So the tasks of actors pass a `FairnessGate` whenever they
 continue.
 
 The gate adds up the time that actors take. After `TURN` seconds it closes, and their tasks wait in a queue. It stays closed
@@ -28,7 +28,7 @@ TURN: Final = 0.05
 """Seconds for which actors may run before the other tasks of the node get their turn, and the length of that turn."""
 
 FREE_ROUNDS: Final = 10
-"""The most rounds of the scheduler without actors. A heartbeat needs several from the socket to its answer."""
+"""The maximum number of scheduler rounds without actors. A heartbeat needs several from the socket to its reply."""
 
 HALF_TURN: Final = TURN / 2
 
@@ -49,13 +49,13 @@ class FairnessGate:
 
     @delay_ctrl_c
     def charge(self, started_at: float) -> None:
-        """Count the time for which an actor has run since a `real_time`."""
+        """Subtract the time since ``started_at``, a value of `real_time`, from the time that actors may still run."""
         self.time_left -= real_time() - started_at
         if self.time_left <= HALF_TURN:
             self._until_half_turn.unpark()
 
     def guard(self, run: Callable[..., Coroutine[Any, Any, None]], *args: object) -> Coroutine[Any, Any, None]:
-        """Call the function of a task. The resulting coroutine passes the gate before each of its steps."""
+        """Create the coroutine of an actor's task, wrapped so that it continues only while the gate is open."""
         return GuardedCoroutine(run(*args), self)
 
     def enqueue(self) -> object:
@@ -86,8 +86,8 @@ class FairnessGate:
             self._release(len(self._waiting))
 
     async def _serve_queue(self) -> None:
-        """Release twice as many tasks in each round. If all were released at once, most would only have to return."""
-        count = 1
+        """Resume the tasks that wait at the gate, twice as many in each scheduler round, until the gate closes again."""
+        count = 1  # if all were resumed together, most of them would only have to queue again
         while self._waiting and self.time_left > 0:
             self._release(count)
             count *= 2
@@ -118,9 +118,9 @@ class GuardedCoroutine(WrappedCoroutine):
     def __init__(self, coroutine: Coroutine[Any, Any, None], gate: FairnessGate) -> None:
         super().__init__(coroutine)
         self._gate = gate
-        self._held: tuple[Callable[[Any], Any], object] | None = None  # the next step, while the task is in the queue
+        self._held: tuple[Callable[[Any], object], object] | None = None  # the next step, while the task is in the queue
 
-    def send(self, value: object, /) -> Any:
+    def send(self, value: object, /) -> object:
         step, self._held = self._held or (self._coroutine.send, value), None
         gate = self._gate
         if gate.time_left <= 0:
@@ -134,7 +134,7 @@ class GuardedCoroutine(WrappedCoroutine):
             gate.charge(started_at)
             del step, value  # they may contain an exception whose traceback refers to this frame: leave no cycle
 
-    def throw(self, error: Any, /, *_: Any) -> Any:
+    def throw(self, error: object, /, *_: object) -> object:
         """Continue with an exception, as asyncio does for a cancellation. It replaces the result that is held."""
         self._held = self._coroutine.throw, error
         del error  # as in `send`

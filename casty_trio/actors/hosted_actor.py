@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from casty_trio.actors.cell import ActorCell
 
 MIN_CHECK_INTERVAL: Final = 0.02
-"""The shortest time after which open work is looked at again, in seconds."""
+"""The minimum time between two checks of the open work, in seconds."""
 
 DOWNED_GRACE: Final = 1.0
 """Seconds for the current message of an actor whose node was declared down, or has lost the lease of the singleton. Other
@@ -41,11 +41,11 @@ class MembershipStatusView(Protocol):
     """Tells a `HostedActor` whether it may run."""
 
     def is_unconfirmed(self) -> bool:
-        """Whether it has to wait."""
+        """Whether the node may have been removed from the cluster, so that the actor must not run."""
         ...
 
     async def wait_confirmed(self) -> None:
-        """Wait until it may run, or has to stop."""
+        """Wait until the node's membership is confirmed, or the actor has to stop."""
         ...
 
 
@@ -64,7 +64,7 @@ class HostedActor(ActorPolicy):
         work: its open work.
         told_to_stop: whether its system has decided that it stops. Then the asks that are still open fail at its end. An
             actor that stops by itself may have passed their reply refs on.
-        planned_stop: the item in its mailbox that begins a planned stop, if there is one.
+        planned_stop: the item in its mailbox that starts a planned stop, if there is one.
         deferred: the messages that it does not handle while its shard is about to move; None at other times.
     """
 
@@ -81,7 +81,7 @@ class HostedActor(ActorPolicy):
         self.work: OpenWork = OpenWork(self.cell)
 
     def blocks_sender(self) -> bool:
-        """Whether a sender waits for room in its mailbox, and the move of a shard waits for this sender."""
+        """Whether the move of a shard waits for a sender that is blocked by this actor's full mailbox."""
         return False
 
     # --- The planned stop ---------------------------------------------------------------------------------------------
@@ -92,7 +92,7 @@ class HostedActor(ActorPolicy):
         return self.planned_stop is not None and self.planned_stop.next_check is not None
 
     def stop_after_queue(self, message: object, timeout: float) -> None:
-        """Begin a planned stop.
+        """Stop the actor after its queued messages and its open work (a planned stop).
 
         Parameters:
             message: the stop message, which the actor gets in the end, instead of stopping; None without one.
@@ -109,7 +109,7 @@ class HostedActor(ActorPolicy):
         return True
 
     def hurry_stop(self) -> None:
-        """Let a planned stop begin after the current message: the actor leaves its queued messages and its open work."""
+        """Let a planned stop happen after the current message, without waiting for queued messages or open work."""
         request = self.planned_stop
         if request is not None and not self.cell.has_to_stop:
             self.leave_queued_messages()
@@ -117,7 +117,7 @@ class HostedActor(ActorPolicy):
             self.review_stop()
 
     def review_stop(self) -> None:
-        """Let a planned stop that waits for open work check now whether it still has to."""
+        """If a planned stop waits for open work, queue its request again, so that the actor checks whether it can stop."""
         request = self.planned_stop
         if request is not None and request.next_check is not None:
             request.next_check.closed = True
@@ -130,12 +130,15 @@ class HostedActor(ActorPolicy):
         self.cell.runtime.call_later(DOWNED_GRACE, self.cell.forbid_clean_up)
 
     def stop_without_store(self, abandon: Callable[[HostedActor], None]) -> None:
-        """Stop immediately: this node has lost the store. ``abandon`` returns the messages of the unstored changes."""
+        """Stop the actor immediately, because this node has lost the store.
+
+        ``abandon`` is called with this actor, and gives up the changes that are not stored yet.
+        """
         self.cell.stop(0.0)
         abandon(self)
 
     def leave_queued_messages(self) -> None:
-        """Leave the queued messages unhandled, except internal items and messages that only this actor can handle."""
+        """Pass the queued messages on to the actor's next instance, except internal items and messages for its adapters."""
         own: list[object] = []
         for item in self.cell.dispatcher.take_all():
             message = item.message if type(item) is AskedMessage else item
@@ -146,7 +149,10 @@ class HostedActor(ActorPolicy):
         self.cell.mailbox.put_back(own)
 
     def waits_longer(self, request: StopAfterQueue, waited: float) -> bool:
-        """Whether a stop that has waited for so many seconds still has to wait. Then also schedule the next check."""
+        """Whether a planned stop still has to wait for open work after ``waited`` seconds.
+
+        If so, schedule the next check.
+        """
         if not self.has_open_work(waited):
             return False
         request.next_check = ScheduledCall(current_time() + max(MIN_CHECK_INTERVAL, min(waited / 8, 1.0)), self.review_stop)
@@ -154,7 +160,7 @@ class HostedActor(ActorPolicy):
         return True
 
     def has_open_work(self, waited: float) -> bool:
-        """Whether there is work for which a planned stop still waits after so many seconds."""
+        """Whether there is work for which a planned stop still waits after ``waited`` seconds."""
         return self.work.exists(waited)
 
     def on_ignored_stop(self) -> None:
@@ -163,11 +169,11 @@ class HostedActor(ActorPolicy):
 
     @property
     def stop_setting(self) -> str:
-        """The name of the setting that would give its work more time."""
+        """The name of the setting that limits how long a planned stop waits for open work, for the log."""
         return "SingletonSettings.stop_timeout"
 
     def _may_stop(self, request: StopAfterQueue) -> bool:
-        """The turn of a request has come. Returns False if it was cancelled, or has to wait."""
+        """Whether a stop request from the mailbox takes effect now. If it has to wait, it is queued again, now or later."""
         if request is not self.planned_stop:
             return False
         if request.forced:

@@ -1,7 +1,7 @@
 """Asks with an idempotency key: their ids, and the fingerprint of their arguments.
 
 The asker sends a `KeyedMessage`. `Dispatcher` opens it, and leaves the key in `ReplySlot.key`. A durable actor stores the
-reply under the key, and answers later asks with this key from the store.
+reply under the key, and sends the stored reply to later asks with this key.
 """
 
 from __future__ import annotations
@@ -57,11 +57,11 @@ DIGEST_BYTES: Final = 16
 _EXACT: Final = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # the context of the thread would round
 
 
-def with_key(msg_factory: Callable[[ActorRef[Any]], Any], idempotency_key: str, reply_to: ActorRef[Any]) -> object:
-    """Create the message of ``ask(..., idempotency_key=)``. Keys count for each class of messages.
+def with_key(msg_factory: Callable[[ActorRef[Any]], object], idempotency_key: str, reply_to: ActorRef[Any]) -> object:
+    """Create the message of an ask, wrapped with its idempotency key. Each message class has its own keys.
 
     Raises:
-        SettingsError: the key is no text, or empty.
+        SettingsError: the key is not a string, or empty.
         EncodeError: see `fingerprint`.
     """
     check_text("idempotency_key", idempotency_key)
@@ -77,7 +77,7 @@ def with_key(msg_factory: Callable[[ActorRef[Any]], Any], idempotency_key: str, 
 
 
 def keyed_ask_id(actor: tuple[str, str], key: AskKey) -> AskId:
-    """The id of all asks with one key of one actor, which is given by the kind and id of its state."""
+    """Derive the id of an ask from its idempotency key, and from ``actor``: the kind and id of the stored state."""
     text = "\0".join((*actor, key.text))  # kinds and ids contain no NUL
     first, second, third = struct.unpack_from(">3Q", sha256(text.encode(errors="surrogatepass")).digest())
     return first, second, third
@@ -97,7 +97,7 @@ def fingerprint(value: object) -> bytes:
 
 
 def request_fingerprint(value: object) -> bytes:
-    """The fingerprint for a key that the program has chosen. Compare it with `is_same_request`.
+    """Hash the arguments of a call whose idempotency key the program has chosen. Compare with `is_same_request`.
 
     A repeated request is parsed again, so a default factory gives it another id or time. If there are such fields, a
     second digest follows that leaves them out. Nested calls and steps use `fingerprint` alone: their caller continues with
@@ -111,7 +111,7 @@ def request_fingerprint(value: object) -> bytes:
 
 
 def is_same_request(first: bytes, second: bytes) -> bool:
-    """Whether two fingerprints stand for the same values, or for the same given values."""
+    """Whether two fingerprints match: in all values, or in all values that no default factory has generated."""
     return first[:DIGEST_BYTES] == second[:DIGEST_BYTES] or first[-DIGEST_BYTES:] == second[-DIGEST_BYTES:]
 
 
@@ -128,7 +128,7 @@ def _digest(value: object, levels: int, only_given: bool) -> bytes:
         content = b"l" + b"".join([_digest(item, levels - 1, only_given) for item in cast("Iterable[object]", value)])
     elif isinstance(value, bytes | bytearray | memoryview):
         content = b"b" + bytes(cast("bytes", value))
-    elif hasattr(value, "get_secret_value"):  # all secrets of pydantic have the same text
+    elif hasattr(value, "get_secret_value"):  # all secrets of pydantic have the same `str`
         return _digest(cast("Any", value).get_secret_value(), levels - 1, only_given)
     else:
         content = _text_of(value).encode(errors="surrogatepass")
@@ -136,7 +136,7 @@ def _digest(value: object, levels: int, only_given: bool) -> bytes:
 
 
 def _digest_fields(value: object, fields: Mapping[Any, Any], levels: int, only_given: bool) -> bytes:
-    """The digests of the fields of an object, except defaults. With ``only_given``, also except filled-in fields."""
+    """Hash the fields of an object that differ from their defaults. ``only_given`` also skips generated ids and times."""
     digests = {name: _digest(field, levels, only_given) for name, field in fields.items()}
     for name, default in defaults_of(class_of(value)).items():
         if name not in digests:
@@ -155,7 +155,7 @@ def _digest_fields(value: object, fields: Mapping[Any, Any], levels: int, only_g
 
 
 def _class_name(value: object) -> bytes:
-    """The end of the wire name of an object's class, and a separator. Nothing for a dict."""
+    """The class name of an object without its module, as NUL-terminated bytes for the hash; empty for a mapping."""
     return b"" if isinstance(value, Mapping) else re.split("[:.]", wire_name(type(value)))[-1].encode() + b"\0"
 
 
@@ -190,13 +190,13 @@ def _was_given(value: object, name: str, default: FieldDefault) -> bool:
 
 
 def _is_immutable(value: object) -> bool:
-    """Whether a value has no parts, and a hash of its own, as a UUID, a time or a string has."""
+    """Whether a value is a scalar that hashes by its content, such as a UUID, a time or a string."""
     has_own_hash = class_of(value).__hash__ not in (None, object.__hash__)
     return has_own_hash and _fields_of(value) is None and not isinstance(value, tuple | frozenset)
 
 
 def _text_of(value: object) -> str:
-    """Describe a value that has no parts. The first letter tells the kinds apart."""
+    """The canonical string of a scalar value, for the hash. Its first letter identifies the type."""
     match value:
         case str():
             return "s" + str.__str__(value)
@@ -214,12 +214,12 @@ def _text_of(value: object) -> str:
             return "r"
         case ActorRef():
             return f"a{value.path}"
-        case _:  # the default text of an object contains its address in memory
+        case _:  # the default `str` of an object contains its address in memory
             text = str(value)
             return "o" + (type(value).__qualname__ if " at 0x" in text else text) + _zone_key(value)
 
 
 def _zone_key(value: object) -> str:
-    """The name of a time's `ZoneInfo`, which the receiver gets, too. Nothing for other values."""
+    """The name of a time's `ZoneInfo` in brackets; empty for other values. It counts because the receiver gets it, too."""
     zone = value.tzinfo if isinstance(value, datetime | time) else None
     return f"[{zone.key}]" if isinstance(zone, ZoneInfo) else ""

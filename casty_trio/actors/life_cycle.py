@@ -77,7 +77,7 @@ class LifeCycle:
         self.state = state
 
     def enter_stopping(self) -> None:
-        """Enter `STOPPING`, unless the actor is there or beyond."""
+        """Enter `STOPPING`, unless the actor is already stopping or has ended."""
         if not self.is_stopping:
             self.enter(STOPPING)
 

@@ -64,7 +64,7 @@ class LocalRef(MailboxRef[M]):
 
     @property
     def max_bytes(self) -> float:
-        """The memory with which the mailbox is full."""
+        """The limit for the memory of the queued messages, in bytes; infinity if there is none."""
         return math.inf if self._mailbox.load is None else self._mailbox.load.max_bytes
 
     @property
@@ -110,7 +110,7 @@ class LocalRef(MailboxRef[M]):
             await self._mailbox.wait_for_room(message, self)
 
     def hurry(self, slot: ReplySlot) -> None:
-        """An ask for this actor has become urgent: the move of a shard waits for it."""
+        """Called when the move of a shard waits for an ask to this actor. The ref of an ordinary actor does nothing."""
 
     def takes_messages(self) -> bool:
         """Whether the mailbox takes a new message, instead of dropping it."""
@@ -151,7 +151,7 @@ class LocalRef(MailboxRef[M]):
     def put(self, item: object) -> None:
         self._mailbox.put(item)
 
-    def accept(self, item: Any) -> None:
+    def accept(self, item: object) -> None:
         """Deliver a message that was accepted before and has waited elsewhere: a full mailbox does not refuse it."""
         self._mailbox.accept(item)
         if not self._mailbox.sent & self.mask:
@@ -197,7 +197,7 @@ class LocalRef(MailboxRef[M]):
             self.check_queue()  # `tell` checks only at some values of ``sent``, which dropped messages do not change
 
     def is_abandoned(self, item: object) -> bool:
-        """Whether nobody waits for the reply to an item. An ask that the current handler has answered does not count."""
+        """Whether an item is an ask that has ended while it waited. The ask of the running handler does not count."""
         return (
             type(item) is AskedMessage and item.slot.closed and item.slot is not self.cell.current.slot
         )  # see `ActorStash.detach`
@@ -228,14 +228,14 @@ class LocalRef(MailboxRef[M]):
 
     @property
     def _refusal(self) -> str:
-        """The reason why an ask of the current task fails at once; empty if it may be answered."""
+        """The reason why this stopping or restarting actor refuses an ask from the calling task; empty if it accepts it."""
         cell, children = self.cell, self.cell.children
         if cell.life.state is STOPPING and not cell.policy.is_hosted:
             return "the actor is stopping"
         return ENDS_CHILDREN if children is not None and children.closing and children.contain(running_task()) else ""
 
     def refuse_circular_ask(self) -> None:
-        """Raise if this actor cannot answer because it waits for the caller.
+        """Raise if this actor cannot reply because it waits for the caller.
 
         Raises:
             CircularAskError: it waits for the caller, or is the caller.
@@ -253,7 +253,7 @@ class AdapterRef(WatchableRef[M]):
 
     __slots__ = ("_adapt", "_incarnation", "_ref")
 
-    def __init__(self, ref: LocalRef[Any], adapt: Callable[[M], Any], incarnation: int) -> None:
+    def __init__(self, ref: LocalRef[Any], adapt: Callable[[M], object], incarnation: int) -> None:
         self._ref = ref
         self._adapt = adapt
         self._incarnation = incarnation
@@ -304,12 +304,12 @@ class AdapterRef(WatchableRef[M]):
 
     @property
     def watched(self) -> WatchableRef[Any]:
-        """The ref with which a watch ends: for an `own_adapter`, that of its actor."""
+        """The ref that a watch of this adapter observes: the actor's ref for an `own_adapter`, and otherwise the adapter."""
         own: LocalRef[Any] = self.cell.ref
         return own if self._incarnation == own.incarnation else self
 
     def keep_reachable(self) -> None:
-        """Let `find_adapter` find this ref until its actor ends. An `own_adapter` is created again when needed."""
+        """Register this adapter with its actor, so that messages from other processes find it; see `find_adapter`."""
         number, adapters = self._incarnation, self.cell.extras.watches.adapters
         if number not in adapters and number != self._ref.incarnation:
             adapters[number] = self
@@ -318,7 +318,10 @@ class AdapterRef(WatchableRef[M]):
 
 
 def find_adapter(lookup: Callable[[str], ActorRef[Any] | None], path: str, number: int) -> AdapterRef[Any] | None:
-    """An adapter that was sent to another process. Number 0 stands for the `own_adapter` of the current actor."""
+    """Find the adapter to which another process sends, by its path and number; None if it no longer exists.
+
+    Number 0 stands for the `own_adapter` of the actor that runs at the path now.
+    """
     actor = lookup(path.removesuffix(ADAPTER)) if path.endswith(ADAPTER) else None
     if not isinstance(actor, LocalRef):
         return None
@@ -330,6 +333,6 @@ def own_adapter(instance: LocalRef[Any]) -> AdapterRef[Any]:
     return AdapterRef(instance, unchanged, instance.incarnation)
 
 
-def unchanged(message: Any) -> Any:
-    """Adapts nothing. But an `AdaptedMessage` is never handed to another instance of the actor."""
+def unchanged(message: object) -> object:
+    """Return the message as it is. An adapter with this function only ties its messages to one instance of the actor."""
     return message

@@ -11,7 +11,7 @@ WINDOW: Final = 60.0
 
 
 class LoopLag:
-    """Computes the delays from a callback that should run in the loop at regular intervals.
+    """Measures the lag of the event loop: how late a callback runs that is scheduled at regular intervals.
 
     Parameters:
         now: returns the time.
@@ -25,7 +25,7 @@ class LoopLag:
         self._delays: deque[tuple[float, float]] = deque()  # time and delay; each is shorter than those before it
 
     def beat(self) -> None:
-        """The callback runs."""
+        """Record how late the periodic callback runs. The callback calls this."""
         now, delays = self._now(), self._delays
         while delays and delays[0][0] < now - WINDOW:
             delays.popleft()

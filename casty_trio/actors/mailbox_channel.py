@@ -80,7 +80,7 @@ class WaitingLine(OrderedDict[Waiter, None]):
 
     @delay_ctrl_c
     async def wait(self, waiter: Waiter) -> None:
-        """Wait until `serve` or `fail` reaches the waiter. A cancellation removes it from the line at once."""
+        """Wait until `serve` or `fail` reaches the waiter. A cancellation removes it from the line immediately."""
         self[waiter] = None
         await waiter.parking.park(partial(self.__delitem__, waiter))
         if waiter.error is not None:
@@ -219,11 +219,11 @@ class MailboxChannel(Generic[M]):
         self.accept(self.senders.serve().message)
 
     def _admits(self, item: M) -> bool:
-        """Whether a new message enters without the overflow rule."""
+        """Whether a new message may be queued. If not, the overflow rule applies."""
         return self.make_room()
 
     def _overflow(self, item: M, put: Callable[[M], None]) -> None:
-        """Drop the new message, or pass it to ``put`` and drop the oldest ones."""
+        """Apply the overflow rule of a full mailbox: drop the new message, or queue it by ``put`` and drop the oldest."""
         load, owner = self.load, self.owner
         assert load is not None  # the mailbox is full
         if self.overflow == "reject":
@@ -240,7 +240,7 @@ class MailboxChannel(Generic[M]):
             owner.drop(each, "the mailbox is full: dropped as the oldest", MailboxFullError)
 
     def _take_oldest(self) -> list[M]:
-        """Remove the message that has waited longest; no sender gets its place. The list is empty if there is none."""
+        """Remove the oldest message, without admitting a waiting sender. Returns it in a list, which may be empty."""
         assert self.load is not None  # the mailbox is full
         for index, item in enumerate(self._items):
             if self._may_drop(item):
@@ -255,7 +255,7 @@ class MailboxChannel(Generic[M]):
     # --- Receiving ----------------------------------------------------------------------------------------------------
 
     def wait(self) -> Awaitable[object]:
-        """Wait until an item comes, or `wake` is called. The queue has to be empty, and the caller awaits this at once."""
+        """Wait until an item comes, or `wake` is called. The queue has to be empty. Await the result immediately."""
         if self._parking is None:
             self._parking = running_loop().new_parking()
         self.is_awaited = True
@@ -273,8 +273,9 @@ class MailboxChannel(Generic[M]):
             self.is_awaited = False
 
     def put_back(self, items: Sequence[M]) -> None:
-        """Put items that still have their places before all others. They count as old as the first one of these."""
+        """Return taken items to the front of the queue. They must still count towards the bound, so no `release` before."""
         if items and self.meter is not None:
+            # For the metrics, they get the arrival time of the first queued item.
             (self.meter.arrival if self._items else self.meter.stamp)()
         self._items.extendleft(reversed(items))
         if items:
@@ -287,13 +288,13 @@ class MailboxChannel(Generic[M]):
         self.put_back(items)
 
     def reserve(self, item: M) -> None:
-        """Give a place to a message, also beyond the bound. Internal items need none."""
+        """Count a message towards the bound, even if the mailbox is full. Internal items do not count."""
         if self.load is not None and type(item) not in UNCOUNTED:
             self.load.add(item)
 
     @delay_ctrl_c
     def release(self, item: M) -> None:
-        """Free the place of a message, for the sender that has waited longest."""
+        """Stop counting a message towards the bound, and admit waiting senders while there is room."""
         if self.load is not None and type(item) not in UNCOUNTED:
             self.load.remove(item)
             while self.senders and not self.load.is_full:  # messages that were put in front may exceed the capacity
@@ -313,7 +314,7 @@ class MailboxChannel(Generic[M]):
         return removed
 
     def detach(self, slot: ReplySlot) -> None:
-        """Keep the message of an ask in its position, but without the ask."""
+        """Turn the queued message of an ask into a plain tell, at the same position."""
         for index, item in enumerate[object](self._items):
             if type(item) is AskedMessage and item.slot is slot:
                 self._items[index] = without_key(item.message)

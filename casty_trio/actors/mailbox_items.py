@@ -27,7 +27,7 @@ class StopAfterQueue(msgspec.Struct, eq=False):
     """Stops an entity or a singleton after the messages before it; see `actors.hosted_actor`.
 
     Attributes:
-        message: the stop message of the program, which the actor handles instead of stopping at once; None without one.
+        message: the stop message of the program, which the actor handles instead of stopping immediately; None without one.
         timeout: the seconds that the actor has to stop after its stop message.
         end_limit: stops the actor after these seconds; None before the actor handles its stop message.
         waits_since: the time since which the stop waits for open work, in scheduler time.
@@ -95,7 +95,7 @@ class PipedResult(msgspec.Struct, eq=False):
 
 
 class WakeUp:
-    """Continues the task of the actor, and has no other effect."""
+    """A mailbox item that wakes the task of the actor, and has no other effect."""
 
     __slots__ = ()
 

@@ -35,7 +35,7 @@ M_contra = TypeVar("M_contra", contravariant=True)
 class MailboxSendChannel(SendChannel[M_contra]):
     """The send side of a mailbox; a `trio.abc.SendChannel` that also works on asyncio. `open_mailbox` creates it.
 
-    Its exceptions are those of Trio and of anyio at once: ``except trio.WouldBlock`` and ``except anyio.WouldBlock`` both
+    Its exceptions are those of both Trio and anyio: ``except trio.WouldBlock`` and ``except anyio.WouldBlock`` both
     work. ``with`` and ``async with`` close the side at the end of the block.
     """
 

@@ -53,7 +53,7 @@ class MessageLoad:
             self.bytes += size
 
     def remove(self, item: object) -> None:
-        """A message that was added has left."""
+        """Subtract a message, or an ask with its message, from the count and the memory."""
         self.count -= 1
         self._first = None
         if self._sizes:

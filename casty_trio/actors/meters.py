@@ -30,7 +30,7 @@ OTHER: Final = "(other)"
 """The label for actors and messages that are not counted under their own name."""
 
 MAX_TYPES: Final = 200
-"""The limit of sharded types, that of singletons, and that of families."""
+"""The maximum number of meters for each kind: sharded types, singletons, and families of top-level actors."""
 
 MAX_CLASSES: Final = 50
 """The limit of message classes in one type."""
@@ -39,7 +39,7 @@ MAX_CLASSES_IN_ALL: Final = 500
 """The limit of message classes in all types together."""
 
 FIRST_BUCKET: Final = BUCKETS[0]
-"""Most durations are in the first bucket, and a comparison is faster than a search."""
+"""The upper bound of the first bucket. Most durations are in it, and a comparison is faster than a search."""
 
 WORDS: Final = re.compile(r"[A-Za-z]{3,}(?=\d+$)|(?:[A-Za-z]*(?:[-_.]|$))*")
 """The part of an actor's name before the first word that may be generated."""
@@ -90,10 +90,10 @@ class Durations:
 
 
 class MethodMeter:
-    """The ended calls of one method or message class.
+    """Counts and times the finished calls of one method or message class.
 
     Attributes:
-        ok: the number of calls with this outcome.
+        ok: the number of calls that have succeeded.
         others: the number of calls for each other outcome.
     """
 
@@ -108,12 +108,12 @@ class MethodMeter:
 
 
 class StepMeter:
-    """The attempts of one step.
+    """Counts and times the attempts of one workflow step.
 
     Attributes:
         attempts: the ended ones, by outcome.
         durations: their durations.
-        waiting: those that wait now, by the limit.
+        waiting: the number of attempts that wait now, by the limit for which they wait.
         waited: the seconds of the waits that have ended, by the limit.
     """
 
@@ -125,7 +125,7 @@ class StepMeter:
 
 
 class WorkflowMeter:
-    """The workflows of one type.
+    """Counts the workflows of one type.
 
     Attributes:
         changes: how many have ``started`` on this node, and how many have reached each status.
@@ -167,7 +167,7 @@ class Backlog(Protocol):
 
 
 class TypeMeter:
-    """The counters of one sharded type, singleton or family.
+    """The counters of one sharded type, one singleton, or one family: top-level actors with the same `name_pattern`.
 
     Attributes:
         methods: the meters by the name of the method or class.
@@ -195,13 +195,16 @@ class TypeMeter:
         self._meters = meters
 
     def count_running(self, change: int, *, is_hosted: bool) -> None:
-        """An actor is added to the tree (1), or removed from it (-1). Regions and children of entities are no entities."""
+        """Add ``change`` to the number of running actors. A sharded type or singleton counts only its hosted actors."""
         self._meters.actors += change
         if is_hosted or self.kind == "actor":
             self.running += change
 
     def method(self, name: str) -> MethodMeter:
-        """The meter with a name that the program has declared."""
+        """Return the meter of a method, and create it if needed.
+
+        There is no limit, so the name must come from the program.
+        """
         if name not in self.methods:
             self.methods[name] = MethodMeter()
         return self.methods[name]

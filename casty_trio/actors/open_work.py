@@ -1,6 +1,6 @@
 """The open work of an entity or a singleton. A planned stop, and the move of a shard, wait for it. Open work is
 
-- an ask that the actor has received and not answered yet, as long as the asker waits for the reply,
+- an ask that the actor has received and not replied to yet, as long as the asker waits for the reply,
 - a background task that it has started because of a message (`BackgroundTask.patience`),
 - a message that one of its children handles or has in its mailbox, and
 - a change of its state that is not stored yet.
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class OpenWork:
-    """Follows the unanswered asks of one actor, and finds its other open work in the cell."""
+    """The unfinished work for which a planned stop waits: open asks, background tasks, busy children and commits."""
 
     __slots__ = ("_asks", "_cell")
 
@@ -33,7 +33,7 @@ class OpenWork:
         self._asks: DeadlineHeap[ReplySlot] | None = None  # by the time of their arrival
 
     def exists(self, waited: float = 0.0) -> bool:
-        """Whether a planned stop that has waited for so many seconds still has to wait."""
+        """Whether there is open work for which a planned stop still waits after ``waited`` seconds."""
         if self.has_asks or self._cell.extras.is_storing or self._background_tasks(waited):
             return True
         return waited < self._cell.runtime.all_settings.entities.stop_timeout and self.has_busy_children
@@ -55,7 +55,7 @@ class OpenWork:
         counts = {
             "handlers": int(self._cell.current.message is not None and self._cell.behavior.handler is not None),
             "background tasks": len(self._background_tasks()),
-            "unanswered asks": 0 if self._asks is None else self._asks.open,
+            "asks without a reply": 0 if self._asks is None else self._asks.open,
         }
         return ", ".join(f"{name}: {count}" for name, count in counts.items() if count)
 
@@ -63,19 +63,19 @@ class OpenWork:
 
     @property
     def has_asks(self) -> bool:
-        """Whether there are asks that the actor has not answered yet."""
+        """Whether the actor has handled asks to which it has not replied yet."""
         return self._asks is not None and any(True for _ in self._asks)
 
     @property
     def needs_messages(self) -> bool:
-        """Whether no background task runs for the asks that are open: the actor may need a message to answer them."""
+        """Whether the actor has open asks but no background task, so that it may need another message to reply."""
         return self.has_asks and not self._background_tasks()
 
     def add_ask(self, slot: ReplySlot) -> None:
-        """The handler of an ask has returned without a reply."""
+        """Count an ask as open work, because its handler has returned without a reply."""
         if self._asks is None:
             self._asks = DeadlineHeap()
-        self._asks.due(-math.inf)  # forget the oldest asks if they have been answered
+        self._asks.due(-math.inf)  # forget the oldest asks if they have ended
         self._asks.add(self._cell.runtime.clock(), slot)
         if slot.carrier is None or isinstance(slot.carrier, Watches):
             slot.carrier = self
@@ -89,7 +89,10 @@ class OpenWork:
         slot.carrier = None  # the heap of deadlines may keep the ask for a while: it must not keep the actor
 
     def end(self, *, fail_asks: bool) -> None:
-        """The actor has ended. Without ``fail_asks``, its asks stay open: another actor may have their reply refs."""
+        """Forget the open asks of an ended actor.
+
+        With ``fail_asks``, fail or retry them; otherwise, others may still reply.
+        """
         for slot in self._asks.due(math.inf) if fail_asks and self._asks is not None else ():
             repeat_or_fail(slot, ActorStoppedError(f"{self._cell.path} had to stop before it replied"))
         self._asks = None
@@ -109,7 +112,7 @@ class OpenWork:
 
     @property
     def includes_caller(self) -> bool:
-        """Whether the calling task does open work: what it sends to the actor is a result."""
+        """Whether the caller is one of the actor's descendants, or a background task for which a planned stop waits."""
         children = self._cell.children
         return children is not None and children.does_open_work(running_task())
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class RunnerView(Protocol):
-    """The part of `Runner` that reports about an actor use."""
+    """The members of a durable actor's `Runner` that the logs and reports about the actor need."""
 
     time_limit: float
 

@@ -52,11 +52,11 @@ class ActorPolicy:
     # --- The start ----------------------------------------------------------------------------------------------------
 
     def load(self, load_state: Callable[[], Awaitable[Behavior[Any]]]) -> Awaitable[Behavior[Any]]:
-        """The actor has a durable behaviour. ``load_state`` claims its row, and returns the behaviour for its messages."""
+        """Load the state of a durable actor by ``load_state``, and return the behaviour for its messages."""
         return load_state()
 
     def check_start(self) -> Awaitable[None] | None:
-        """The actor has its first behaviour. It awaits the result, if there is one. An exception fails the start."""
+        """Return a check that the actor awaits before its first message, or None. An exception in it fails the start."""
         return None
 
     # --- Messages -----------------------------------------------------------------------------------------------------
@@ -73,48 +73,51 @@ class ActorPolicy:
         return False
 
     def return_deferred(self) -> None:
-        """Put all deferred items back into the mailbox, because the actor leaves its messages."""
+        """Put all deferred items back into the mailbox, because the actor is about to dispose of its messages."""
 
     def screen(self, item: object) -> object | None:
-        """The turn of an internal item has come. Returns the item to handle, or None to skip it."""
+        """Filter an internal mailbox item just before it is handled. Returns the item to handle, or None to skip it."""
         return item
 
     def on_reply_pending(self, slot: ReplySlot) -> None:
-        """The handler of an ask has returned without a reply."""
+        """Called when the handler of an ask has returned without a reply."""
 
     # --- Durable actors -----------------------------------------------------------------------------------------------
 
     def recovers_lost_changes(self, error: AskError) -> bool:
-        """The last changes cannot be stored, so the current state is invalid. The actor stops if this returns False."""
+        """Try to recover when the last changes of a durable actor cannot be stored.
+
+        The actor stops if this returns False.
+        """
         return False
 
     def on_erased(self) -> None:
-        """``Behaviors.deleted(events=True)`` is stored."""
+        """Called when the deletion of the actor's state and events, ``Behaviors.deleted(events=True)``, is committed."""
 
     # --- The end, in the order of the calls ---------------------------------------------------------------------------
 
     def on_stop_requested(self) -> None:
-        """Another part of the system has requested a stop."""
+        """Called when another part of the system requests the actor to stop."""
 
     async def before_close(self, failure: Exception | None) -> None:
-        """The actor has left its loop, perhaps with a failure. Its children still run."""
+        """Called when the actor has stopped handling messages, perhaps after a failure. Its children still run."""
 
     def before_children_stop(self, failure: Exception | None) -> None:
-        """The changes of a durable actor are stored, and the children and background tasks stop next."""
+        """Called before the children and background tasks stop, after the wait for a durable actor's last commit."""
 
     def blames_owner_change(self, failure: Exception) -> bool:
         """Whether a handler has failed because entities change their owner, and not because of a bug."""
         return False
 
     def takes_over(self, item: object, failure: Exception | None) -> bool:
-        """Offer a message that the actor leaves unhandled. It becomes a dead letter if this returns False."""
+        """Keep a message of a stopping actor for its next instance. It becomes a dead letter if this returns False."""
         return False
 
     async def after_close(self) -> None:
-        """The children have ended, and the hooks have run."""
+        """Called after the children have ended and the `post_stop` hooks have run."""
 
     def on_ended(self) -> None:
-        """The actor has ended, and its watchers are notified."""
+        """Called last, after the actor has ended and its watchers were notified."""
 
 
 ORDINARY: Final = ActorPolicy()

@@ -1,4 +1,4 @@
-"""The latest failures and dead letters of a system, for operators. They are texts, so they keep no message alive."""
+"""The latest failures and dead letters of a system, for operators. They are strings, so they keep no message alive."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ FAILURE_MEMORY: Final = 300.0
 MAX_LETTERS: Final = 100
 
 MAX_PATH_LENGTH: Final = 4_000
-"""Characters. This is enough for each quoted id that can be stored."""
+"""The number of characters at which a path is cut. This is enough for each quoted id that can be stored."""
 
 
 class RecentFailure(msgspec.Struct, frozen=True):
-    """The number of recent failures of one actor, and the time, the text and the line of the last one."""
+    """The number of recent failures of one actor, and the time, the error message and the source line of the last one."""
 
     count: int
     at: float

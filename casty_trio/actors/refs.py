@@ -28,7 +28,7 @@ AskId: TypeAlias = tuple[int, int, int]
 
 
 def format_ask_id(ask_id: AskId) -> str:
-    """The id of an ask as text, for `ActorContext.ask_id` and the store."""
+    """The id of an ask as a string, for `ActorContext.ask_id` and the store."""
     return "{:x}.{:x}.{:x}".format(*ask_id)
 
 
@@ -77,12 +77,11 @@ class ReplySlot(ActorRef[Any]):
     wire_number: int
     """The number of the ask on the connection of the carrier."""
     closed: bool
-    """Whether the ask is over: answered, failed, timed out, or cancelled by its caller."""
+    """Whether the ask is over: it has a reply, has failed or timed out, or its caller was cancelled."""
     deadline: float
     """When the ask times out, in scheduler time."""
     repeated: int
-    """How often this node has sent the message again, and one more if it came as a repetition. It may have been handled
-    before."""
+    """The number of retries by this node, plus one if the ask arrived as a retry. Above 0, it may have been handled."""
     given_id: AskId | None
     """The value of `ask_id`, if this node has set one; else None."""
     key: AskKey | None
@@ -92,11 +91,11 @@ class ReplySlot(ActorRef[Any]):
     returnable: bool
     """Whether the node that has sent the message can send it again, because no actor has seen it; unset for local asks."""
     urgent: bool
-    """Whether a shard cannot move before the ask is answered; unset if that is not known. See `sharding.move_preparation`."""
+    """Whether the move of a shard waits for the reply; unset if that is not known. See `sharding.move_preparation`."""
 
     @property
     def is_urgent(self) -> bool:
-        """The value of `urgent`, which is False by default."""
+        """Whether the move of a shard waits for the reply to this ask."""
         return getattr(self, "urgent", False)
 
     @property
@@ -106,16 +105,16 @@ class ReplySlot(ActorRef[Any]):
 
     @property
     def ask_id(self) -> AskId | None:
-        """Identifies the ask for durable entities when it is repeated; None for an ask that has not left its node."""
+        """The id by which a durable entity recognizes a retry of the ask; None for an ask that has not left its node."""
         return self.given_id
 
     @property
     def lasting_id(self) -> AskId:
-        """Like `ask_id`. For an ask that has not left its node, it is the id that `allow_repetition` would give it."""
+        """An id that stays the same in all retries of the ask. Unlike `ask_id`, it also exists for a local ask."""
         return self.ask_id or (self.address.uid, self.address.uid, self.address.incarnation)
 
     def allow_repetition(self) -> None:
-        """Let `repeat_or_fail` repeat an ask of a durable entity although it has not left its node.
+        """Let `repeat_or_fail` retry an ask of a durable entity although it has not left its node.
 
         Such an ask has no id, which saves a row in each commit. So an entity would not recognize it, and the caller has to
         be sure that the message has had no effect. Afterwards the ask has an id.
@@ -143,7 +142,7 @@ class ReplySlot(ActorRef[Any]):
         """
 
     def on_delay(self, delay: Delay) -> None:
-        """Keep the report of the node that has the message, for the error of the timeout."""
+        """Record why the reply is late, as the node with the message has reported it. The `AskTimeoutError` will show it."""
         self.reported = delay.escape()
 
     def on_actor_ended(self, ref: ActorRef[Any], failure: Exception | None) -> None:
@@ -160,7 +159,7 @@ class SentAsk(Protocol):
 
 
 def repeat_or_fail(slot: ReplySlot, error: AskError) -> None:
-    """Fail an ask with an error, or repeat it if it was sent to a durable entity on another node.
+    """Fail an ask with an error, or retry it if it was sent to a durable entity on another node.
 
     See `ReplySlot.allow_repetition` for entities on the node of the asker.
     """
@@ -179,12 +178,12 @@ class AskedMessage(msgspec.Struct, eq=False):
 class AdaptedMessage(msgspec.Struct, eq=False):
     """A message that was sent to an `AdapterRef`. The actor calls ``adapt`` when it handles the message."""
 
-    adapt: Callable[[Any], Any]
+    adapt: Callable[[Any], object]
     message: object
 
 
 class Callee(Protocol):
-    """An idle actor; implemented by `ActorCell`."""
+    """An idle actor whose handler can run in the task of an asker; implemented by `ActorCell`."""
 
     def handle_directly(self, slot: ReplySlot) -> bool:
         """Handle `ReplySlot.called_with` in the current task. Returns whether the handler is done with the message."""
@@ -209,7 +208,7 @@ class Watcher(Protocol):
 
 
 class AskableRef(ActorRef[M]):
-    """A ref that can carry an ask's slot beside the message.
+    """A ref that delivers the `ReplySlot` of an ask together with its message, so that a lost message fails the ask.
 
     Attributes:
         unsupported: the reason why programs can neither stop nor watch the actor, and the alternative; empty if the only
@@ -227,7 +226,7 @@ class AskableRef(ActorRef[M]):
         """
 
     def as_sent_ask(self, message: M, slot: ReplySlot) -> SentAsk | None:
-        """The means to repeat an ask that was given to `deliver`; None unless the ref leads to a durable entity."""
+        """An object that can retry an ask that was passed to `deliver`; None unless the ref leads to a durable entity."""
         return None
 
     def _tell_now(self, message: M) -> None:
@@ -263,15 +262,15 @@ class WatchableRef(AskableRef[M]):
 
     @property
     def watched(self) -> WatchableRef[Any]:
-        """The ref with which a watch of this one ends."""
+        """The ref that a watch of this ref really observes. Only some adapters return another ref than themselves."""
         return self
 
     def is_among(self, children: object) -> bool:
-        """Whether the actor is or was one of some local `Children`."""
+        """Whether the actor was spawned in ``children``, the `Children` of a local parent."""
         return False
 
     def for_instance(self) -> WatchableRef[Any]:
-        """See `bound_to`."""
+        """A ref to the current instance of the actor only: its messages never reach the next instance of an entity."""
         return self
 
 
@@ -326,7 +325,7 @@ class LastingRef(ActorRef[M]):
         return bound_to(self.instance())
 
     def registered(self) -> ActorRef[Any]:
-        """The actor that offers a service or subscribes to a topic with this ref.
+        """The running actor to register when this ref offers a service or subscribes to a topic.
 
         Raises:
             UsageError: only the actor itself can do that.
@@ -335,17 +334,17 @@ class LastingRef(ActorRef[M]):
 
 
 def instance_of(ref: ActorRef[Any]) -> ActorRef[Any]:
-    """The actor or adapter with which a watch of the ref ends."""
+    """Resolve a ref to the actor or adapter that a watch observes: for a `LastingRef`, the instance that runs now."""
     return ref.instance() if isinstance(ref, LastingRef) else owner_of(ref)
 
 
 def subscriber_of(ref: ActorRef[Any]) -> ActorRef[Any]:
-    """The ref that gets the messages of a subscription made with a ref: it belongs to the actor that runs now."""
+    """Resolve a subscriber's ref: for a `LastingRef`, only the instance that runs now gets the messages."""
     return ref.subscriber() if isinstance(ref, LastingRef) else ref
 
 
 def registered_actor(ref: ActorRef[Any]) -> ActorRef[Any]:
-    """The actor that is registered with a ref; see `LastingRef.registered`."""
+    """Resolve the ref of a service or a topic's subscriber: for a `LastingRef`, to the instance that runs now."""
     return ref.registered() if isinstance(ref, LastingRef) else ref
 
 

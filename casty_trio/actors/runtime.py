@@ -110,7 +110,7 @@ class ActorRuntime(BaseRuntime):
 
     @property
     def loop_lateness(self) -> float:
-        """See `NodeReport`."""
+        """The longest delay of the event loop in the last minute, in seconds; 0 outside the block of the system."""
         return self._watchdog.lateness if self.running else 0.0
 
     @property
@@ -119,7 +119,7 @@ class ActorRuntime(BaseRuntime):
         return self._root
 
     def check_can_open(self) -> None:
-        """Refuse a second block.
+        """Check that the ``async with`` block of the system is entered for the first time.
 
         Raises:
             SystemClosedError: the block was entered before.
@@ -134,7 +134,7 @@ class ActorRuntime(BaseRuntime):
         return self.persistence
 
     def refuse_threads(self) -> None:
-        """Let all later calls raise: this is a copy in a forked process."""
+        """Make the system and its refs raise in every thread. This is called in a forked process, which has only a copy."""
         self.thread = 0
         for cell in self._root.descendants():
             cell.ref.thread = 0
@@ -191,7 +191,7 @@ class ActorRuntime(BaseRuntime):
             await self.shutdown.run()
 
     def open_persistence(self) -> AbstractAsyncContextManager[None]:
-        """The block of `persistence`; an empty one without a store."""
+        """A context manager that runs the service for durable actors; it does nothing without a store."""
         return nullcontext() if self.persistence is None else self.persistence.open()
 
     def start_service(self, run: Callable[[], Awaitable[object]], name: str) -> None:
@@ -335,6 +335,7 @@ class ActorRuntime(BaseRuntime):
         slot.may_call = False
         is_handled = slot.callee is not None and slot.callee.handle_directly(slot)
         if not slot.closed:
+            # The heap gets only the timeout: a cancel scope of the caller ends the wait by itself.
             self.asks.add(slot)  # also without a time-out, because the end of the system closes it
             try:
                 await slot.park(message, is_handled=is_handled)
@@ -375,7 +376,7 @@ class ActorRuntime(BaseRuntime):
         )
 
     def tree(self) -> str:
-        """The living actors as text; see `ActorSystem.tree`."""
+        """Draw the tree of running actors; see `ActorSystem.tree`."""
         self.check_thread()
         return "\n".join([self.name, *draw(self._root)])
 

@@ -57,6 +57,8 @@ class ServiceNursery:
 
     async def _run(self, run: Callable[[], Awaitable[object]]) -> None:
         method_calls.set(None)  # the method of an entity may have started this task, for example to open a connection
+        # The shield keeps the service running during the shutdown, also after a failure or a cancellation. The task is not
+        # traced, because its work serves many traces.
         with untraced(), anyio.CancelScope(shield=True) as scope:
             if self._is_closed:
                 scope.cancel()

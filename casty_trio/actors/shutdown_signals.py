@@ -22,15 +22,15 @@ def termination_signals() -> tuple[signal.Signals, ...]:
     return tuple(getattr(signal, name) for name in ("SIGTERM", "SIGBREAK") if hasattr(signal, name))
 
 
-SIGNAL_RECEIVED: Final = "%s received: shutting down; a second SIGTERM ends the process at once"
+SIGNAL_RECEIVED: Final = "%s received: shutting down; a second SIGTERM ends the process immediately"
 
 
 class SignalScope:
     """The block of `shutdown_on_signals`: cancels its body when the process receives a signal.
 
-    Only the body is cancelled, so the system around it runs all phases of its shutdown. After the first signal, the former
-    handlers are active again: a second SIGTERM ends the process at once, and a second Ctrl-C raises `KeyboardInterrupt`. The
-    first signal has no effect if the system is already shutting down.
+    Only the body is cancelled, so the system around it runs all phases of its shutdown. After the first signal, the previous
+    handlers are active again: a second SIGTERM ends the process immediately, and a second Ctrl-C raises `KeyboardInterrupt`.
+    The first signal has no effect if the system is already shutting down.
 
     Attributes:
         received: the signal that cancelled the body; None before that.

@@ -3,7 +3,7 @@
 | Span | Parent | Time |
 | --- | --- | --- |
 | ``send`` | the current span of the sender | a tell, or an ask until its reply |
-| ``wait`` | ``send`` | from the sending, or from the time of a timer, until the handler begins |
+| ``wait`` | ``send`` | from the sending, or from the time of a timer, until the handler starts |
 | ``load`` | ``send`` | the start of a durable actor, if the message has waited for it |
 | ``process`` | ``send`` | the handler. It is the current span there |
 | ``commit`` | ``process`` | from the end of the handler until its change is stored |
@@ -19,7 +19,7 @@ The baggage of the sender is a part of that context. A handler starts with it, a
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from types import CoroutineType
 from typing import Any, Final, NamedTuple, Protocol, cast
@@ -42,10 +42,10 @@ from casty_trio.model.traced_message import LAST_TIME, MAX_BAGGAGE, TraceContext
 from casty_trio.serialization.type_names import wire_name
 
 MAX_CHAIN_DURATION: Final = 60.0
-"""Seconds after the first message of a trace from which a tell or a timer begins a new trace, with a link to the old one."""
+"""Seconds after the first message of a trace from which a tell or a timer starts a new trace, with a link to the old one."""
 
 MAX_HOPS: Final = 32
-"""The number of messages in a row after which the same happens."""
+"""The number of messages in a chain after which a tell or a timer starts a new trace, with a link to the old one."""
 
 _CHAIN: Final = contexts.create_key("casty_trio.chain")
 """In the context of a handler: the `TraceContext` of its message."""
@@ -56,10 +56,12 @@ _RECEIVED: Final = contexts.create_key("casty_trio.received")
 _SILENT: Final = NonRecordingSpan(SpanContext(1, 1, is_remote=False))
 
 UNTRACED: Final = trace.set_span_in_context(_SILENT, Context({"suppress_instrumentation": True}))
-"""Instrumentations obey the key. Spans that others begin have a parent that is not sampled."""
+"""A context that suppresses instrumentation. Libraries that ignore its key get a parent span that is not sampled."""
 
 _STATE_KEY: Final = r"[a-z][a-z0-9_*/-]{0,255}|[a-z0-9][a-z0-9_*/-]{0,240}@[a-z][a-z0-9_*/-]{0,13}"
 _STATE_ENTRY: Final = re.compile("(" + _STATE_KEY + r")=([ -+\--<>-~]{0,255}[!-+\--<>-~])")
+
+Attributes = Mapping[str, str | int]
 
 log: Log = library_logger("actors")
 
@@ -89,7 +91,7 @@ class TracedActor(Protocol):
 
 
 class OpenSpan(NamedTuple):
-    """A span that has begun.
+    """A span that has started, and has not ended yet.
 
     Attributes:
         context: the context in which it is the current span.
@@ -100,7 +102,7 @@ class OpenSpan(NamedTuple):
     wall_time: Callable[[], float]
 
     def end(self, error: BaseException | None = None) -> None:
-        """End the span. An error sets its status, unless it is an `ApplicationError`, which is an answer."""
+        """End the span. An error sets its status, unless it is an `ApplicationError`, which is a regular reply."""
         if not self.span.is_recording():
             return
         error = error.failure if isinstance(error, UndecidedFailure) else error
@@ -148,15 +150,15 @@ class OpenSpan(NamedTuple):
 
 
 class TracedAsk:
-    """The message factory of one ask, and a block around the ask. The span begins when the message is known."""
+    """Traces one ask. Called as its message factory, it starts the ``send`` span; as a context manager, it ends the span."""
 
-    def __init__(self, tracer: Tracer, ref: Any, msg_factory: Callable[[Any], Any]) -> None:
+    def __init__(self, tracer: Tracer, ref: object, msg_factory: Callable[[Any], object]) -> None:
         self._tracer = tracer
         self._ref = ref
         self._msg_factory = msg_factory
         self._span: OpenSpan | None = None
 
-    def __call__(self, reply_to: object) -> Any:
+    def __call__(self, reply_to: object) -> object:
         message, self._span = self._tracer.start_send(self._ref, self._msg_factory(reply_to), may_start_trace=True)
         return message
 
@@ -191,7 +193,7 @@ class Tracer:
         return self._context_of(span, delay) if _is_traced(span) else None
 
     def continuing(self, stored: TraceContext | None) -> AbstractContextManager[None]:
-        """Run a block under the span of `current`, however old that is; with None, outside of any trace."""
+        """Run a block under a span that `current` has returned, however long ago; with None, outside of any trace."""
         if stored is None:
             return current_context(Context())
         return current_context(trace.set_span_in_context(_span_of(stored), with_baggage(Context(), stored.baggage)))
@@ -214,20 +216,20 @@ class Tracer:
 
     # --- Senders ------------------------------------------------------------------------------------------------------
 
-    def tell(self, ref: Any, message: Any) -> Any:
+    def tell(self, ref: object, message: object) -> object:
         """Record a tell. Returns the message in its envelope, or as it is outside a trace."""
         message, span = self.start_send(ref, message, may_start_trace=False)
         if span is not None:
             span.end()
         return message
 
-    def ask(self, ref: Any, msg_factory: Callable[[Any], Any]) -> TracedAsk | None:
-        """The block that records an ask; None if the factory is that of such a block, or the ref takes no envelopes."""
+    def ask(self, ref: object, msg_factory: Callable[[Any], object]) -> TracedAsk | None:
+        """Create the `TracedAsk` for an ask; None if the ask is already traced, or the recipient does not support traces."""
         is_needed = type(msg_factory) is not TracedAsk and callable(msg_factory) and getattr(ref, "_tracer", None)
         return TracedAsk(self, ref, msg_factory) if is_needed else None
 
-    def start_send(self, ref: Any, message: Any, *, may_start_trace: bool) -> tuple[Any, OpenSpan | None]:
-        """Return the message in its envelope, and its ``send`` span. Only the call of a method may begin a trace."""
+    def start_send(self, ref: Any, message: object, *, may_start_trace: bool) -> tuple[object, OpenSpan | None]:
+        """Return the message in its envelope, and its ``send`` span. Only the call of a method may start a trace."""
         parent = trace.get_current_span()
         is_traced = _is_traced(parent)
         if not is_traced and (parent is _SILENT or not may_start_trace):
@@ -244,7 +246,7 @@ class Tracer:
             message = _enclose(ref, message, self._context_of(span))
         return message, OpenSpan(span, Context(), self._wall_time)
 
-    def carry(self, message: Any, delay: float = 0.0, *, is_periodic: bool = False) -> Any:
+    def carry(self, message: object, delay: float = 0.0, *, is_periodic: bool = False) -> Any:
         """Add the current context to a message without a ``send`` span: of a timer, a task, a stash or a publication."""
         context, (content, _) = self.current(delay), _content_of(message)
         if context is None or (_is_internal(content) and not _is_call(content)):
@@ -257,7 +259,9 @@ class Tracer:
         state = ids.trace_state.to_header() if ids.trace_state else ""
         cause = contexts.get_value(_CHAIN)
         since, hops = now, 0
-        if isinstance(cause, TraceContext) and cause.parent[:35] == parent[:35]:  # the program may have begun another trace
+        if (
+            isinstance(cause, TraceContext) and cause.parent[:35] == parent[:35]
+        ):  # the program may have started another trace
             since, hops = cause.since, min(cause.hops + 1, MAX_HOPS)
         due, baggage = min(now + max(delay, 0.0), LAST_TIME), encode_baggage(self._report_dropped_baggage)
         return TraceContext(parent, state if len(state) <= 512 else "", due, since, hops, baggage)
@@ -273,7 +277,7 @@ class Tracer:
     # --- Receivers ----------------------------------------------------------------------------------------------------
 
     def start_handler(self, cell: TracedActor, cause: TraceContext) -> OpenSpan:
-        """Begin the ``process`` span for the current message of an actor, and record for what the message has waited."""
+        """Start the ``process`` span for the current message of an actor, and record its ``wait`` and ``load`` spans."""
         current, parent = cell.current, _span_of(cause)
         loaded, current.loaded = current.loaded, None
         may_link = current.slot is None  # the caller of an ask still waits, so its trace has not ended
@@ -292,13 +296,13 @@ class Tracer:
         return opened
 
     def leave_task(self) -> None:
-        """Undo `OpenSpan.enter_task` in the current task, unless the program has begun another span since."""
+        """Restore the trace context from before `OpenSpan.enter_task`, unless the program has started another span since."""
         received = cast("tuple[Span, Context] | None", contexts.get_value(_RECEIVED))
         if received is not None and received[0] is trace.get_current_span():
             contexts.attach(received[1])
 
     def start_commit(self, cell: TracedActor) -> OpenSpan | None:
-        """Begin the ``commit`` span for the change of the current handler; None unless the handler is sampled."""
+        """Start the ``commit`` span for the change of the current handler; None unless the handler is sampled."""
         parent = trace.get_current_span()
         if not _is_sampled(parent):
             return None
@@ -308,6 +312,7 @@ class Tracer:
     # --- Spans --------------------------------------------------------------------------------------------------------
 
     def _is_far(self, cause: TraceContext) -> bool:
+        """Whether the chain of messages that has led to ``cause`` is too long or too old to continue its trace."""
         return cause.hops >= MAX_HOPS or self._wall_time() - cause.since > MAX_CHAIN_DURATION
 
     def _start_or_link(
@@ -315,13 +320,13 @@ class Tracer:
         name: str,
         kind: SpanKind,
         parent: Span,
-        attributes: dict[str, Any],
+        attributes: Attributes,
         cause: TraceContext | None,
         *,
         may_link: bool,
     ) -> OpenSpan:
-        """Begin a child of a span, or a new trace with a link to the span if its chain of messages is too long."""
-        base = _context_after(cause)
+        """Start a child of a span, or a new trace with a link to the span if its chain of messages is too long."""
+        base = _context_after(cause)  # the baggage continues in a new trace: a late timer still works for the same tenant
         if cause is None or not (may_link and self._is_far(cause)):
             return self._opened(self._start(name, kind, parent, attributes, base) if _is_sampled(parent) else parent, base)
         links, now = [Link(parent.get_span_context())], self._wall_time()
@@ -337,7 +342,7 @@ class Tracer:
         name: str,
         kind: SpanKind,
         parent: Span,
-        attributes: dict[str, Any],
+        attributes: Attributes,
         base: Context | None = None,
         at: float | None = None,
     ) -> Span:
@@ -346,16 +351,19 @@ class Tracer:
         return self._tracer.start_span(name, context, kind, attributes, start_time=_nanoseconds(started_at))
 
     def _record(
-        self, name: str, parent: Span, attributes: dict[str, Any], base: Context, started_at: float, ended: float
+        self, name: str, parent: Span, attributes: Attributes, base: Context, started_at: float, ended: float
     ) -> None:
         self._start(name, SpanKind.INTERNAL, parent, attributes, base, started_at).end(_nanoseconds(ended))
 
-    def _describe_current(self, current: CurrentMessage) -> tuple[str, dict[str, Any]]:
+    def _describe_current(self, current: CurrentMessage) -> tuple[str, Attributes]:
         destination = current.ref._destination  # pyright: ignore[reportPrivateUsage] # hidden from programs only
         return self._describe(destination, current.message)
 
-    def _describe(self, destination: Destination, message: Any) -> tuple[str, dict[str, Any]]:
-        """The end of a span's name, and its attributes. The name contains no path, because a path may contain ids."""
+    def _describe(self, destination: Destination, message: Any) -> tuple[str, Attributes]:
+        """The name of a message's spans, such as ``Cart.add``, and their attributes.
+
+        It has no path, which may contain ids.
+        """
         method: str = message.method if _is_call(message) else type(cast("object", message)).__name__
         method = escaped(method, 100)
         name = f"{destination.type}.{method}" if destination.type else method
@@ -376,7 +384,7 @@ def _nanoseconds(seconds: float) -> int:
     return int(seconds * 1e9)
 
 
-def _with_operation(attributes: dict[str, Any], operation: str) -> dict[str, Any]:
+def _with_operation(attributes: Attributes, operation: str) -> Attributes:
     return {**attributes, "messaging.operation.name": operation, "messaging.operation.type": operation}
 
 
@@ -385,7 +393,7 @@ def _traceparent(ids: SpanContext) -> str:
 
 
 def _context_after(cause: TraceContext | None) -> Context:
-    """The context for the work that a message causes, without its span; the current context if there is no message."""
+    """The OpenTelemetry context with the baggage of a message, without a span; the current context for None."""
     return contexts.get_current() if cause is None else with_baggage(Context({_CHAIN: cause}), cause.baggage)
 
 
@@ -398,7 +406,7 @@ def _is_sampled(span: Span) -> bool:
 
 
 def _span_of(context: TraceContext) -> Span:
-    """The span that a context stands for. Malformed entries of its state are left out, which OpenTelemetry would log."""
+    """Rebuild the remote span from a `TraceContext`. It drops malformed ``tracestate`` entries, which would be logged."""
     _, trace_id, span_id, flags = context.parent.split("-")
     state = None
     if context.state:
@@ -418,15 +426,15 @@ def _is_internal(message: object) -> bool:
 
 
 def _content_of(message: Any) -> tuple[object, str]:
-    """A message without its key and its `ShardEnvelope`, and the id in that envelope."""
+    """Unwrap a message from its `ShardEnvelope` and `KeyedMessage`. Returns it, and the entity id or an empty string."""
     entity_id: object = ""
     if isinstance(message, ShardEnvelope):
         entity_id, message = message.entity_id, cast("ShardEnvelope[object]", message).message
     return message.message if isinstance(message, KeyedMessage) else message, entity_id if isinstance(entity_id, str) else ""
 
 
-def _enclose(ref: Any, message: Any, context: TraceContext) -> Any:
-    """Add a context to a message. It goes inside a key, and inside a `ShardEnvelope` that the ref takes apart."""
+def _enclose(ref: object, message: Any, context: TraceContext) -> Any:
+    """Wrap a message in a `TracedMessage`: inside its `KeyedMessage`, and inside a `ShardEnvelope` that routing removes."""
     if isinstance(message, KeyedMessage):
         return KeyedMessage(message.key, TracedMessage(context, message.message))
     if isinstance(message, ShardEnvelope):

@@ -86,7 +86,7 @@ class ActorStash(context.Stash[M]):
         self._ref.check_queue()  # `tell` checks only at some values of ``sent``, which this one may have skipped
 
     def _take_room(self, message: object) -> None:
-        """Count the memory of a new message.
+        """Check that a new message fits into the stash, and add its memory to the total.
 
         Raises:
             StashFullError: there is no room.
@@ -118,7 +118,7 @@ class ActorStash(context.Stash[M]):
         self._bytes = 0
 
     def drop_repeated(self, slot: ReplySlot) -> None:
-        """An ask was repeated: drop its earlier message, because the new one takes its place."""
+        """Drop the stashed message of an ask that was retried, because the message of the retry takes its place."""
         for place, item in enumerate(self._items):
             if type(item) is AskedMessage and item.slot.ask_id == slot.ask_id:
                 del self._items[place]
@@ -126,7 +126,7 @@ class ActorStash(context.Stash[M]):
                 return
 
     def detach(self, slot: ReplySlot) -> None:
-        """An ask was answered, but its message still has to be handled: keep the message without the ask."""
+        """Turn the stashed message of an ask into a plain tell: the ask has its reply, but the message is still due."""
         if self._asked != id(slot):
             return
         self._asked = 0

@@ -1,6 +1,6 @@
 """Subscriptions of actors to events and to services, and the services of one system. Each ends when its actor ends.
 
-The event stream and the receptionist have no tasks. They handle each call at once, in the task of the caller, so an actor is
+The event stream and the receptionist have no tasks. They handle each call immediately, in the task of the caller, so an actor is
 found as soon as it is registered. Only the reports to subscribers of services are sent later, by the task for deadlines,
 because they combine several changes. A cluster node adds the services of other nodes by its own `RemoteListings`.
 """
@@ -88,7 +88,7 @@ class ActorEntries(Generic[K, T, V]):
         is_new = actor not in self._by_actor
         self._by_actor.setdefault(actor, {})[key, entry] = None
         if is_new and isinstance(actor, WatchableRef) and actor.belongs_to(self._runtime):
-            actor.add_watcher(self)  # which calls `on_actor_ended` at once if it has ended
+            actor.add_watcher(self)  # which calls `on_actor_ended` immediately if it has ended
         return actor in self._by_actor
 
     def remove(self, key: K, entry: T, ref: ActorRef[Any]) -> None:
@@ -219,11 +219,11 @@ class SystemEventStream(EventStream):
         """Refuse a subscriber after the end, or from another thread, which could not be woken."""
         if self._closed:
             raise SystemClosedError("the system or client has stopped: there will be no more events")
-        if self._runtime.thread:  # an iteration may begin before the block
+        if self._runtime.thread:  # an iteration may start before the block
             self._runtime.check_thread()
 
     def _add(self, event_types: EventTypes, key: object, listener: Listener) -> None:
-        """Send a subscriber the initial events and all further ones."""
+        """Register a listener for classes of events, and first send it the events that describe the current state."""
         self._check_open()
         for each in event_types:
             self._listeners.setdefault(each, {})[key] = listener
@@ -251,14 +251,14 @@ class SystemEventStream(EventStream):
 
 
 REPORT_INTERVAL: Final = 0.05
-"""The shortest time in seconds between two reports of combined changes, whose work may be expensive."""
+"""The minimum time between two reports of changed services, in seconds. A report may be expensive."""
 
 MAX_REPORT_INTERVAL: Final = 3.0
 """The interval grows up to this value, so that reports take only a tenth of the time."""
 
 
 def next_report(started: float, ended: float) -> float:
-    """The earliest time of the next report of combined changes, after one that started_at and ended at these times."""
+    """The earliest time for the next report of changed services, given the start and the end of the last report."""
     return ended + min(max(REPORT_INTERVAL, 9 * (ended - started)), MAX_REPORT_INTERVAL)
 
 
@@ -393,7 +393,7 @@ class LocalReceptionist:
         return self._offered.under(name)
 
     def _on_removed(self, name: str, ref: LocalRef[Any]) -> None:
-        """An actor no longer offers a service, perhaps because it has ended."""
+        """Withdraw an actor's service from the other nodes, and report the change. Called when it deregisters or ends."""
         if ref.cell.ended:
             self._subscriptions.on_actor_ended(ref)  # first, because it gets no more listings
         if ref not in self._offered:
@@ -444,7 +444,7 @@ class LocalReceptionist:
         self.remote.report(names)
         self._next_report = next_report(started, self._runtime.clock())
 
-    def _own(self, ref: Any) -> LocalRef[Any]:
+    def _own(self, ref: ActorRef[Any]) -> LocalRef[Any]:
         actor = registered_actor(ref)
         if isinstance(actor, LocalRef) and actor.cell.runtime is self._runtime:
             return actor
@@ -475,7 +475,7 @@ class ReceptionistRef(AskableRef[Any]):
 
 
 class Subscription(msgspec.Struct, eq=False):
-    """A subscription. It remembers the last listing, and sends no listing twice in a row."""
+    """A subscription to the listings of one service. It sends no listing twice in a row."""
 
     key: ServiceKey[Any]
     _listener: Callable[[Listing[Any]], None]

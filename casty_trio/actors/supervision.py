@@ -104,7 +104,7 @@ class Supervision:
         return signal
 
     def resume_or_end(self) -> Signal | None:
-        """Look at the next signal while the function of a task behaviour runs.
+        """Decide about the next signal while the function of a task behaviour runs.
 
         Returns:
             The signal, if it ends the instance; it stays in the queue. None if the actor resumes; it is reported then.
@@ -126,7 +126,7 @@ class Supervision:
         return failures
 
     def _ends_instance(self, signal: Signal) -> bool:
-        """Whether the actor will not resume after a signal. A stop does not count: it has `stop_at`."""
+        """Whether a signal is a failure or a restart order after which the actor will not resume. False for a stop."""
         if self._life.has_to_stop:
             return False
         if isinstance(signal, UndecidedFailure):
@@ -144,7 +144,7 @@ class Supervision:
         return self._scope
 
     def limit_stop(self, stop_at: float) -> None:
-        """The actor has to stop: end its back-off, and cancel its handler at ``stop_at`` at the latest."""
+        """Set the deadline of a stop: end the actor's back-off now, and cancel its handler at ``stop_at`` at the latest."""
         self.stop_at = min(self.stop_at, stop_at)
         if self._backoff is not None:
             self._backoff.cancel()
@@ -152,13 +152,13 @@ class Supervision:
             self._scope.deadline = self.stop_at
 
     def time_out(self, error: Exception) -> None:
-        """Cancel the handler at once, because it has used up its time. The actor then fails with the error."""
+        """Cancel the handler immediately, because it has used up its time. The actor then fails with the error."""
         assert self._scope is not None  # the actor awaits the handler
         self._scope.cancel()
         self.add_signal(OverdueHandler(error))
 
     def raise_cancelling_signal(self, dispatcher: Dispatcher) -> None:
-        """The scope was cancelled. Unless the actor stops, give up the current message, and raise the responsible signal."""
+        """Raise the signal for which the handler was cancelled, and fail the current message. Do nothing during a stop."""
         if self._life.is_stopping or not self.signals:
             return
         signal = next(filter(self._ends_instance, self.signals), self.signals[0])
@@ -269,7 +269,7 @@ class Supervision:
         return Directive.escalate if self._behavior.blueprint.strategies and not self._stops_escalation else Directive.stop
 
     def escalate_waiting(self) -> None:
-        """The actor ends by itself: escalate the waiting failures of descendants that it would have escalated later."""
+        """Escalate the queued failures of children and tasks if the strategies demand it, before the actor ends."""
         for failure in self.drop_signals():
             if self._expected_directive(failure) is Directive.escalate:
                 add_note(failure, f"escalated by {self._ref.path}")
@@ -308,6 +308,7 @@ class Supervision:
             self.report(error, "post_stop of %s failed")
 
         timeout = self._runtime.settings.hook_timeout
+        # The shield lets the hooks release their resources also when the system is cancelled.
         guard = limit_hooks(f"post_stop of {self._ref.path}", timeout, self._runtime.log, failed, shield=True)
         await self._behavior.run_post_stop(guard)
 

@@ -79,11 +79,11 @@ class Shutdown:
 
     @property
     def has_started(self) -> bool:
-        """Whether the first phase has begun."""
+        """Whether the first phase has started."""
         return len(self._hooks) < len(PHASES)
 
     def add(self, phase: Phase, hook: Hook, timeout: float | None) -> ShutdownHook:
-        """See `ActorSystem.on_shutdown`."""
+        """Register a hook of the program for a phase; see `ActorSystem.on_shutdown`."""
         check_choice("phase", phase, tuple(PHASES))
         if not callable(hook):
             refuse("hook", hook, "a function without parameters")
@@ -91,7 +91,7 @@ class Shutdown:
             check_seconds("timeout", timeout)
         waiting = self._hooks.get(phase)
         if waiting is None:
-            raise SystemClosedError(f"{self._name} ends, and its phase {phase!r} has begun: it takes no more hooks")
+            raise SystemClosedError(f"{self._name} ends, and its phase {phase!r} has started: it takes no more hooks")
         return ShutdownHook(hook, timeout, waiting)
 
     def add_step(self, phase: Phase, step: Callable[[], Awaitable[object]]) -> None:
@@ -142,7 +142,7 @@ class Shutdown:
     async def _run_hooks(self, phase: Phase, hooks: WaitingHooks) -> None:
         limit = PHASES[phase](self._settings)
         name = f"{self._name} (shutdown)"
-        with anyio.CancelScope(shield=True):  # each hook has its own deadline
+        with anyio.CancelScope(shield=True):  # hooks also run after a cancellation of the block; each has its own deadline
             async with open_nursery() as nursery:
                 for hook, (run, timeout) in hooks.items():
                     hook_limit = limit if timeout is None else min(limit, timeout)

@@ -82,7 +82,7 @@ class TaskRun:
         cell, task = self._cell, self._cell.task
         assert task is not None  # it runs
         if not self._is_start:
-            await cell.runtime.loop.checkpoint()  # a function that fails at once must not block the loop
+            await cell.runtime.loop.checkpoint()  # a function that fails immediately must not block the loop
         elif (check := cell.policy.check_start()) is not None:
             await check
         cell.behavior.forget_handler()  # as in a setup, the actor cannot resume after a failure before the first `receive`
@@ -122,7 +122,7 @@ class TaskRun:
                 await self._pause.wait()
 
     def _check_result(self, result: object) -> None:
-        """Refuse a next behaviour, as a handler would return it: the actor would stop without a word."""
+        """Raise a `UsageError` if the task's function has returned a next behaviour, which would be ignored silently."""
         if isinstance(result, Behavior) and result is not STOPPED:
             raise UsageError(
                 f"the function of the task {self._cell.path} returned a behaviour, but a task has no next one: continue its "
@@ -135,14 +135,14 @@ class TaskRun:
             runtime.log.warning(UNCAUGHT_END, path)
 
     def _restore_last_ask(self) -> None:
-        """Let a failure reach the last ask, also if the function has looked for another message in vain."""
+        """Make the last received ask the current one again if it is open, so that a failure of the function fails it."""
         current, slot = self._cell.current, self._last_ask
         if current.slot is None and slot is not None and slot.held_by is current:
             current.slot = slot
 
     # --- The channel --------------------------------------------------------------------------------------------------
 
-    def receive_nowait(self) -> Any:
+    def receive_nowait(self) -> object:
         self._cell.runtime.check_thread()
         with self._idle():
             message = self._take()
@@ -151,7 +151,7 @@ class TaskRun:
         return message
 
     @delay_ctrl_c
-    async def receive(self, side: MailboxReceiveChannel[Any]) -> Any:
+    async def receive(self, side: MailboxReceiveChannel[Any]) -> object:
         with self._idle():
             await anyio.lowlevel.checkpoint()
             while not side.is_closed:
@@ -179,7 +179,7 @@ class TaskRun:
 
     @contextmanager
     def _idle(self) -> Generator[None]:
-        """The block of one ``receive``. The start or the last message ends before it, and the next message follows."""
+        """Mark the actor as idle during one ``receive``. On entry, complete its start or its previous message."""
         cell = self._cell
         if not self._has_returned:
             if cell.behavior.handler is None:
@@ -265,7 +265,7 @@ class TaskRun:
         raise EndOfChannel
 
     def _follow(self, step: object) -> None:
-        """Act on a step that is no message: a pause, a stop, or another signal that ends the instance."""
+        """Start a `DispatchPause`, or end the channel if ``step`` is a stop or a fatal signal. Do nothing for None."""
         cell = self._cell
         if isinstance(step, DispatchPause):  # in a task of its own, because the caller may not wait, or may be cancelled
             cell.ensure_children().start_task(partial(self._run_pause, step.waiting), "pause", 0.0)

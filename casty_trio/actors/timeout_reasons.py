@@ -1,6 +1,6 @@
-"""Finds out why an ask has no reply yet, for the text of its `AskTimeoutError`.
+"""Finds out why an ask has no reply yet, for the message of its `AskTimeoutError`.
 
-An ask records nothing for this. The search begins at its reply ref, when the time is over or nearly over:
+An ask records nothing for this. The search starts at its reply ref, when the time is over or nearly over:
 
 | The message is | The reply ref has | The reason comes from |
 | --- | --- | --- |
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from casty_trio.actors.cell import ActorCell
 
 LONG_MAILBOX: Final = 32
-"""The number of messages from which one search of a mailbox serves many asks."""
+"""The length of a mailbox from which the result of a search is cached for other asks that time out."""
 
 SEARCH_LIFETIME: Final = 0.1
 """Seconds for which the search of a long mailbox is used. A search for each of thousands of asks would take seconds."""
@@ -54,7 +54,7 @@ class MailboxSearch(msgspec.Struct):
 
 
 class TimeoutExplainer:
-    """Explains the open asks of one system."""
+    """Finds the reason why an ask of this system has no reply yet."""
 
     def __init__(self, runtime: BaseRuntime) -> None:
         self._runtime = runtime
@@ -111,7 +111,7 @@ class TimeoutExplainer:
         return search
 
     def _activity(self, cell: ActorCell[Any]) -> tuple[WaitedFor, str, str]:
-        """The reason why an actor does not take its next message; see `MailboxSearch`."""
+        """Why an actor does not take its next message: the category, a clause for the error, and details for operators."""
         place, has_message = cell.waiting_place(), cell.current.message is not None
         if cell.policy.is_suspended() and not has_message:
             return "host", ", until the node is sure that it may run the actor", ""

@@ -96,7 +96,7 @@ class Timer(msgspec.Struct, eq=False):
 class ActorTimers(Timers[M]):
     """The timers of one actor, by name; ``ctx.timers``.
 
-    Calls of a durable handler are held until it has returned. Its new timers begin to run after the commit; see `reserve`.
+    Calls of a durable handler are held until it has returned. Its new timers start to run after the commit; see `reserve`.
     """
 
     __slots__ = ("_cell", "_is_stored", "_running")
@@ -129,13 +129,16 @@ class ActorTimers(Timers[M]):
         self._running.clear()
 
     def fired(self, timer: Timer) -> None:
-        """Called when the actor begins to handle the message of a timer."""
+        """Mark a timer's message as taken from the mailbox, and remove the timer unless it is periodic."""
         timer.queued = False
         if timer.interval is None and self._running.get(timer.name) is timer:
             del self._running[timer.name]
 
     def restore(self, name: str, delay: float, reminder: M) -> None:
-        """Wait for a timer whose message is in the store, and then send the reminder to read it."""
+        """Start an in-memory timer for a stored one, unless it runs.
+
+        ``reminder`` makes the actor read the stored message.
+        """
         if name not in self._running:
             self._start(name, delay, reminder, None)
 

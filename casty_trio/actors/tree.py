@@ -1,4 +1,4 @@
-"""Shows the tree of actors as text, for `ActorSystem.tree`. Nothing recurses: trees may be deeper than Python's stack."""
+"""Draws the tree of actors for `ActorSystem.tree`. Nothing recurses: trees may be deeper than Python's stack."""
 
 from __future__ import annotations
 

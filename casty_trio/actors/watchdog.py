@@ -1,6 +1,6 @@
 """Detects handlers that block the event loop, and finds the line at which a task waits.
 
-`Watchdog` is a thread that expects a regular answer from the loop. It schedules a callback in the loop a few times per
+`Watchdog` is a thread that pings the event loop. It schedules a callback in the loop a few times per
 second. If the callback does not run in time, a handler is blocking the loop. Then the thread reads the stack of the loop's
 thread at regular intervals, to find the actor. It logs the warning while the loop is still blocked, because the block may
 never end, and repeats it after 10, 100, ... times as long. When the loop runs again, it publishes `LoopBlocked`, with the
@@ -82,7 +82,7 @@ class Watchdog:
             self._stop()
 
     def _check(self, frame: Callable[[], FrameType | None]) -> bool:
-        """One check of the thread. Returns whether the thread continues."""
+        """Ping the loop, or inspect its stack if the last ping is still open. Returns whether the watchdog continues."""
         if not self._has_pong:
             self._find_actor(frame())
             self._find_message(frame())
@@ -110,11 +110,12 @@ class Watchdog:
                 self._log(now - self._pinged_at, where)
 
     def _find_message(self, frame: FrameType | None) -> None:
-        """Record the message of a blocking durable handler. Checks count, not seconds, because of pauses of the process."""
+        """Record the message of a durable actor whose handler has blocked the loop in `CHECKS_PER_LIMIT` checks in a row."""
         if self._recorder is None:
             return
         context = find_running_context(self._runtime.loop, frame)
         attempt = None if context is None else self._recorder.attempt_of(context)
+        # Checks are counted, and not seconds, because the whole process may have been paused.
         self._attempt_checks = self._attempt_checks + 1 if attempt is self._attempt else 1
         self._attempt = attempt
         if attempt is not None and self._attempt_checks == CHECKS_PER_LIMIT:
@@ -130,7 +131,7 @@ class Watchdog:
         self._runtime.log.warning(text, seconds, path or nameless, where)
 
     def _pong(self) -> None:
-        """The callback in the loop: publishes `LoopBlocked` if a warning was logged."""
+        """Reply to the watchdog's ping, in the event loop. Publishes `LoopBlocked` if a warning was logged meanwhile."""
         self._lateness.beat()
         logged, self._logged = self._logged, None
         if logged is not None:
@@ -165,7 +166,7 @@ def find_running_context(loop: EventLoop, frame: FrameType | None) -> Context | 
 
 
 def find_program_line(frame: FrameType) -> FrameType:
-    """The line of the program, also while it imports a module, spawns actors or creates dataclasses."""
+    """The innermost frame of the user's code, past importlib, generated code and casty_trio; else ``frame`` itself."""
     found: FrameType | None = frame
     while found is not None and (
         found.f_code.co_filename == "<string>" or module_of(found).partition(".")[0] in {"importlib", "casty_trio"}
@@ -178,7 +179,7 @@ WAITS_FOR_STORE: Final = "waits for its store"
 
 
 def waiting_place(task: ActorTask) -> str:
-    """The outermost and the innermost line of the program in which a task waits, or that it waits for its store."""
+    """Describe where a task waits, such as ``at db.py:7, called from cart.py:12``, or return `WAITS_FOR_STORE`."""
     lines: list[str] = []
     otherwise = "at a line of casty_trio"
     for frame, line in task.loop.waiting_frames(task.native):

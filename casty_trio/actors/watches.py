@@ -89,7 +89,7 @@ class Watches:
         slot.carrier = None  # the heap of deadlines may keep the ask for a while: it must not keep the actor
 
     async def wait_ended(self) -> None:
-        """Wait for the call of `notify_all`."""
+        """Wait until the actor has ended."""
         if self._ended is None:
             self._ended = anyio.Event()
         await self._ended.wait()
@@ -101,7 +101,7 @@ class Watches:
             watcher.on_actor_ended(adapter, failure)
 
     def notify_all(self, ref: ActorRef[Any], failure: Exception | None) -> None:
-        """The actor behind ``ref`` has ended: notify the waiting tasks, then the watchers."""
+        """Report the end of this actor to the tasks in `wait_ended`, and then to its watchers."""
         if self._ended is not None:
             self._ended.set()
         self.end_adapters(failure)

@@ -66,14 +66,15 @@ def open_nursery() -> AbstractAsyncContextManager[Nursery]:
 
 
 def in_own_task(inside: AbstractAsyncContextManager[object], name: str) -> AbstractAsyncContextManager[object]:
-    """Prepare the inside of a public block. On asyncio, a task with this name enters and leaves it; see `host_task`."""
+    """Wrap a context manager so that, on asyncio, a new task enters and exits it (`HostTask`). On Trio, return it."""
     return inside if in_trio_task() else HostTask(inside, name)
 
 
 def delay_ctrl_c(function: F) -> F:
     """Decorate a function that Ctrl-C must not interrupt: Trio raises the `KeyboardInterrupt` when the main task waits.
 
-    ``asyncio.run`` does the same for all functions.
+    ``asyncio.run`` does the same for all functions. Use it where a function wakes a task, or starts one and then registers
+    it: an interruption between the two would leave a task that nobody ends. It costs nothing at run time.
     """
     return trio.lowlevel.enable_ki_protection(function)
 

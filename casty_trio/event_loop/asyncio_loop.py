@@ -24,7 +24,7 @@ Ts = TypeVarTuple("Ts")
 
 
 class ParkedFuture(asyncio.Future[None]):
-    """A future that reports its cancellation at once, as ``wait_task_rescheduled`` of Trio does.
+    """A future that reports its cancellation immediately, as ``wait_task_rescheduled`` of Trio does.
 
     It schedules its one task itself, before it is done. A usual future is done first, and so it loses the task if the
     scheduling raises near the recursion limit.
@@ -46,7 +46,7 @@ class ParkedFuture(asyncio.Future[None]):
             self.get_loop().call_soon(self._waiter[0], self, context=self._waiter[1])
             self._waiter = None
 
-    def cancel(self, msg: Any = None) -> bool:
+    def cancel(self, msg: object = None) -> bool:
         self.schedule_task()
         is_cancelled = super().cancel(msg)
         if is_cancelled and self.on_cancel is not None:
@@ -94,7 +94,7 @@ def postpone_cancel_if(has_succeeded: Callable[[], bool]) -> Generator[None]:
     """Let a wait return if another task has completed its operation, although ``Task.cancel`` has arrived since.
 
     The task is then cancelled at its next ``await``, as on Trio, unless it has left the block of the ``asyncio.timeout``
-    that cancelled it. Begin the operation with a checkpoint, or a loop around it might never be cancelled.
+    that cancelled it. Start the operation with a checkpoint, or a loop around it might never be cancelled.
     """
     try:
         yield
@@ -116,7 +116,7 @@ class DelayedWakeUp(asyncio.Future[None]):
     def done(self) -> bool:
         return True
 
-    def cancel(self, msg: Any = None) -> bool:
+    def cancel(self, msg: object = None) -> bool:
         return False  # the task raises the cancellation when it continues
 
 
@@ -171,7 +171,7 @@ class NurseryTask(WrappedCoroutine):
 
 
 def _keep_in_loop(error: BaseException) -> BaseException:
-    """Wrap an exception at which asyncio would stop its loop at once. It then passes the nurseries, as on Trio."""
+    """Wrap a `KeyboardInterrupt` or `SystemExit` in a group, which unwinds the nurseries instead of stopping the loop."""
     return BaseExceptionGroup("a task ends the program", [error])
 
 

@@ -25,7 +25,10 @@ def timeout_of_waiting_task(task: asyncio.Task[Any]) -> float:
 
 
 def timeout_of_running_task() -> float:
-    """Like `timeout_of_waiting_task`. Running frames hide their blocks, so this searches all objects, and is slow."""
+    """The earliest ``asyncio.timeout`` around the running task; infinity if there is none.
+
+    Running frames hide their blocks, so this searches all objects, and is slow.
+    """
     return _earliest(gc.get_referrers(asyncio.current_task()))
 
 

@@ -14,7 +14,7 @@ __all__ = ["BrokenResourceError", "ClosedResourceError", "EndOfChannel", "Receiv
 
 
 class WouldBlock(trio.WouldBlock, anyio.WouldBlock):
-    """An operation that must not wait would have to."""
+    """A ``_nowait`` operation cannot complete without waiting."""
 
 
 class EndOfChannel(trio.EndOfChannel, anyio.EndOfStream):

@@ -32,7 +32,7 @@ five seconds longer than the time limit of the method, so it gets the error."""
 
 
 class CleanUp:
-    """The block of `allow_clean_up`. This class does nothing, and serves on Trio.
+    """The context manager of `allow_clean_up`. This base class does nothing, and is used on Trio.
 
     Attributes:
         is_running: whether the block is cancelled, and its shield is raised.
@@ -56,7 +56,7 @@ class CleanUp:
 
 
 class AsyncioCleanUp(CleanUp):
-    """A `CleanUp` in a task of an `AsyncioNursery`.
+    """Shields a block for `CLEAN_UP_TIME` seconds after its first cancellation, so that asyncio code can clean up.
 
     Attributes:
         outer: the block around this one in the same task, if there is one.
@@ -94,7 +94,7 @@ class AsyncioCleanUp(CleanUp):
         self.is_running = self._scope.shield = False
 
     def on_throw(self) -> None:
-        """The task continues with an exception. Start the clean-up if a scope around the block is cancelled."""
+        """Raise the shield if a scope around the block is cancelled. Called before an exception is thrown into the task."""
         if self.is_running or anyio.current_effective_deadline() > -math.inf:
             return
         self._scope.shield = True
@@ -117,7 +117,7 @@ def allow_clean_up() -> CleanUp:
 
 
 def forbid_clean_up(native: NativeTask) -> None:
-    """End the clean-up of a task, and allow no later one."""
+    """Remove the shields of a task's `allow_clean_up` blocks for good, so that each ``await`` can be cancelled."""
     if native in awaited_tasks:
         _, end_clean_up = awaited_tasks[native]
         end_clean_up()

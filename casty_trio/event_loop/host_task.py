@@ -100,6 +100,7 @@ class HostTask(AbstractAsyncContextManager[None]):
         cancellation: asyncio.CancelledError | None = None
         while not self._host.done():
             try:
+                # A cancelled scope around the caller would otherwise interrupt this wait again and again.
                 with anyio.CancelScope(shield=self._scope.cancel_called):
                     await asyncio.wait([self._host])
             except asyncio.CancelledError as raised:

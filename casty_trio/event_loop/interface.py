@@ -55,7 +55,7 @@ class Parking(ABC):
 
     @abstractmethod
     def park(self, on_cancel: Callable[[], object] | None = None) -> Awaitable[object]:
-        """Wait for the next call of `unpark`. Await the result at once.
+        """Wait for the next call of `unpark`. Await the result immediately.
 
         Parameters:
             on_cancel: called at the moment when the wait is cancelled, before the task continues. It must not raise.
@@ -138,7 +138,7 @@ class EventLoop(ABC):
     def may_run_within(self, outer: NativeTask) -> bool:
         """Whether the running task may be in a nursery that another task has opened, directly or not.
 
-        asyncio does not know who waits for a task of ``create_task`` or ``gather``. The answer for such a task is True.
+        asyncio does not know who waits for a task of ``create_task`` or ``gather``. The result for such a task is True.
         """
 
     # --- Other tasks --------------------------------------------------------------------------------------------------

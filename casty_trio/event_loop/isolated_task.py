@@ -86,14 +86,17 @@ class TrioIsolatedTask(IsolatedTask):
 
 
 class AsyncioIsolatedTask(IsolatedTask):
-    """``Task.cancel`` would ignore the program's shields. So a cancelled scope surrounds a shield that opens briefly."""
+    """An `IsolatedTask` on asyncio, which is cancelled only once.
+
+    ``Task.cancel`` would ignore the program's shields. So a cancelled scope surrounds a shield that opens briefly.
+    """
 
     async def run(self, function: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
         waiting = asyncio.current_task()
         self._task = asyncio.create_task(self._run_function(function), name=name)
         awaited_tasks[waiting] = self._task, self._end_clean_up
         try:
-            await asyncio.shield(self._task)
+            await asyncio.shield(self._task)  # a cancellation must reach the task only through `cancel`
         except asyncio.CancelledError:
             self.cancel()
             await self._wait_for_end()

@@ -76,7 +76,7 @@ async def await_on_asyncio(function: Callable[[], Awaitable[T]]) -> T:
 
 @cache
 def _shared_loop(process_id: int) -> LoopThread:
-    """All calls share a loop, because such a library keeps connections and locks between its calls."""
+    """The one asyncio loop of a process for `await_on_asyncio`. Libraries keep connections and locks between calls."""
     return LoopThread(lambda: asyncio.Event().wait(), nullcontext, LAST_CALLS_TIMEOUT, "casty_trio asyncio")
 
 
@@ -121,7 +121,7 @@ class LoopThread:
         """Await a function in the loop, with these context variables. If the wait is interrupted, the function is cancelled.
 
         Raises:
-            LoopEndedError: see there.
+            LoopEndedError: the loop has ended before the function did.
         """
         results = SimpleQueue[Outcome[T]]()
         try:
@@ -133,7 +133,7 @@ class LoopThread:
         return result.unwrap()
 
     async def call_from_trio(self, function: Callable[[], Awaitable[T]], context: Context) -> T:
-        """As `call`, for a task of Trio."""
+        """Await a function in the thread's asyncio loop from a Trio task. A cancellation is passed on to the function."""
         results = SimpleQueue[Outcome[T]]()
         try:
             self._schedule(self._start, function, results, context)
@@ -148,7 +148,7 @@ class LoopThread:
         self._schedule(self._stopping.set)
 
     def join(self) -> None:
-        """Wait for the end of the thread, unless this is that thread."""
+        """Wait for the end of the loop's thread, for at most ``stop_timeout`` seconds. Do nothing inside that thread."""
         if self._thread is not threading.current_thread() and self in _Forks.running:
             self._thread.join(self._stop_timeout)
 

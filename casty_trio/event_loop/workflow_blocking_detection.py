@@ -29,7 +29,7 @@ EXEMPT: Final = ("importlib", "logging", "opentelemetry", "sentry_sdk", "pydevd"
 
 
 class EndlessCode(LoopMistake):
-    """Another thread can raise only a class, so it has its own message."""
+    """Raised in a ``run`` that blocks its node. The message is fixed, because another thread can raise only a class."""
 
     def __str__(self) -> str:
         return (
@@ -40,7 +40,7 @@ class EndlessCode(LoopMistake):
 
 @cache
 def refuse_blocking_io() -> None:
-    """Install the audit hook, once in a process."""
+    """Install the audit hook that refuses sockets, threads and subprocesses in a workflow's ``run``, once per process."""
     sys.addaudithook(_audit)
 
 
@@ -71,7 +71,10 @@ class EndlessCodeDetector:
         self._seconds = 0.0
 
     def check(self, frame: FrameType | None) -> None:
-        """Look at the stack of a thread that is blocked. Another thread calls this at each interval."""
+        """Raise `EndlessCode` in the blocked thread if its ``run`` has made no progress for `MAX_BLOCKING_TIME` seconds.
+
+        The watchdog calls this at each interval, with the innermost frame of that thread.
+        """
         frames = list(_frames_on_loop(frame))
         loop = frames[-1].f_locals.get("self") if frames and frames[-1].f_code is WorkflowLoop.run.__code__ else None
         if not isinstance(loop, WorkflowLoop) or _is_exempt(frame):

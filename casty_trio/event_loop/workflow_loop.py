@@ -57,9 +57,10 @@ CALLBACKS_PER_TASK: Final = 20
 MAX_TASKS: Final = 100_000
 
 MAX_DELIVERIES: Final = 50
-"""anyio repeats a cancellation until its tasks have ended. After so many repetitions in vain, it has to wait."""
+"""The number of times that a scope of anyio may repeat a cancellation without effect before the loop postpones it."""
 
 MAX_CLOSING_ROUNDS: Final = 100
+"""How often `WorkflowLoop.close` cancels the tasks. There is a limit because a task may swallow each cancellation."""
 
 SCOPE_MESSAGE: Final = "Cancelled via cancel scope"
 
@@ -67,7 +68,10 @@ USE_A_STEP: Final = "do that in a function with @step, or in self.ctx.step(...)"
 
 
 class LoopMistake(BaseException):
-    """Code on the loop has done something that a replay could not repeat. It is no `Exception`, so no compensation runs."""
+    """Code on the loop has done something that a replay could not repeat.
+
+    It is no `Exception`: that would start the program's compensation, although the corrected code will continue.
+    """
 
 
 class CancelRequest(NamedTuple):
@@ -80,7 +84,7 @@ class CancelRequest(NamedTuple):
         is_repeated: whether the task is in the scope of anyio that has made the request. The scope repeats it by itself.
     """
 
-    message: Any
+    message: object
     clean_up: BaseException | None = None
     is_from_outside: bool = False
     is_repeated: bool = False
@@ -91,7 +95,7 @@ class CancelRequest(NamedTuple):
 
 
 class OperationWait:
-    """The end of an operation, for which one task waits.
+    """The wait of one workflow task for an operation, such as a step. A cancellation goes to the operation first.
 
     Parameters:
         on_cancel: called when the task is cancelled, with whether that interrupts its clean-up. The task still waits.
@@ -116,7 +120,7 @@ class OperationWait:
         self._future: asyncio.Future[Any] = self._task.get_loop().create_future()
 
     async def wait(self) -> Any:
-        """Return the value of `set`."""
+        """Wait until the operation has ended, and return the value that was passed to `set`."""
         self._task.outcome = self
         try:
             return await self._future
@@ -125,18 +129,18 @@ class OperationWait:
             del self.on_cancel  # it refers to the owner of this object: leave no cycle
 
     def set(self, value: object) -> None:
-        """Continue the task with a value. A cancellation comes at its next wait."""
+        """Wake the task with the result of the operation. A pending cancellation is raised at its next wait."""
         if not self._future.done():
             self._future.set_result(value)
 
     def cancel(self) -> None:
-        """Continue the task with the cancellation that `on_cancel` has reported."""
+        """Raise the pending cancellation in the waiting task, because the operation has ended as cancelled."""
         assert self.request is not None
         if not self._future.done():
             self._task.deliver(self.request)
 
     def count_as_delivered(self) -> None:
-        """The running task raises the cancellation itself."""
+        """Mark the pending cancel request as delivered, because the running task raises the `CancelledError` itself."""
         if self.request is not None and self.request in self._task.held:
             self._task.held.remove(self.request)
             self._task.raised += 1
@@ -186,14 +190,14 @@ class WorkflowTask(asyncio.Task[T]):
 
     # --- Cancellation -------------------------------------------------------------------------------------------------
 
-    def cancel(self, msg: Any | None = None) -> bool:
+    def cancel(self, msg: object = None) -> bool:
         if (request := self._owner.passed_on) is not None:  # the task that passes it on may leave its scope earlier
             return self.request_cancel(request._replace(is_repeated=False))
         request = CancelRequest(msg, self._owner.current_clean_up())
         return self.request_cancel(request._replace(is_repeated=request.is_from_scope))
 
     def request_cancel(self, request: CancelRequest) -> bool:
-        """Cancel the task by the rules of the module. Returns False if it has ended."""
+        """Cancel the task, or hold the request while a clean-up or a shield protects it. Returns False if it has ended."""
         self._last_request = request
         if self.done():
             return False
@@ -207,13 +211,13 @@ class WorkflowTask(asyncio.Task[T]):
         return True
 
     def offer_held(self) -> None:
-        """The task waits at a new place."""
+        """Try again to deliver the postponed cancel requests. Called each time the task has reached a new ``await``."""
         for request in self.held[:]:
             if self.offer(request):
                 return
 
     def offer(self, request: CancelRequest) -> bool:
-        """Deliver a request, or pass it on to the operation. Returns False if the task is protected from it."""
+        """Raise a cancellation in the task, or pass it to the awaited operation. Returns False if that has to wait."""
         if self.done() or self is self._owner.running_task or self._is_protected_from(request):
             return False
         outcome = self.outcome
@@ -239,7 +243,7 @@ class WorkflowTask(asyncio.Task[T]):
         return bool(self.held) or any(self._ignored)
 
     def release_held(self) -> None:
-        """Deliver one cancellation in place of all that the task holds."""
+        """Replace all postponed cancel requests by one cancellation, which also interrupts a clean-up."""
         self._ignored = [0]
         self.held.clear()
         self.interrupt_clean_up()
@@ -272,9 +276,9 @@ class WorkflowTask(asyncio.Task[T]):
         self._owner.passed_on = outer
 
     def take_back(self) -> None:
-        """The task continues. asyncio has passed its cancellation on to the task that it has awaited.
+        """Take back the cancel requests that asyncio has passed on to an awaited task, if they have not cancelled it.
 
-        If that task has ended with the result of an operation, the cancellation comes at the next wait of this one.
+        That happens if the awaited task ends with the result of an operation. This task is then cancelled at its next wait.
         """
         awaited: WorkflowTask[Any] = cast("Any", self)._fut_waiter
         lent, self.lent = self.lent, []
@@ -284,14 +288,17 @@ class WorkflowTask(asyncio.Task[T]):
                 self.held.append(request)
 
     def _make_cancelled_error(self) -> CancelledError:
-        """A cancelled ``gather`` raises this, however the task has ended. A scope recognizes its error by the message."""
+        """Create the error that a cancelled ``gather`` raises.
+
+        It has the message by which a scope of anyio recognizes it.
+        """
         if self._last_request is not None and self._last_request.is_from_scope:
             return CancelledError(self._last_request.message)
         error: CancelledError = cast("Any", super())._make_cancelled_error()
         return error
 
     def uncancel(self) -> int:
-        """A scope or a timeout has ended, and withdraws its request. That is the newest one, because they are nested."""
+        """Withdraw the newest cancel request when a scope or a timeout exits. Returns the number of remaining requests."""
         is_delivered = self._withdraw_repeated() if _is_called_by(AsyncioCancelScope.__exit__) else self._withdraw_newest()
         if is_delivered and self.raised and not super().cancelling():
             self.raised -= 1
@@ -314,11 +321,17 @@ class WorkflowTask(asyncio.Task[T]):
         return len(self.held) == count
 
     def _count_requests(self, *, for_timeout: bool) -> int:
-        """The delivered requests. A timeout need not yield to a scope, which would not recognize its error, and repeats."""
+        """The number of delivered cancel requests. With ``for_timeout``, those of anyio's scopes are left out.
+
+        An ``asyncio.timeout`` need not yield to a scope: the scope would not recognize its error, and cancels again anyway.
+        """
         return super().cancelling() + self.raised - (len(self._ignored) - 1 if for_timeout else 0)
 
     def cancelling(self) -> int:
-        """anyio calls this when it enters a scope. The first scope of a clean-up becomes a shield against outer scopes."""
+        """Return the number of delivered cancel requests, and observe anyio's scopes, which call this on entry and exit.
+
+        The first scope that is entered while the task handles an exception becomes a shield against the outer scopes.
+        """
         clean_up = self.clean_up() if self is self._owner.running_task else None
         if clean_up is not None and _is_called_by(AsyncioCancelScope.__enter__):
             scope, *outer = _scopes(self)
@@ -332,7 +345,10 @@ class WorkflowTask(asyncio.Task[T]):
         return self._count_requests(for_timeout=_is_called_by(asyncio.Timeout.__aenter__))
 
     def _hold_again(self, scope: AsyncioCancelScope) -> None:
-        """A task group raises its errors in place of a cancellation, which their handler must not swallow."""
+        """Make the last cancellation pending again if a task group has raised its errors in place of it.
+
+        Otherwise, a handler of these errors would swallow the cancellation.
+        """
         if self._delivered is not None and super().cancelling() + self.raised > scope._cancelling_at_enter:
             self._hold_delivered(only_from_outside=False)
 
@@ -375,7 +391,7 @@ class WorkflowTask(asyncio.Task[T]):
         return super().__await__()
 
     def failure(self) -> BaseException | None:
-        """The exception with which the task has ended, also a cancellation. This does not count as an observation."""
+        """The exception or cancellation with which the task has ended. Unlike `exception`, it does not set `is_observed`."""
         try:
             return super().exception()
         except CancelledError as error:
@@ -391,12 +407,12 @@ def _scopes(task: asyncio.Task[Any]) -> Iterator[anyio.CancelScope]:
 
 
 def _is_called_by(function: Any) -> bool:
-    """Whether a function has called the caller of this one."""
+    """Whether the code that calls this helper was itself called directly by ``function``."""
     return sys._getframe(2).f_code is function.__code__
 
 
 def _argument_of_as_completed() -> object:
-    """The awaitables of ``asyncio.as_completed``, if that has called the caller of this function; otherwise None."""
+    """The argument of ``asyncio.as_completed`` if that function is creating a task now, found in the stack; else None."""
     frame: FrameType | None = sys._getframe(2)
     while frame is not None and frame.f_globals.get("__name__") == "asyncio.tasks":
         if frame.f_code.co_name == "as_completed":
@@ -406,7 +422,7 @@ def _argument_of_as_completed() -> object:
 
 
 def _is_failure(value: object) -> bool:
-    """The streams and limiters of anyio wait while they handle `WouldBlock`. That is no clean-up."""
+    """Whether a value is an exception other than `WouldBlock`, which anyio's streams and limiters handle as they wait."""
     return isinstance(value, BaseException) and not isinstance(value, anyio.WouldBlock)
 
 
@@ -425,15 +441,15 @@ def _exception_handled_by(coroutine: object) -> BaseException | None:
 
 
 class Handle:
-    """A scheduled callback. ``clean_up`` is that of the code that has scheduled it."""
+    """A scheduled callback. ``clean_up`` is the exception that was being handled when it was scheduled, if any."""
 
     __slots__ = ("args", "callback", "clean_up", "context", "start", "time", "timers")
 
     def __init__(
-        self, callback: Any, args: tuple[Any, ...], context: Context | None, clean_up: BaseException | None
+        self, callback: Any, args: tuple[object, ...], context: Context | None, clean_up: BaseException | None
     ) -> None:
         self.callback: Any = callback
-        self.args: tuple[Any, ...] = args
+        self.args: tuple[object, ...] = args
         self.context: Context = copy_context() if context is None else context
         self.clean_up: BaseException | None = clean_up
         self.timers: LoopTimers | None = None
@@ -453,7 +469,7 @@ class Handle:
 
     @property
     def owner(self) -> Any:
-        """The task or the cancel scope whose method it calls."""
+        """The task or cancel scope to which the callback is bound; None for a plain function."""
         return getattr(self.callback, "__self__", None)
 
 
@@ -517,7 +533,7 @@ else:
 
 
 class WorkflowLoop(EventLoop):
-    """See the module.
+    """A deterministic asyncio loop without I/O for one workflow. Only its owner moves the clock and fires the timers.
 
     Parameters:
         now: the time at its start, in seconds since 1970.
@@ -567,7 +583,7 @@ class WorkflowLoop(EventLoop):
     # --- For the owner ------------------------------------------------------------------------------------------------
 
     def run(self, change: Callable[[], object]) -> None:
-        """Call a function inside the loop, and continue until all tasks wait. Then check `mistake`."""
+        """Call ``change`` inside the loop, and run until all tasks wait. The caller has to check `mistake` afterwards."""
         outer, library, hooks = asyncio._get_running_loop(), sniffio.thread_local.name, sys.get_asyncgen_hooks()
         outer_task = None if outer is None else asyncio.current_task(outer)
         trio_run = vars(GLOBAL_RUN_CONTEXT).copy()
@@ -593,7 +609,7 @@ class WorkflowLoop(EventLoop):
 
     @property
     def progress(self) -> tuple[int, int, int]:
-        """Changes as long as the code on the loop gets on."""
+        """Counters of task switches, tasks and operations. If they stay the same during `run`, the code blocks the loop."""
         return self._steps, self.created, self.operations
 
     def fire(self, time: float) -> None:
@@ -631,7 +647,7 @@ class WorkflowLoop(EventLoop):
         return any(task.holds_cancellation for task in self.tasks)
 
     def release_held(self) -> None:
-        """Nothing can wake the tasks any more, so deliver the cancellations that their clean-ups have held back."""
+        """Deliver the cancellations that were postponed during clean-ups. Call it when nothing else can wake the tasks."""
         for task in [task for task in self.tasks if task.holds_cancellation]:
             task.release_held()
 
@@ -718,6 +734,7 @@ class WorkflowLoop(EventLoop):
         self._handle = self.running_task = None
         while self.scope_requests:  # `wait_for_all` passes a request on
             requests, self.scope_requests = self.scope_requests, []
+            # anyio keeps the tasks of a scope in a set, but each replay has to cancel them in the same order.
             for each, request in sorted(requests, key=lambda pair: pair[0].number):
                 each.offer(request)
         if task is not None and task.done():
@@ -726,7 +743,10 @@ class WorkflowLoop(EventLoop):
             task.offer_held()
 
     def _park(self, handle: Handle, scope: anyio.CancelScope) -> bool:
-        """Put off a repeated cancellation of anyio that cannot have an effect until a task runs."""
+        """Postpone a scope's repeated cancellation if it has no effect until a task runs.
+
+        Returns whether it was postponed.
+        """
         if self._delivered_at.get(scope) == self._steps:  # no task has run since the last one
             self._parked.append(handle)
             return True
@@ -756,6 +776,7 @@ class WorkflowLoop(EventLoop):
         return bool(due)
 
     def _spend(self) -> None:
+        """Count one callback or clock read, and raise a `LoopMistake` if the code seems to loop without ever waiting."""
         self._budget -= 1
         if self._budget < 0 and self.thread:
             self._budget = MAX_CALLBACKS
@@ -765,7 +786,7 @@ class WorkflowLoop(EventLoop):
             )
 
     def refuse(self, reason: str) -> NoReturn:
-        """Record a mistake, and interrupt the calling code."""
+        """Raise a `LoopMistake` for code that a replay could not repeat. The loop runs no callback afterwards."""
         error = LoopMistake(reason)
         self.mistake = self.mistake or error
         raise error
@@ -778,7 +799,7 @@ class WorkflowLoop(EventLoop):
         return None if handled is self._outer_exception else handled
 
     def current_clean_up(self) -> BaseException | None:
-        """The clean-up to which the running code belongs."""
+        """The exception whose ``except`` or ``finally`` block the running task or callback belongs to; otherwise None."""
         if self.running_task is not None:
             return self.running_task.clean_up()
         if self._handle is None:
@@ -801,13 +822,15 @@ class WorkflowLoop(EventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(self, coro: Any, *, name: Any = None, context: Any = None, **_: Any) -> WorkflowTask[Any]:  # type: ignore[override, unused-ignore] # differs between versions
+    def create_task(
+        self, coro: Any, *, name: str | None = None, context: Context | None = None, **_: object
+    ) -> WorkflowTask[Any]:  # type: ignore[override, unused-ignore] # differs between versions
         if not self._listed and (awaitables := _argument_of_as_completed()) is not None:
             self._start_in_order(awaitables)
         return self._listed.pop(coro, None) or self._new_task(coro, name, context)
 
     def _start_in_order(self, awaitables: object) -> None:
-        """``asyncio.as_completed`` takes its coroutines from a set."""
+        """Start the coroutines of ``asyncio.as_completed`` in their given order. asyncio would take them from a set."""
         if isinstance(awaitables, list | tuple):
             coroutines = dict.fromkeys(filter(inspect.iscoroutine, cast("Iterable[object]", awaitables)))
             self._listed = {each: self._new_task(each, None, None) for each in coroutines}
@@ -823,7 +846,7 @@ class WorkflowLoop(EventLoop):
         self.tasks[task] = None
         return task
 
-    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
+    def call_soon(self, callback: Callable[..., object], *args: object, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
         handle = self._new_handle(callback, args, context)
         owner = handle.owner
         if self.thread != threading.get_ident():
@@ -836,21 +859,23 @@ class WorkflowLoop(EventLoop):
         self._ready.append(handle)
         return handle
 
-    def call_soon_threadsafe(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
-        """Libraries also call it on the loop itself. `call_soon` records the mistake of any other caller."""
+    def call_soon_threadsafe(self, callback: Callable[..., object], *args: object, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
+        """Schedule a callback, as `call_soon` does. A call from outside the loop is recorded as a `LoopMistake`."""
         return self.call_soon(callback, *args, context=context)
 
-    def call_later(self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
+    def call_later(
+        self, delay: float, callback: Callable[..., object], *args: object, context: Context | None = None
+    ) -> Any:  # type: ignore[override] # own handles
         return self.call_at(self.now + delay, callback, *args, context=context)
 
-    def call_at(self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
+    def call_at(self, when: float, callback: Callable[..., object], *args: object, context: Context | None = None) -> Any:  # type: ignore[override] # own handles
         if math.isnan(when):
             raise ValueError("the time of a timer must not be NaN")
         handle = self._new_handle(callback, args, context)
         self.timers.add(max(float(when), self.now), handle, self.now)
         return handle
 
-    def _new_handle(self, callback: object, args: tuple[Any, ...], context: Context | None) -> Handle:
+    def _new_handle(self, callback: object, args: tuple[object, ...], context: Context | None) -> Handle:
         return Handle(callback, args, context, self.current_clean_up())
 
     def get_debug(self) -> bool:
@@ -866,7 +891,7 @@ class WorkflowLoop(EventLoop):
         return None
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """asyncio reports lost exceptions when the garbage collector runs, which a replay does not repeat."""
+        """Ignore asyncio's reports of lost exceptions: they depend on the garbage collector, so a replay would differ."""
 
 
 def _is_step(callback: object) -> bool:
@@ -875,7 +900,10 @@ def _is_step(callback: object) -> bool:
 
 
 def _follows_creator(task: WorkflowTask[Any]) -> bool:
-    """Whether the nearest creator that still runs was cancelled. Otherwise, the task may be a part of a protected block."""
+    """Whether the nearest running ancestor of a task was cancelled, or there is none.
+
+    Only then may the workflow's cancellation reach the task: otherwise, it may belong to a shielded block or a clean-up.
+    """
     creator = task.creator
     while creator is not None and creator.done():
         creator = creator.creator
@@ -906,7 +934,7 @@ for _what, _names in _FORBIDDEN.items():
 
 
 async def wait_for_all(awaitables: Iterable[Awaitable[T]]) -> list[WorkflowTask[T]]:
-    """Await each one in a task, and return the tasks when all have ended. A cancellation is passed on to them."""
+    """Await each awaitable in a task, and return the tasks when all have ended. A cancellation is passed on to them."""
     tasks = [cast("WorkflowTask[T]", asyncio.ensure_future(each)) for each in awaitables]
     running = dict.fromkeys(tasks)
 

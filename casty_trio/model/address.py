@@ -32,7 +32,7 @@ def check_name(name: str, what: str = "actor") -> str:
 
     Parameters:
         name: the name to check.
-        what: the kind of thing that has the name, for the error text.
+        what: the kind of thing that has the name, for the error message.
 
     Raises:
         SettingsError: the name is empty, longer than 255 characters, ``.`` or ``..``, or it contains a slash, a space or
@@ -45,7 +45,7 @@ def check_name(name: str, what: str = "actor") -> str:
 
 
 def quote_name(text: str, safe: str = "_.~:@$+=,;!*'()&-") -> str:
-    """Quote any text as one segment of a path, except for the ``safe`` characters. `urllib.parse.unquote` reverses it."""
+    """Quote a string as one segment of a path, except for the ``safe`` characters. `urllib.parse.unquote` reverses it."""
     return quote(text, safe)
 
 
@@ -74,7 +74,7 @@ class ActorAddress(msgspec.Struct, frozen=True, order=True):
 
     @property
     def uri(self) -> str:
-        """The address as text, without uid and incarnation."""
+        """The address as a string, without uid and incarnation."""
         if self.host is None or self.port is None:
             return f"{SCHEME}://{self.system}{self.path}"
         return f"{SCHEME}://{self.system}@{format_address(self.host, self.port)}{self.path}"
@@ -86,10 +86,10 @@ class ActorAddress(msgspec.Struct, frozen=True, order=True):
 
     @classmethod
     def parse(cls, uri: str) -> ActorAddress:
-        """Parse the text of `uri`, optionally followed by ``#uid.incarnation``.
+        """Parse a string in the format of `uri`, optionally followed by ``#uid.incarnation``.
 
         Raises:
-            SettingsError: the text is not an actor address.
+            SettingsError: the string is not an actor address.
         """
         match = _URI.fullmatch(uri)
         if match is None:
@@ -171,8 +171,10 @@ def is_valid_for_peer(uris: Iterable[str], system: str, role: str, node_id: str 
     """Whether a certificate with these URIs is valid for a peer.
 
     Examples:
-        >>> is_valid_for_peer(["casty://shop/node"], "shop", "node", "node-1"), is_valid_for_peer(["casty://shop/client"], "shop", "node")
-        (True, False)
+        >>> is_valid_for_peer(["casty://shop/node"], "shop", "node", "node-1")
+        True
+        >>> is_valid_for_peer(["casty://shop/client"], "shop", "node")
+        False
     """
     whole = certificate_uri(system, role)
     if role != "node":

@@ -152,7 +152,7 @@ class ExplicitShards(AllocationStrategy):
         parallel: maximum number of shards that move at the same time.
 
     Raises:
-        SettingsError: a shard is not a whole number from 0, a node id is not a text, or ``otherwise`` is not a strategy.
+        SettingsError: a shard is not a whole number from 0, a node id is not a string, or ``otherwise`` is not a strategy.
 
     Examples:
         >>> strategy = ExplicitShards({0: "berlin", 1: "paris"})
@@ -172,7 +172,7 @@ class ExplicitShards(AllocationStrategy):
             check_count("a shard in ExplicitShards", shard, 0)
             if not isinstance(node, str) or not node:
                 raise SettingsError(f"the home of shard {shard} must be a node's id, not {node!r:.100}")
-        object.__setattr__(self, "homes", dict(self.homes))  # a value, whatever becomes of what it was made from
+        object.__setattr__(self, "homes", dict(self.homes))  # a copy, because the caller may change its mapping
 
     def allocate(self, shard: int, hosts: Sequence[ShardHost]) -> ShardHost:
         return self._named(shard, hosts) or self.otherwise.allocate(shard, hosts)
@@ -232,7 +232,10 @@ def _check_hosts(method: str, chosen: Iterable[object], hosts: Sequence[ShardHos
 
 
 def _best_to_move(hosts: Sequence[ShardHost], loads: Mapping[int, Sequence[int]]) -> tuple[int, int]:
-    """Return the uid of a host and one of its shards: one that need not stay, if any host has such a shard."""
+    """Choose a shard to move away, if possible one that is not in `ShardHost.staying`.
+
+    Returns its host's uid and the shard.
+    """
     movable = ((host.uid, shard) for host in hosts for shard in reversed(loads[host.uid]) if shard not in host.staying)
     return next(movable, (hosts[0].uid, loads[hosts[0].uid][-1]))
 
@@ -246,5 +249,5 @@ def _first_moves(hosts: Sequence[ShardHost], choose: Callable[[int], ShardHost |
 
 
 def _preferred(shard: int, hosts: Sequence[ShardHost]) -> ShardHost:
-    """Return the host with the highest hash. Equal node ids are ordered by uid."""
+    """The host of a shard by rendezvous hashing: the highest hash of shard and node id wins, then the highest uid."""
     return max(hosts, key=lambda host: (blake2b(f"{shard}/{host.node_id}".encode(), digest_size=8).digest(), host.uid))

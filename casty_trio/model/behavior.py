@@ -164,7 +164,7 @@ class Sharded(Behavior[ShardEnvelope[M]], Generic[M], frozen=True, eq=False):
     extract_entity_id: Callable[[Any], str] | None = None
     extract_message: Callable[[Any], Any] | None = None
     passivation: Passivation | None = None
-    stop_message: Any = None
+    stop_message: object = None
     remember_entities: bool = False
     mailbox: Mailbox | None = None
     handler_timeout: float = math.inf
@@ -190,7 +190,7 @@ class Singleton(Behavior[M], frozen=True, eq=False):
 
     behavior: Behavior[M]
     role: str | None
-    stop_message: Any
+    stop_message: object
     message_types: tuple[Any, ...]
     lease: Lease | None = None
 
@@ -263,7 +263,7 @@ class Durable(Behavior[M], Generic[M], frozen=True, eq=False, kw_only=True):
 class DurableHandler(Durable[M], Generic[M], frozen=True, eq=False):
     """The result of `Behaviors.durable_state` and `Behaviors.event_sourced`."""
 
-    initial_state: Any
+    initial_state: object
     on_command: Callable[[Any, Any, Any], Any]
 
     def new_state(self) -> object:
@@ -283,7 +283,7 @@ class DurableHandler(Durable[M], Generic[M], frozen=True, eq=False):
 class Persisted(Behavior[M], Generic[M], frozen=True, eq=False):
     """The events that an event-sourced handler has returned."""
 
-    events: tuple[Any, ...]
+    events: tuple[object, ...]
     then: Behavior[Any] | None = None
     reply: Callable[[], object] | None = None
 
@@ -306,7 +306,7 @@ def behavior_message_types(behavior: Behavior[Any]) -> tuple[Any, ...]:
 
 
 def _check_one_actor(behavior: object) -> None:
-    """Check for the behaviour of one actor, and not of actors of a whole cluster."""
+    """Raise a `SettingsError` unless the value is the behaviour of a single actor, and not, for example, a sharded one."""
     check_given("behavior", behavior, Behavior)
     if issubclass(type(behavior), Sharded | Broadcasted | Singleton | Projection):  # `isinstance` would change the type
         refuse("behavior", behavior, "the behaviour of one actor; this one describes actors of a whole cluster")
@@ -413,7 +413,7 @@ class Behaviors:
 
         The code up to the first ``receive`` counts as the setup. The code between two calls of ``receive`` counts as the
         handler of a message: for ``ctx.deadline``, the stash and time limits. If the function raises, the ask of the last
-        message fails, unless it is answered.
+        message fails, unless it has its reply.
 
         Parameters:
             run: a coroutine function. Tasks in its nurseries may receive, too. It cannot return a next behaviour.
@@ -450,7 +450,7 @@ class Behaviors:
     def unhandled() -> Behavior[Any]:
         """Keep the current behaviour, and publish the message as `UnhandledMessage`.
 
-        If the message belongs to an ask, and is neither answered nor in the stash, the ask fails at once with
+        If the message belongs to an ask, has no reply and is not in the stash, the ask fails immediately with
         `RequestRefusedError`.
         """
         return UNHANDLED
@@ -483,7 +483,7 @@ class Behaviors:
     def durable_state(*, initial_state: S, on_command: StateHandler[M, S], entity_id: str | None = None) -> Behavior[M]:
         """Keep the state of an actor in the store of its system, so that it survives moves, crashes and restarts.
 
-        What a handler sends or starts leaves when its new state is stored, and never if the handler fails. This applies to
+        The effects of a handler take place when its new state is stored, and never if the handler fails. This applies to
         messages, replies, timers, ``pipe_to_self``, ``start_soon`` and ``passivate``.
 
         Parameters:
@@ -518,7 +518,7 @@ class Behaviors:
     ) -> Behavior[M]:
         """Keep the events of an actor in the store of its system, and compute its state from them.
 
-        For when effects leave, see `durable_state`.
+        For when the effects of a handler take place, see `durable_state`.
 
         Parameters:
             initial_state: state before the first event.
@@ -617,7 +617,7 @@ class Behaviors:
                 the actor fails.
 
         Raises:
-            SettingsError: ``events`` is a single event or a text.
+            SettingsError: ``events`` is a single event or a string.
         """
         check_hook("reply", reply)
         if isinstance(events, str) or not isinstance(events, Iterable):
@@ -879,8 +879,8 @@ class Behaviors:
 
         Spawn it on each node, under the same name. The workers are distributed over the members. If a node leaves or
         crashes, its workers start on another one. A worker that fails is started again after
-        ``EntitySettings.min_restart_delay`` seconds, and the delay doubles each time up to ``max_restart_delay``. `spawn` returns a
-        `DaemonsRef`, whose ``worker(index)`` reaches a worker on any node.
+        ``EntitySettings.min_restart_delay`` seconds, and the delay doubles each time up to ``max_restart_delay``.
+        `spawn` returns a `DaemonsRef`, whose ``worker(index)`` reaches a worker on any node.
 
         Parameters:
             factory: ``factory(index, count)`` returns the initial behaviour of a worker. The message types are read from its
@@ -967,11 +967,11 @@ class Behaviors:
                 `stopped()` within ``SingletonSettings.stop_timeout`` seconds.
             lease: lease that a node must hold while it runs the actor. It prevents two actors when the network splits, or
                 when a paused node continues. The actor starts when its node has acquired the lease. If the lease is lost,
-                the actor stops at once, and moves to another node if there is one. Messages wait in the meantime. The lease
-                is released when the actor has ended.
+                the actor stops immediately, and moves to another node if there is one. Messages wait in the meantime. The
+                lease is released when the actor has ended.
 
         Raises:
-            SettingsError: ``behavior`` is not the behaviour of one actor, ``role`` is not a text, or ``lease`` is not a
+            SettingsError: ``behavior`` is not the behaviour of one actor, ``role`` is not a string, or ``lease`` is not a
                 `Lease`.
 
         Examples:
@@ -1058,6 +1058,6 @@ def collect_later_wrappers(behavior: Behavior[Any], known: Blueprint, is_startin
 
 
 def restarted_blueprint(known: Blueprint) -> Blueprint:
-    """The blueprint after a restart: the one at spawn, with the current strategies, whose counts continue."""
+    """The wrappers of an actor after a restart: those of its spawn, but the current strategies, whose counts continue."""
     base = known.spawned
     return known if base is None else replace(base, strategies=known.strategies, spawned=base, fixed=True)

@@ -109,7 +109,7 @@ class Timers(ABC, Generic[M_contra]):
     def once(self, name: str, delay: float, message: M_contra) -> None:
         """Send a message to this actor after ``delay`` seconds. It replaces an earlier timer of the same name.
 
-        A delay may be negative, as ``due - now`` after the due time. Such timers fire at once, the earliest one first.
+        A delay may be negative, as ``due - now`` after the due time. Such timers fire immediately, the earliest one first.
 
         Raises:
             SettingsError: the delay is not a number.
@@ -386,7 +386,7 @@ class System(Asker):
 
     @abstractmethod
     def tree(self) -> str:
-        """Return the running actors as text; see `ActorSystem.tree`."""
+        """Return the running actors as a string; see `ActorSystem.tree`."""
 
     @property
     def pubsub(self) -> PubSub:
@@ -416,7 +416,7 @@ class System(Asker):
 
 
 class ActorContext(Asker, Generic[M]):
-    """The access of a running actor to itself and its system.
+    """Gives a running actor access to itself and to its system.
 
     Every handler receives it, and so does the factory of `Behaviors.setup`. It stays valid as long as the actor lives. It
     belongs to this actor only, so do not send it in messages.
@@ -478,7 +478,7 @@ class ActorContext(Asker, Generic[M]):
 
     @abstractmethod
     def watch(self, ref: ActorRef[Any]) -> None:
-        """Receive one `Terminated` signal in ``on_signal`` when another actor ends, or at once if it has already ended.
+        """Receive one `Terminated` signal in ``on_signal`` when another actor ends, or immediately if it has already ended.
 
         The signal comes after all messages that the other actor has sent to this one. Watching an actor twice has no further
         effect. If this actor has no ``on_signal``, it fails with `DeathPactError` when the other actor ends.
@@ -521,12 +521,12 @@ class ActorContext(Asker, Generic[M]):
     def passivate(self) -> None:
         """Stop the actor of this entity after the messages that are in its mailbox now. The next message starts a new actor.
 
-        If the type has a ``stop_message``, the actor receives it instead of being stopped. Before that, the actor answers
+        If the type has a ``stop_message``, the actor receives it instead of being stopped. Before that, the actor replies to
         the asks that it has received, and its background tasks end. Tasks of `start_soon` have
         ``EntitySettings.stop_timeout`` seconds for this; those that were started in the entity's setup are cancelled.
 
         No message is lost. Later messages, and those that are left in the mailbox if the actor stops earlier, go to the next
-        actor of this entity, unless this one may need them to answer an ask. Callers of asks continue to wait for their
+        actor of this entity, unless this one may need them to reply to an ask. Callers of asks continue to wait for their
         replies. A second call has no further effect. But if the actor calls this while it handles its ``stop_message``, or
         later when its open work has ended, it stops after the current message.
 
@@ -562,7 +562,7 @@ class ActorContext(Asker, Generic[M]):
         """Return a ref for messages of another type, which converts them for this actor.
 
         In an entity, the ref becomes invalid when the entity is passivated or moves. So give other entities ``ctx.self``,
-        and add their answers to the message types of this one.
+        and add their replies to the message types of this one.
 
         Subscriptions and watches of the ref end when the actor restarts, so make them in the setup: ``pre_start`` does not
         run again. Messages to the ref still arrive. An event may arrive twice if it is published while the setup still waits

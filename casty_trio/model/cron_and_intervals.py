@@ -28,7 +28,7 @@ MAX_LATENESS: Final = 60.0
 """Seconds after its planned time at which a run counts as missed."""
 
 MAX_COUNTED: Final = 20_000
-"""The missed times of a `Cron` that are counted after one downtime. Counting blocks the event loop."""
+"""The maximum number of missed times of a `Cron` that are counted after a downtime. Counting blocks the event loop."""
 
 MIN_INTERVAL: Final = 0.01
 MAX_INTERVAL: Final = 36_500 * DAY
@@ -151,7 +151,7 @@ def check_recurrence(what: str, value: object) -> None:
 
 
 def have_same_times(one: Recurrence, other: Recurrence) -> bool:
-    """Whether two rules differ at most in their options."""
+    """Whether two rules plan the same times. They may differ in ``overlap`` and ``missed``."""
     if isinstance(one, Cron) and isinstance(other, Cron):
         return (one.expression, one.zone) == (other.expression, other.zone)
     return isinstance(one, Every) and isinstance(other, Every) and one.interval == other.interval
@@ -197,7 +197,7 @@ def due_times(when: Recurrence, first: float, now: float) -> DueTimes:
 
 
 def is_skipped(when: Recurrence, planned: float, now: float) -> bool:
-    """Whether ``missed=`` leaves out the latest planned time, too."""
+    """Whether a run is left out because its rule has ``missed="skip"``, and it is more than `MAX_LATENESS` late."""
     return when.missed == "skip" and now - planned > MAX_LATENESS
 
 
@@ -248,7 +248,7 @@ def _check_expression(expression: str) -> None:
 
 
 def _check_steps(expression: str) -> None:
-    """Refuse the steps that the cron of Unix accepts, but gives a meaning that nobody expects."""
+    """Refuse misleading steps: one larger than its field, as ``*/90``, or ``*/2`` when both day fields are restricted."""
     fields = expression.split()
     for field, size in zip(fields, (60, 24, 31, 12, 7), strict=True):
         if any(int(step) > size for step in re.findall(r"/(\d+)", field)):

@@ -1,6 +1,6 @@
 """A heap of deadlines for asks, timeouts and timers.
 
-Most asks are answered before their deadline. So a closed entry stays in the heap, and the heap is rebuilt from time to time.
+Most asks get their reply before their deadline. So a closed entry stays in the heap, which is rebuilt from time to time.
 """
 
 from __future__ import annotations
@@ -109,4 +109,5 @@ class DeadlineHeap(Generic[E]):
     def _compact(self) -> None:
         self._heap[:] = [item for item in self._heap if not item[2].closed]
         heapq.heapify(self._heap)
+        # The next rebuild comes when the heap has doubled. So closed entries do not pile up, and each `add` stays cheap.
         self._limit = _SLACK + 2 * len(self._heap)

@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -26,7 +26,7 @@ class ShardEnvelope(msgspec.Struct, Generic[M_co], frozen=True):
     """A message for one entity of a sharded type.
 
     Attributes:
-        entity_id: id of the entity; any text that is not empty.
+        entity_id: id of the entity; any string that is not empty.
         message: message that the entity receives.
 
     Examples:
@@ -39,7 +39,7 @@ class ShardEnvelope(msgspec.Struct, Generic[M_co], frozen=True):
 
 
 def is_entity_id(value: object) -> bool:
-    """Whether a value can be the id of an entity: a text that is not empty and can be encoded as UTF-8.
+    """Whether a value can be the id of an entity: a string that is not empty and can be encoded as UTF-8.
 
     Examples:
         >>> is_entity_id("user-1"), is_entity_id(""), is_entity_id(1)
@@ -53,14 +53,14 @@ def is_entity_id(value: object) -> bool:
         return False
 
 
-def check_entity_message(shard_type: str, entity_id: Any, message: object = None) -> None:
+def check_entity_message(shard_type: str, entity_id: object, message: object = None) -> None:
     """Check an entity id, and the message for the entity.
 
     Raises:
-        UsageError: the id is no text or empty, or the message is an envelope.
+        UsageError: the id is not a string or is empty, or the message is an envelope.
     """
     if not is_entity_id(entity_id):
-        raise UsageError(f"/{shard_type}: an entity id is a text that is not empty, not {entity_id!r:.200}")
+        raise UsageError(f"/{shard_type}: an entity id is a string that is not empty, not {entity_id!r:.200}")
     if isinstance(message.message if type(message) is TracedMessage else message, ShardEnvelope):
         path = f"/{shard_type}/{entity_id}"
         raise UsageError(f"{path} is one entity: tell it the message itself; a ShardEnvelope is for /{shard_type}")
@@ -77,7 +77,7 @@ class EntityInfo(msgspec.Struct, frozen=True):
             that keeps its state in a store writes the token there when it reads the state. Then the store can refuse writes
             of earlier owners: see "Fencing tokens" in the documentation of sharding. Both numbers need 64 bits.
         cluster: id of the cluster. A cluster that is founded later, after all nodes were down, may have smaller tokens.
-            So a store accepts a write from another cluster than the last one as a new beginning.
+            So a store accepts a write from another cluster than the last one as a fresh start.
     """
 
     shard_type: str
@@ -97,7 +97,7 @@ class Passivation:
     Attributes:
         idle: seconds without a message until an entity is passivated; it may take a quarter longer. ``math.inf`` disables
             it. Messages from the entity's own timers do not count, but results of its ``ctx.pipe_to_self`` do. An entity
-            is not idle while it or one of its children handles a message, while it has to answer an ask, or while messages
+            is not idle while it or one of its children handles a message, while it has to reply to an ask, or while messages
             are in its stash.
         limit: maximum number of entities of the type on one node. If there are more, the least recently used entity is
             passivated, once it has handled its messages, stashed ones included. ``math.inf`` is no limit.
@@ -175,11 +175,11 @@ class EntityStore(Protocol):
         ...
 
     def release(self, shard: int) -> None:
-        """This node does not own a shard any more."""
+        """Forget the claim of a shard that this node no longer owns."""
 
 
 MAX_DAEMONS: Final = 10_000
-"""Maximum number of daemons of one name. In the worst case, all of them start on one node at once."""
+"""Maximum number of daemons of one name. In the worst case, all of them start on one node concurrently."""
 
 _SEPARATOR: Final = "~"
 _PLAIN_SUFFIX: Final = "0" * 12

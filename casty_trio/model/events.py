@@ -138,7 +138,7 @@ class LinkLost(Event, frozen=True):
         host: host that is dialled; for a client, the one that it reports.
         port: port that is dialled, or that the client reports.
         unconfirmed: maximum number of bytes that were written and may not have arrived.
-        reason: why the connection ended, as text.
+        reason: why the connection ended, as a string.
     """
 
     node_id: str
@@ -170,7 +170,7 @@ class NodeGone(Event, frozen=True):
         host: host that was dialled.
         port: port that was dialled.
         uid: number of the start that was given up.
-        reason: why, as text.
+        reason: why, as a string.
     """
 
     node_id: str
@@ -214,7 +214,7 @@ class DeadLetter(Event, frozen=True):
     Attributes:
         message: the message.
         recipient: ref to which the message was sent.
-        reason: why it was not delivered, as text.
+        reason: why it was not delivered, as a string.
     """
 
     message: object
@@ -223,7 +223,7 @@ class DeadLetter(Event, frozen=True):
 
 
 class Lagged(Event, frozen=True):
-    """Stands in an iteration where events or messages are missing, or may be missing.
+    """A marker in an iteration at the place where events or messages are missing, or may be missing.
 
     Attributes:
         count: how many are missing. None if that is unknown, for example because a connection has ended. Then it may also
@@ -462,10 +462,10 @@ class TakeOverAdvanced(Event, frozen=True):
 
     Attributes:
         shard_type: name of the sharded type.
-        step: ``"requested"``: the node has asked every member which shards it hosts. ``"reported"``: a member has answered
-            or was removed. ``"activated"``: there are no more answers to wait for, and the node coordinates the type.
+        step: ``"requested"``: the node has asked every member which shards it hosts. ``"reported"``: a member has replied
+            or was removed. ``"activated"``: there are no more replies to wait for, and the node coordinates the type.
         term: number of the coordinator's term.
-        missing: number of members that have not answered yet.
+        missing: number of members that have not replied yet.
     """
 
     shard_type: str
@@ -523,10 +523,10 @@ class Disconnected(ClientEvent, frozen=True):
     """The client has lost its contact node, and looks for another one.
 
     Attributes:
-        node_id: id of the former contact node.
+        node_id: id of the previous contact node.
         host: host that was dialled.
         port: port that was dialled.
-        reason: why the connection ended, as text.
+        reason: why the connection ended, as a string.
     """
 
     node_id: str
@@ -541,7 +541,7 @@ class MessageDropped(ClientEvent, frozen=True):
     If the message was for an actor of the client, a `DeadLetter` with the message comes first.
 
     Attributes:
-        reason: why, as text.
+        reason: why, as a string.
     """
 
     reason: str
@@ -574,7 +574,7 @@ class EventStream(ABC):
     def subscribe(self, ref: ActorRef[Any], event_type: type[Event] | EventTypes) -> None:
         """Send an actor all events of a class and its subclasses, until the actor ends or `unsubscribe` is called.
 
-        Events of the cluster, and those of a client, begin with the current state. An entity also ends when it is passivated
+        Events of the cluster, and those of a client, start with the current state. An entity also ends when it is passivated
         or moves, so it has to subscribe in its `Behaviors.setup`.
 
         Parameters:

@@ -50,9 +50,9 @@ class UnstorableIdError(SettingsError):
 
 
 def describe_error(error: BaseException) -> str:
-    """Return the type and text of an exception in one line. The result can be encoded as UTF-8.
+    """Return the type and message of an exception in one line. The result can be encoded as UTF-8.
 
-    For a group, the first three exceptions in it follow: the text of a nursery's group does not name the cause.
+    For a group, the first three exceptions in it follow: the message of a nursery's group does not name the cause.
     """
     errors = [error]
     if isinstance(error, BaseExceptionGroup):
@@ -63,7 +63,7 @@ def describe_error(error: BaseException) -> str:
 
 
 def escaped(text: str, limit: int = 200) -> str:
-    """Make the text of a peer safe for errors and logs: printable ASCII, cut after ``limit`` characters.
+    """Make a string from a peer safe for errors and logs: printable ASCII, cut after ``limit`` characters.
 
     Examples:
         >>> escaped("no\\nway")
@@ -74,7 +74,7 @@ def escaped(text: str, limit: int = 200) -> str:
 
 
 def shortened(text: str, limit: int = 300) -> str:
-    """Cut a text after ``limit`` characters. The result can be encoded as UTF-8.
+    """Cut a string after ``limit`` characters. The result can be encoded as UTF-8.
 
     Examples:
         >>> shortened("too long", 3)
@@ -95,7 +95,7 @@ TOO_OLD: Final = "its first attempt is too old: the entity may not recognize ano
 
 
 def may_be_repeated(error: Exception, repeated: int, *, watched: bool) -> bool:
-    """Whether to send the message of a failed ask again, if its entity is durable and recognizes it.
+    """Whether to retry a failed ask of a durable entity, which recognizes a message that it has handled before.
 
     After the first attempt, an error about missing room does not end the ask: it says nothing about earlier attempts.
 
@@ -118,12 +118,12 @@ def was_not_handled(error: Exception) -> bool:
 
 
 def after_repetition(error: AskError) -> AskError:
-    """The error that ends an ask which was sent several times. That the last attempt was not handled proves nothing."""
+    """The final error of a retried ask. "Not handled" becomes `OutcomeUnknownError`: an earlier attempt may have been."""
     return OutcomeUnknownError(f"an earlier attempt may have been handled: {error}") if was_not_handled(error) else error
 
 
 def circular_ask_error(paths: list[str]) -> CircularAskError:
-    """Create the error for asks in a circle. The first path is also the last one."""
+    """Create the error for actors whose asks wait for each other. ``paths`` is the cycle, and ends with its first path."""
     if len(paths) == 2:
         return SelfAskError(
             f"{paths[0]} asks itself: it would wait for a handler that cannot run before the wait is over. In the method of "
@@ -232,7 +232,7 @@ async def exit_nursery(
         leaving: BaseException | None = raised
     else:
         leaving = None if passed is None or absorbed else passed
-    ends = leaving is not None and ends_program(leaving)  # the body may have failed because its ask has
+    ends = leaving is not None and ends_program(leaving)  # an ask of the body may have failed only because of this
     if body_failed and body is not None and not ends:
         if leaving is not None and not has_cancellation(leaving, cancelled):
             add_note(body, f"beside it, the block failed with {unwrap_group(leaving, cancelled)!r}{_notes(leaving)}")

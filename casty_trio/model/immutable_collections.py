@@ -20,6 +20,7 @@ BITS: Final = 5
 WIDTH: Final = 2**BITS
 
 MAX_LEAF_SIZE: Final = 128
+"""The number of keys above which a leaf is split. A change copies its whole leaf."""
 
 ABSENT: Final = object()
 """Stands for the value of a key that does not exist."""
@@ -79,7 +80,7 @@ def _updated(node: _Node, changes: dict[Any, Any], used_bits: int) -> _Node:
 
 
 class SetSnapshot(AbstractSet[T]):
-    """The keys of a `Trie`. It has the operators of a ``frozenset``, and is equal to one with the same items."""
+    """An immutable set of the keys of a `Trie`. It has the operators of a ``frozenset``, and compares like one."""
 
     def __init__(self, trie: Trie) -> None:
         self._trie = trie

@@ -13,8 +13,8 @@ class Lease(ABC):
     """A lease that one holder at a time can have, such as a row in a database or a lock service that all nodes reach.
 
     A lease must expire, or it would stay with a crashed holder forever. Let it expire later than
-    ``SingletonSettings.lease_lost_after`` plus two seconds, so that the actor of the former holder has stopped before. Calls
-    may be cancelled; then it does not matter whether they have taken effect.
+    ``SingletonSettings.lease_lost_after`` plus two seconds, so that the actor of the previous holder has stopped before.
+    Calls may be cancelled; then it does not matter whether they have taken effect.
 
     Attributes:
         ttl: seconds from the last renewal until the lease expires. If a subclass sets it, singletons and `KeepLease` refuse
@@ -71,10 +71,10 @@ class LeaseAcquired(LeaseEvent, frozen=True):
 
 
 class LeaseLost(LeaseEvent, frozen=True):
-    """This node has lost the lease without releasing it, and stops the singleton at once.
+    """This node has lost the lease without releasing it, and stops the singleton immediately.
 
     Attributes:
-        reason: why, as text.
+        reason: why, as a string.
     """
 
     reason: str
@@ -84,7 +84,7 @@ class LeaseFailed(LeaseEvent, frozen=True):
     """The lease could not be acquired, renewed or released. The node tries again, except after a failed release.
 
     Attributes:
-        reason: the failed call and its error, as text.
+        reason: the failed call and its error, as a string.
     """
 
     reason: str

@@ -20,7 +20,7 @@ from casty_trio.validation import MAX_ROLE_LENGTH, MAX_ROLES
 class MemberStatus(IntEnum):
     """The status of a member. It only moves forward.
 
-    A status prints as text such as ``up``, but is a number. Compare it with ``MemberStatus.UP``, not with ``"up"``.
+    A status prints as a string such as ``up``, but is a number. Compare it with ``MemberStatus.UP``, not with ``"up"``.
 
     Attributes:
         JOINING: the node is known, but not up yet.

@@ -1,6 +1,6 @@
 """Reads message types from annotations, such as the ``Message`` in ``-> Behavior[Message]`` of a factory.
 
-`Behaviors` calls these functions while the caller's frame still exists. So text annotations (``from __future__ import
+`Behaviors` calls these functions while the caller's frame still exists. So string annotations (``from __future__ import
 annotations``) can use names that are local to a function: they are looked up in the function's closure, its globals, and
 then in the frames of the callers, nearest first. If an annotation cannot be resolved, the result is empty, and a caller that
 needs a type raises an error. From Python 3.14 on, annotations are evaluated when they are read. Then one that cannot be
@@ -91,7 +91,7 @@ def strip_annotation(annotation: Any) -> Any:
             return type(None) if annotation is None else annotation
 
 
-def union_members(annotation: Any) -> tuple[Any, ...]:
+def union_members(annotation: object) -> tuple[Any, ...]:
     """Return the members of a union, including those of nested unions and aliases. Any other type is its own only member.
 
     Examples:
@@ -103,7 +103,7 @@ def union_members(annotation: Any) -> tuple[Any, ...]:
     return tuple(found)
 
 
-def factory_message_types(factory: Any) -> tuple[Any, ...]:
+def factory_message_types(factory: object) -> tuple[Any, ...]:
     """Read the message types from the return annotation ``-> Behavior[Message]`` of a factory.
 
     Parameters:
@@ -121,7 +121,7 @@ def factory_message_types(factory: Any) -> tuple[Any, ...]:
     return _read(_behaviour_messages, factory, "return")
 
 
-def handler_message_types(handler: Any) -> tuple[Any, ...]:
+def handler_message_types(handler: Callable[..., object]) -> tuple[Any, ...]:
     """Read the message types from the annotation of a handler's second parameter, ``(ctx, message: Message)``.
 
     Parameters:
@@ -138,14 +138,14 @@ def handler_message_types(handler: Any) -> tuple[Any, ...]:
     return parameter_types(handler, 1)
 
 
-def channel_message_types(run: Any) -> tuple[Any, ...]:
+def channel_message_types(run: Callable[..., object]) -> tuple[Any, ...]:
     """Read the message types from a function's second parameter, ``(ctx, mailbox: MailboxReceiveChannel[Message])``."""
     channels = parameter_types(run, 1)
     return tuple(each for channel in channels for argument in get_args(channel) for each in _registrable(argument))
 
 
 def parameter_types(target: Any, position: int) -> tuple[Any, ...]:
-    """Read the types in the annotation of one parameter of a function, as `handler_message_types` does."""
+    """The members of the annotation of a function's parameter at ``position``; () if it is missing or unresolvable."""
     try:
         names = tuple(signature_of(target).parameters)
     except UNRESOLVABLE:
@@ -153,17 +153,17 @@ def parameter_types(target: Any, position: int) -> tuple[Any, ...]:
     return _read(_registrable, target, names[position]) if len(names) > position else ()
 
 
-def resolved_annotation(target: Any, name: str) -> tuple[Any, ...]:
+def resolved_annotation(target: object, name: str) -> tuple[Any, ...]:
     """Read the annotation of a parameter, or of ``"return"``, as a tuple of one type; () if it is missing or unknown."""
     return _read(lambda found: (found,), target, name)
 
 
-def _is_alias(value: Any) -> bool:
+def _is_alias(value: object) -> bool:
     # By name, because `typing` has this class only from Python 3.12 on, and typing_extensions has its own.
     return type(value).__name__ == "TypeAliasType"
 
 
-def _collect_members(annotation: Any, found: dict[Any, None], seen: set[int]) -> None:
+def _collect_members(annotation: object, found: dict[Any, None], seen: set[int]) -> None:
     annotation = strip_annotation(annotation)
     if not is_union(annotation):
         found[annotation] = None
@@ -173,24 +173,24 @@ def _collect_members(annotation: Any, found: dict[Any, None], seen: set[int]) ->
             _collect_members(member, found, seen)
 
 
-def is_union(annotation: Any) -> bool:
+def is_union(annotation: object) -> bool:
     """Whether an annotation is ``A | B`` or ``Union[A, B]``."""
     return get_origin(annotation) in (Union, types.UnionType)
 
 
 def union_of(members: Iterable[Any]) -> Any:
     """Create a union of types that are only known at run time."""
-    union: Any = Union  # the special form, for checkers take no variables in it
+    union: Any = Union  # type checkers allow no variable in ``Union[...]``
     return union[tuple(members)]
 
 
-def _read(read: Callable[[Any], Iterable[Any]], target: Any, name: str) -> tuple[Any, ...]:
+def _read(read: Callable[[Any], Iterable[Any]], target: object, name: str) -> tuple[Any, ...]:
     """Evaluate one annotation, and return what ``read`` finds in it; () if it is missing or cannot be resolved."""
     function = _function(target)
     if function is None or name not in (annotations := own_annotations(function)):
         return ()
     scopes: list[Any] = [_closure(function), function.__globals__, vars(builtins)]
-    # `get_type_hints` also resolves text inside generics, but needs an object with annotations.
+    # `get_type_hints` also resolves strings inside generics, but needs an object with annotations.
     holder = types.SimpleNamespace(__annotations__={"it": annotations[name]})
     frame: types.FrameType | None = None
     while len(scopes) < MAX_SCOPES:
@@ -216,14 +216,14 @@ def _function(target: Any) -> Any:
         elif inspect.isroutine(target) or isinstance(target, type) or not callable(target):
             return None
         else:
-            target = cast("Any", type(target)).__call__  # the class's own, as a call takes it
+            target = cast("Any", type(target)).__call__  # a call looks it up on the class, too
     return target
 
 
-def _closure(function: Any) -> Mapping[str, Any]:
+def _closure(function: types.FunctionType) -> Mapping[str, object]:
     cells = getattr(function, "__closure__", None) or ()
     names = function.__code__.co_freevars if cells else ()
-    found: dict[str, Any] = {}
+    found: dict[str, object] = {}
     for name, cell in zip(names, cells, strict=True):
         try:
             found[name] = cell.cell_contents
@@ -232,7 +232,7 @@ def _closure(function: Any) -> Mapping[str, Any]:
     return found
 
 
-def _behaviour_messages(annotation: Any) -> Iterator[Any]:
+def _behaviour_messages(annotation: object) -> Iterator[Any]:
     """Yield the ``Message`` of every ``Behavior[Message]`` in a return annotation, also inside awaitables."""
     for member in union_members(annotation):
         origin, arguments = get_origin(member), get_args(member)
@@ -242,7 +242,7 @@ def _behaviour_messages(annotation: Any) -> Iterator[Any]:
             yield from _registrable(arguments[0])
 
 
-def _registrable(annotation: Any) -> Iterator[Any]:
+def _registrable(annotation: object) -> Iterator[Any]:
     for member in union_members(annotation):
         # Any, object and free type variables are not classes that could be registered.
         if member is not Any and member is not object and not isinstance(member, typing.TypeVar):

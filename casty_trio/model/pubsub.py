@@ -39,12 +39,12 @@ class Topic(msgspec.Struct, Generic[M], frozen=True, order=True):
 
 
 def topic_name(topic: Topic[Any] | str) -> str:
-    """The name of a topic, after checking one that is given as text."""
+    """The name of a topic, after checking one that is given as a string."""
     return topic.name if isinstance(topic, Topic) else Topic[Any](topic).name
 
 
 def actor_path(path: str) -> str:
-    """A path as refs have it, after checking it."""
+    """Check an actor's path, and normalize it to one leading slash and no trailing one."""
     check_text("path", path)
     return "/" + path.strip("/")
 
@@ -268,7 +268,7 @@ class ClientReceptionist(ABC):
         Parameters:
             topic: the topic, or its name.
             message_types: the classes of the messages. Classes with a `message` name need not be given.
-            prefix: whether clients may follow all topics whose names begin with this name.
+            prefix: whether clients may follow all topics whose names start with this name.
 
         Raises:
             SettingsError: the name is not allowed.
@@ -279,7 +279,7 @@ class ClientReceptionist(ABC):
 
     @abstractmethod
     def unregister_topic(self, topic: Topic[Any] | str, *, prefix: bool = False) -> None:
-        """Undo `register_topic` with the same name and ``prefix``. Do nothing if there was no such call.
+        """Revoke `register_topic` with the same name and ``prefix``. Do nothing if there was no such call.
 
         Clients of this node that may no longer follow a topic get a last `Lagged`, and their iterations end.
         """

@@ -24,7 +24,7 @@ M_contra = TypeVar("M_contra", contravariant=True)
 class _PlainChecks(ABCMeta):
     """Allows abstract methods, but keeps the fast `isinstance` of plain classes: a decoder calls it once for each ref."""
 
-    if not TYPE_CHECKING:  # to checkers nothing changes
+    if not TYPE_CHECKING:  # type checkers need not see this
         __instancecheck__ = type.__instancecheck__
         __subclasscheck__ = type.__subclasscheck__
 
@@ -120,7 +120,7 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
         return Destination(path=self.path)
 
     def _traced(self, message: Any) -> Any:
-        """Record a message of `tell` or `send` in the current trace. Returns it with the context, if there is one."""
+        """Record the ``send`` span of a message. Returns the message, wrapped with the trace context if there is one."""
         tracer = self._tracer
         return message if tracer is None else tracer.tell(self, message)
 
@@ -148,12 +148,12 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
         return hash((address.path, address.incarnation))
 
     @classmethod
-    def __get_pydantic_core_schema__(cls, source: object, handler: object) -> dict[str, Any]:
+    def __get_pydantic_core_schema__(cls, source: object, handler: object) -> dict[str, object]:
         """Let pydantic models have refs in their fields."""
         return {"type": "is-instance", "cls": cls}
 
     def __copy__(self) -> Self:
-        return self  # as of any frozen value; a second ref would have counts of its own
+        return self  # refs are immutable values, and a copy would have counters of its own
 
     def __deepcopy__(self, memo: dict[int, object]) -> Self:
         return self

@@ -91,7 +91,7 @@ REPEATED_ASKS: Final = Backoff(0.1, 2.0)
 
 REPEAT_FOR: Final = 480.0
 """Seconds after its first attempt in which an ask of a durable entity may be repeated. The entity recognizes a repetition by
-the stored answer, which is deleted after ten minutes."""
+the stored reply, which is deleted after ten minutes."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -244,7 +244,7 @@ class RecentCounter(Generic[K]):
 
 
 class FailureDecision(NamedTuple):
-    """The answer of the supervision strategies to a failure.
+    """The decision of the supervision strategies about a failure.
 
     Attributes:
         directive: the instruction of the strategies; `Directive.escalate` if there is none.

@@ -25,10 +25,10 @@ I = TypeVar("I")  # noqa: E741 - the type of items
 TIMEOUT: Final = 5.0
 
 MAX_AMOUNT: Final = 2**48
-"""Counters have 64 bits."""
+"""The limit for one change of a counter. It leaves room for many changes, because counters have 64 bits."""
 
 Level: TypeAlias = int | Literal["local", "majority", "all"]
-"""How many nodes have to answer, this one included."""
+"""How many nodes have to reply, this one included."""
 
 Name: TypeAlias = Annotated[str, Meta(max_length=1_000)]
 
@@ -48,7 +48,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):  # there ma
         field: name of a value in a map; empty for other values.
         kind: kind of the value.
         payload: encoded content.
-        time: time of the change in milliseconds since 1970, by the clock of its author; only in registers. If the former
+        time: time of the change in milliseconds since 1970, by the clock of its author; only in registers. If the previous
             entry has the same time or a later one, it is a millisecond later than that.
         by_client: whether a client has written this entry, and it replaces none that a node has written.
     """
@@ -61,7 +61,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):  # there ma
     by_client: bool = False
 
     def kind_under(self, field: str) -> Kind:
-        """The kind of the value with this field that contains the entry. Without a field, this may be a whole map."""
+        """The kind of this entry for a reader of ``field``: its own kind if the field matches, otherwise ``"map"``."""
         return self.kind if self.field == field else "map"
 
 
@@ -81,7 +81,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Delta(msgspec.Struct, frozen=True, array_like=True):
-    """Brings a reader's copy of a value to a new position. With ``is_reset``, the reader begins with an empty copy."""
+    """Brings a reader's copy of a value to a new position. With ``is_reset``, the reader starts with an empty copy."""
 
     position: Position
     added: dict[EntryId, Entry]
@@ -110,7 +110,7 @@ class ValueChange(msgspec.Struct, frozen=True, array_like=True):
         field: name of a value in a map; empty for other values.
         kind: kind of the value.
         action: ``add`` to set a flag or a register, or to add to a counter or a set; ``remove`` to switch a flag off, or to
-            remove an item from a set; ``delete`` to return any value to its beginning, and a map with all values in it.
+            remove an item from a set; ``delete`` to reset any value, also a map with all values in it.
         payload: the encoded item of a set, or the new content of a register.
         amount: the number that is added to a counter.
         item_type: wire name of the class that the program expects in a set or register.
@@ -181,7 +181,7 @@ class DataAccess(ABC):
 
     @abstractmethod
     def declare(self, name: ValueName) -> None:
-        """The program uses a value. A node then begins to exchange values with other nodes.
+        """Register that the program uses a value. A node then starts to exchange values with other nodes.
 
         Raises:
             SystemClosedError: the client is used outside its block.
@@ -189,15 +189,15 @@ class DataAccess(ABC):
 
     @abstractmethod
     def value(self, name: ValueName) -> Any:
-        """See `SharedValue.value`."""
+        """Return a value from this node's copy; see `SharedValue.value`."""
 
     @abstractmethod
     async def read(self, name: ValueName, level: Level, timeout: float) -> Any:
-        """See `SharedValue.read`."""
+        """Merge the changes of as many nodes as ``level`` demands, and return the value; see `SharedValue.read`."""
 
     @abstractmethod
     def changes(self, name: ValueName) -> ValueChanges[Any]:
-        """See `SharedValue.changes`.
+        """Iterate over the current value and its later versions; see `SharedValue.changes`.
 
         Raises:
             SystemClosedError: the system or client stops before the first value, or is used outside its block.
@@ -209,7 +209,7 @@ class DataAccess(ABC):
 
 
 def check_level(level: Level, timeout: float) -> None:
-    """Check for which nodes a call waits, and for how long."""
+    """Check the consistency level and the timeout of a read or a write."""
     if not isinstance(level, int) and level not in ("local", "majority", "all"):
         refuse("level", level, "'local', 'majority', 'all', or a number of nodes")
     if isinstance(level, int):
@@ -220,7 +220,7 @@ def check_level(level: Level, timeout: float) -> None:
 class SharedValue(Generic[T]):
     """A value of which every node has a copy. The methods of `SharedData` create it.
 
-    A change takes effect on this node at once, and on the others when it reaches them. If two nodes change a value at
+    A change takes effect on this node immediately, and on the others when it reaches them. If two nodes change a value at
     the same time, all copies become equal; the subclasses say how.
 
     All methods that change a value take ``write``: how many nodes must have the change before they return: ``"local"``, a
@@ -262,7 +262,7 @@ class SharedValue(Generic[T]):
             timeout: time limit in seconds.
 
         Raises:
-            NotEnoughNodesError: too few nodes have answered in time, for example in the smaller part of a split network.
+            NotEnoughNodesError: too few nodes have replied in time, for example in the smaller part of a split network.
 
         Examples:
             >>> print(banned.value, await banned.read("majority"))
@@ -412,7 +412,7 @@ class _Values:
         return SharedSet[I](self._access, *self._place(name), item_type)
 
     def _place(self, name: str) -> tuple[str, str]:
-        """Key and field of a value."""
+        """The key and the field under which a name is stored: ``(map, name)`` in a map, and otherwise ``(name, "")``."""
         check_text("name", name)
         return (self._key, name) if self._key else (name, "")
 

@@ -32,7 +32,7 @@ class ItemReader:
         self._name = name
         self._decode = decode
         self._warn = warn
-        self._unknown: dict[str, bytes] = {}  # one item of each unknown class, by the text of its error
+        self._unknown: dict[str, bytes] = {}  # one item of each unknown class, by its error message
 
     def read(self, payload: bytes) -> Any:
         """Return an item, or `ABSENT` if the program cannot use it."""
@@ -46,14 +46,14 @@ class ItemReader:
             return self.ignore(f"its class is {type(item).__qualname__}, and not {self._name.item_types[0].__qualname__}")
         return item
 
-    def ignore(self, problem: str) -> Any:
+    def ignore(self, problem: str) -> object:
         """Log why an entry is left out, and return `ABSENT`."""
         key, field, kind, _ = self._name
         self._warn(("ignored", key), "an item of the shared %s %r is ignored: %s", kind, field or key, problem)
         return ABSENT
 
     def knows_more_classes(self) -> bool:
-        """Whether the program has declared the class of an item that was left out."""
+        """Whether an item that was skipped because of its unknown class could be decoded now."""
         return any(map(self._is_known, self._unknown.values()))
 
     def _is_known(self, payload: bytes) -> bool:
@@ -119,7 +119,7 @@ class _CounterView(View):
 
 class _RegisterView(View):
     @property
-    def value(self) -> Any:
+    def value(self) -> object:
         return _latest_content(self.entries, self.reader)
 
 
@@ -176,7 +176,7 @@ class _MapView(View):
         self._values = self._values.updated({field: self._value_of(field) for field, _ in changes})
         self._value = MapSnapshot(self._values)
 
-    def _value_of(self, field: str) -> Any:
+    def _value_of(self, field: str) -> object:
         if field not in self._views:
             return ABSENT
         view, *others = self._views[field].values()
@@ -206,7 +206,7 @@ def sum_of(entries: Entries) -> int:
     return sum(msgspec.msgpack.decode(entry.payload, type=int) for entry in entries.values())
 
 
-def _latest_content(entries: Entries, reader: ItemReader) -> Any:
+def _latest_content(entries: Entries, reader: ItemReader) -> object:
     """The value of a register: the latest content that the program can use."""
     for _, entry in sorted(entries.items(), key=lambda item: (item[1].time, item[0]), reverse=True):
         content = reader.read(entry.payload)

@@ -17,12 +17,12 @@ class DetectorStatistics(msgspec.Struct, frozen=True):
         suspected: number of them that are suspected now.
         probing: number of them that other nodes are asked to ping now.
         helping: number of nodes that this node pings now on request of others.
-        health: how much the node distrusts its own observations, from 0. It waits ``health + 1`` times as long as usual.
+        health: the local health score, from 0 (healthy). The node waits ``health + 1`` times as long as usual.
         pings: number of pings that were sent.
-        pongs: number of answers that counted.
+        pongs: number of replies that counted.
         received: number of messages of the failure detector that came from other nodes.
         suspicions: number of suspicions.
-        recoveries: number of suspected nodes that have answered again.
+        recoveries: number of suspected nodes that have replied again.
         reached_by_others: number of silent nodes that another node has reached, or that have refuted a suspicion.
         missing: number of helpers that did not report, although there was no other sign of a failure.
         late: number of times that the node's own timers were late.
@@ -107,7 +107,7 @@ class PeerStatistics(msgspec.Struct, frozen=True):
         held: number of messages that wait for a connection.
         held_bytes: size of these messages.
         queued_bytes: bytes that wait to be written to the connection.
-        asks: number of asks that the other node has not answered.
+        asks: number of asks to which the other node has not replied.
         watching: number of its actors that this node watches.
         watched: number of actors of this node that it watches.
     """

@@ -8,11 +8,11 @@ from casty_trio.errors import AskTimeoutError, WaitedFor
 from casty_trio.model.failures import escaped
 
 MAX_CHARACTERS = 300
-"""The length at which each text is cut, so that a `Delay` fits into the smallest frame."""
+"""The length at which each string is cut, so that a `Delay` fits into the smallest frame."""
 
 
 class Delay(msgspec.Struct, frozen=True, array_like=True):
-    """The place at which the message of an ask waits.
+    """The reason why an ask has no reply yet: where its message waits, and for what.
 
     Attributes:
         node: the id of the node that has the message; None outside a cluster, or if it is unknown.
@@ -27,18 +27,18 @@ class Delay(msgspec.Struct, frozen=True, array_like=True):
     details: str = ""
 
     def escape(self) -> Delay:
-        """Make the texts of a peer safe for errors and logs."""
+        """Return a copy whose strings are safe for errors and logs, because they come from a peer."""
         text, details = escaped(self.text, MAX_CHARACTERS), escaped(self.details, MAX_CHARACTERS)
         return Delay(self.node and escaped(self.node, MAX_CHARACTERS), self.waited_for, text, details)
 
 
 def silent_node(node: str) -> Delay:
-    """The delay of an ask whose node has sent neither a reply nor a reason."""
+    """The reason for the timeout of an ask whose node has sent neither a reply nor an explanation."""
     return Delay(node, "node", "the node did not respond: it may be frozen, overloaded or cut off")
 
 
 def timeout_error(text: str, delay: Delay | None) -> AskTimeoutError:
-    """Create the error of an ask, and add the reason to its text."""
+    """Create the `AskTimeoutError` of an ask, and append the reason for the missing reply to its message."""
     if delay is None:
         return AskTimeoutError(text)
     place = f" on {delay.node}" if delay.node else ""

@@ -51,8 +51,8 @@ class TracedMessage(msgspec.Struct, frozen=True):
 _decode_context: Final = msgspec.msgpack.Decoder(TraceContext).decode
 
 
-def with_context(encoded_context: bytes | msgspec.Raw, message: Any) -> Any:
-    """Put a decoded message into its envelope. A malformed context is left out, because the message matters more."""
+def with_context(encoded_context: bytes | msgspec.Raw, message: object) -> Any:
+    """Wrap a message with its decoded trace context. A malformed context is left out, because the message matters more."""
     try:
         return TracedMessage(_decode_context(encoded_context), message)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

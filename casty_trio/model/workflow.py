@@ -63,7 +63,7 @@ class WorkflowHandle(ABC, Generic[A, R]):
     """Stands for one workflow on any node; the result of ``system.workflow(Checkout, id)``.
 
     All methods but `start` raise `UnknownWorkflowError` if the workflow was never started, or is no longer kept. Outside of
-    a workflow's ``run``, they raise an `AskError` if there is no answer. An entity can also pass `start`, `send`, `cancel`
+    a workflow's ``run``, they raise an `AskError` if there is no reply. An entity can also pass `start`, `send`, `cancel`
     and `resume` to ``ctx.tell``.
     """
 

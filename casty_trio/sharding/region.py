@@ -310,7 +310,7 @@ class Region:
         entity_id: object = _call(path, "extract_entity_id", behavior.extract_entity_id, message)
         if not isinstance(entity_id, str) or not entity_id:
             returned = f"{path}: extract_entity_id returned {entity_id!r:.200} for a {kind}"
-            raise UsageError(f"{returned}: an entity id is a text that is not empty")
+            raise UsageError(f"{returned}: an entity id is a string that is not empty")
         if behavior.extract_message is None:
             return entity_id, message
         return entity_id, _call(path, "extract_message", behavior.extract_message, message)

@@ -599,7 +599,7 @@ class ShardingService:
 
     def _problem(self, region: Region | None, frame: wire.EntityFrame) -> Exception | None:
         if not frame.entity_id:
-            return UnknownActorError("an entity id is a text that is not empty")
+            return UnknownActorError("an entity id is a string that is not empty")
         if region is None:
             return unknown_type_error(self._runtime.node_id, frame.shard_type)
         return region.problem(frame.num_shards)

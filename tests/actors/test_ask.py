@@ -118,7 +118,7 @@ async def test_stop_does_not_end_an_ask_whose_handler_has_returned(autojump_cloc
         assert anyio.current_time() == 3
 
 
-async def test_ask_of_a_stopped_actor_fails_at_once() -> None:
+async def test_ask_of_a_stopped_actor_fails_immediately() -> None:
     """L5: its message is a dead letter."""
     async with ActorSystem() as system:
         ref = system.spawn(counter(), "stopped")
@@ -185,14 +185,14 @@ async def refuse(ctx: Ctx, message: Any) -> Behavior[Any]:
 
 
 @pytest.mark.parametrize("handler", [lambda ctx, message: Behaviors.unhandled(), refuse], ids=["plain", "coroutine"])
-async def test_ask_fails_at_once_if_the_handler_returns_unhandled(handler: Any) -> None:
+async def test_ask_fails_immediately_if_the_handler_returns_unhandled(handler: Any) -> None:
     """L5."""
     async with ActorSystem() as system:
         with pytest.raises(RequestRefusedError, match="/picky does not handle the message"):
             await system.ask(system.spawn(Behaviors.receive(handler), "picky"), Get)
 
 
-async def test_ask_is_answered_if_the_handler_replies_and_returns_unhandled() -> None:
+async def test_ask_succeeds_if_the_handler_replies_and_returns_unhandled() -> None:
     def reply(ctx: Ctx, message: Get) -> Behavior[Get]:
         message.reply_to.tell(1)
         return Behaviors.unhandled()
@@ -240,7 +240,7 @@ async def test_failure_on_a_later_message_does_not_fail_an_earlier_ask() -> None
     assert results == ["late reply"]
 
 
-async def test_ask_of_the_dead_letters_fails_at_once() -> None:
+async def test_ask_of_the_dead_letters_fails_immediately() -> None:
     """L5."""
     async with ActorSystem() as system:
         with pytest.raises(UnknownActorError):
@@ -249,7 +249,7 @@ async def test_ask_of_the_dead_letters_fails_at_once() -> None:
 
 
 @pytest.mark.parametrize("overflow", ["drop_new", "reject"])
-async def test_ask_of_a_full_mailbox_fails_at_once(overflow: Any) -> None:
+async def test_ask_of_a_full_mailbox_fails_immediately(overflow: Any) -> None:
     """L5, L4: its message is a dead letter, and queued messages stay in the mailbox."""
     gated = Gated()
     async with ActorSystem() as system:
@@ -266,7 +266,7 @@ async def test_ask_of_a_full_mailbox_fails_at_once(overflow: Any) -> None:
         assert gated.handled == ["first", "queued"]
 
 
-async def test_ask_dropped_as_the_oldest_message_fails_at_once() -> None:
+async def test_ask_dropped_as_the_oldest_message_fails_immediately() -> None:
     """L5."""
     gated, results = Gated(), list[Any]()
     async with ActorSystem() as system, anyio.create_task_group() as nursery:
@@ -282,7 +282,7 @@ async def test_ask_dropped_as_the_oldest_message_fails_at_once() -> None:
 
 
 @pytest.mark.parametrize("mailbox", [None, Mailbox(1)])
-async def test_actor_that_asks_itself_gets_an_error_at_once(mailbox: Mailbox | None) -> None:
+async def test_actor_that_asks_itself_gets_an_error_immediately(mailbox: Mailbox | None) -> None:
     """L5: it can catch the error and continue."""
 
     async def receive(ctx: Ctx, message: Get) -> None:

@@ -32,7 +32,7 @@ async def test_watching_ask_fails_when_the_asked_actor_stops(autojump_clock: Moc
         assert anyio.current_time() == 0
 
 
-async def test_answered_watching_ask_leaves_no_watcher() -> None:
+async def test_watching_ask_leaves_no_watcher_after_its_reply() -> None:
     async with checked_system() as system:
         replying: Any = system.spawn(counter())
         total: int = await system.ask(replying, Get, watch=True)
@@ -52,8 +52,8 @@ async def test_ask_or_none_returns_none_only_after_a_timeout(autojump_clock: Moc
         await system.stop(ref)
         with pytest.raises(ActorStoppedError):
             await system.ask_or_none(ref, Get)
-        answer: int | None = await system.ask_or_none(system.spawn(counter(4)), Get)
-        assert answer == 4
+        reply: int | None = await system.ask_or_none(system.spawn(counter(4)), Get)
+        assert reply == 4
 
 
 async def test_actor_can_use_ask_or_none(autojump_clock: MockClock) -> None:
@@ -64,8 +64,8 @@ async def test_actor_can_use_ask_or_none(autojump_clock: MockClock) -> None:
 
     async with checked_system() as system:
         ref = system.spawn(silent())
-        answers: object = await system.ask(system.spawn(Behaviors.receive(forward)), lambda reply_to: reply_to)
-        assert answers == [None, None]
+        replies: object = await system.ask(system.spawn(Behaviors.receive(forward)), lambda reply_to: reply_to)
+        assert replies == [None, None]
 
 
 async def test_reply_ref_cannot_be_asked_with_watch() -> None:

@@ -94,7 +94,7 @@ async def test_stop_and_restart_cancel_tasks_before_the_hooks_run(how: str, pipe
 
 
 @pytest.mark.parametrize("restart", [False, True])
-async def test_stop_and_restart_cancel_tasks_at_once(restart: bool, autojump_clock: MockClock) -> None:
+async def test_stop_and_restart_cancel_tasks_immediately(restart: bool, autojump_clock: MockClock) -> None:
     """L13."""
     log: Log = []
     with anyio.fail_after(1):  # outside of the system, because a running task would keep the system open

@@ -102,7 +102,7 @@ async def asks_of_idle_actors(system: ClusteredActorSystem, jobs: Jobs) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "begin",
+    "start",
     [
         plain_handlers,
         resumed_handlers,
@@ -114,18 +114,18 @@ async def asks_of_idle_actors(system: ClusteredActorSystem, jobs: Jobs) -> None:
     ],
 )
 async def test_other_tasks_run_between_the_jobs_of_actors(
-    begin: Callable[[ClusteredActorSystem, Jobs], Coroutine[Any, Any, None]],
+    start: Callable[[ClusteredActorSystem, Jobs], Coroutine[Any, Any, None]],
 ) -> None:
     """C5: jobs are counted instead of seconds, because the machine may be slow."""
-    jobs, most_in_a_row = Jobs(), 0
+    jobs, max_in_a_row = Jobs(), 0
     async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one") as system, anyio.create_task_group() as nursery:
-        nursery.start_soon(begin, system, jobs)
+        nursery.start_soon(start, system, jobs)
         with anyio.fail_after(30):
             while not jobs.finished.is_set():
                 before = jobs.done
                 await anyio.sleep(0.001)
-                most_in_a_row = max(most_in_a_row, jobs.done - before)
-    assert most_in_a_row <= JOBS // 3
+                max_in_a_row = max(max_in_a_row, jobs.done - before)
+    assert max_in_a_row <= JOBS // 3
 
 
 @pytest.mark.slow
@@ -139,7 +139,7 @@ async def test_handler_that_is_cancelled_while_it_waits_for_its_turn_keeps_what_
         jobs.work()
 
     async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one") as system:
-        scopes_end = anyio.current_time() + 0.4  # before the last job begins
+        scopes_end = anyio.current_time() + 0.4  # before the last job starts
         for _ in range(JOBS):
             system.spawn(Behaviors.receive(receive)).tell(scopes_end)
         await wait_all_tasks_blocked()

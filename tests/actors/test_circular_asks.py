@@ -1,4 +1,4 @@
-"""Asks that wait for each other in a circle. The ask that closes the circle fails at once (L5)."""
+"""Asks that wait for each other in a circle. The ask that closes the circle fails immediately (L5)."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any

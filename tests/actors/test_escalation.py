@@ -136,13 +136,13 @@ class OutOfStockError(Exception):
 async def test_frozen_exception_escalates_to_the_parent() -> None:
     """L11: it gets no note with the path, but does not end the system."""
 
-    def begin(ctx: Ctx) -> Behavior[Any]:
+    def start(ctx: Ctx) -> Behavior[Any]:
         ctx.spawn(escalating(), "child").tell(OutOfStockError("tea"))
         return Behaviors.ignore()
 
     async with checked_system() as system:
         stops = collect_events(system, ActorStopped)
-        system.spawn(Behaviors.supervise(Behaviors.setup(begin), always(Directive.stop)), "parent")
+        system.spawn(Behaviors.supervise(Behaviors.setup(start), always(Directive.stop)), "parent")
         await wait_all_tasks_blocked()
         assert [(event.ref.path, event.failure) for event in stops] == [
             ("/parent/child", OutOfStockError("tea")),

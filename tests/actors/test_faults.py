@@ -79,7 +79,7 @@ async def test_strategy_restarts_an_actor_whose_setup_fails() -> None:
 
 
 async def test_actor_can_watch_any_other_actor() -> None:
-    """L6: known fault: a watch of an actor that was neither a child nor a sibling reported its end at once."""
+    """L6: known fault: a watch of an actor that was neither a child nor a sibling reported its end immediately."""
     log: Log = []
     async with checked_system() as system:
         top = Behaviors.setup(lambda ctx: recorder([ctx.spawn(counter(), "cousin")]))

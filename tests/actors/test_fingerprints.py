@@ -43,7 +43,7 @@ class TuplePoint(NamedTuple):
     x: int
 
 
-@message("tests.former_module:DataPoint")
+@message("tests.old_module:DataPoint")
 @dataclass
 class RenamedPoint:
     x: int

@@ -141,7 +141,7 @@ async def test_refs_of_a_node_raise_in_a_forked_process() -> None:
 
 
 def run_system(results: Any, loop_name: str) -> None:
-    """Run a system that answers one ask."""
+    """Run a system that replies to one ask."""
 
     async def main() -> None:
         async with ActorSystem() as system:
@@ -224,7 +224,7 @@ def test_node_that_two_forked_processes_enter_has_another_uid_in_each(loop_name:
     assert one != other
 
 
-async def test_store_is_closed_at_once_while_a_forked_process_has_copies_of_its_sockets(tmp_path: Path) -> None:
+async def test_store_is_closed_immediately_while_a_forked_process_has_copies_of_its_sockets(tmp_path: Path) -> None:
     context, store = multiprocessing.get_context("fork"), SqliteStore(tmp_path / "state.db")
     is_closed = context.Event()
     await store.open()

@@ -126,8 +126,8 @@ async def test_actor_alternates_between_plain_and_async_handlers(autojump_clock:
         ref = system.spawn(plain(20))
         for _ in range(41):
             ref.tell("next")
-        answer: str = await system.ask(ref, Get, timeout=100)
-        assert answer == "done"
+        reply: str = await system.ask(ref, Get, timeout=100)
+        assert reply == "done"
     assert running_tasks() == before
 
 

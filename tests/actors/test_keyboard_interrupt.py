@@ -70,7 +70,7 @@ def test_ctrl_c_at_any_moment_ends_the_program(loop_name: str) -> None:
 
 
 async def test_system_ends_although_its_block_spawns_all_the_time() -> None:
-    """L3: `SystemExit` or Ctrl-C in an actor cancels the block at once, and does not wait until no child is left."""
+    """L3: `SystemExit` or Ctrl-C in an actor cancels the block immediately, and does not wait until no child is left."""
     spawned = 0
 
     def leave(ctx: Ctx, message: str) -> None:

@@ -129,19 +129,19 @@ async def test_piped_results_need_no_room_in_the_mailbox() -> None:
 
     async def receive(ctx: Ctx, message: Any) -> None:
         received.append(message)
-        if message == "begin":
+        if message == "start":
             ctx.pipe_to_self(result_of("result"))
             await gate.wait()
 
     async with ActorSystem() as system:
         ref = system.spawn(Behaviors.receive(receive), mailbox=Mailbox(1, "drop_oldest"))
-        ref.tell("begin")
+        ref.tell("start")
         await wait_all_tasks_blocked()
         ref.tell("dropped")
         ref.tell("last")
         gate.set()
         await wait_all_tasks_blocked()
-        assert received == ["begin", "result", "last"]
+        assert received == ["start", "result", "last"]
         assert_no_message_lost(system)
 
 
@@ -157,7 +157,7 @@ async def test_piped_results_become_dead_letters_when_their_actor_stops() -> Non
 
     async with ActorSystem() as system:
         system.event_stream.subscribe(system.spawn(recorder(dead_letters)), DeadLetter)
-        system.spawn(Behaviors.receive(receive)).tell("begin")
+        system.spawn(Behaviors.receive(receive)).tell("start")
         await wait_all_tasks_blocked()
         gate.set()
         await wait_all_tasks_blocked()
@@ -247,7 +247,7 @@ async def test_messages_of_waiting_senders_become_dead_letters_at_stop() -> None
         assert message_counts(system).dead == 6
 
 
-async def test_capacity_holds_for_senders_that_send_again_at_once() -> None:
+async def test_capacity_holds_for_senders_that_send_again_immediately() -> None:
     """L4."""
     max_queued, received = 0, list[Any]()
 

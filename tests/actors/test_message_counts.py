@@ -152,7 +152,7 @@ class Program:
     st.booleans(),
 )
 def test_accepted_messages_are_handled_or_become_dead_letters(
-    loop_name: str, kinds: list[tuple[Mailbox | None, bool]], steps: list[tuple[str, int, str]], stop_at_once: bool
+    loop_name: str, kinds: list[tuple[Mailbox | None, bool]], steps: list[tuple[str, int, str]], stop_immediately: bool
 ) -> None:
     """L3, L4, L5: sent == handled + dead + queued at all times; all asks end, and no task remains."""
 
@@ -164,7 +164,7 @@ def test_accepted_messages_are_handled_or_become_dead_letters(
             program = Program(system, kinds, tasks)
             for step in steps:
                 await program.step(*step)
-            if not stop_at_once:
+            if not stop_immediately:
                 await anyio.sleep(10)
                 await wait_all_tasks_blocked()
                 counts = message_counts(system)

@@ -78,19 +78,19 @@ async def test_actor_handles_one_message_at_a_time() -> None:
 
 async def test_actor_that_always_has_messages_lets_others_run() -> None:
     """L1."""
-    handled, most = 0, 10_000
+    handled, limit = 0, 10_000
 
     def repeat(ctx: Ctx, number: Any) -> None:
         nonlocal handled
         handled = number
-        if number < most:
+        if number < limit:
             ctx.self.tell(number + 1)
 
     async with ActorSystem() as system:
         system.spawn(Behaviors.receive(repeat)).tell(1)
         for _ in range(20):
             await anyio.lowlevel.checkpoint()
-        assert 0 < handled < most
+        assert 0 < handled < limit
 
 
 class CustomAwaitable:

@@ -79,7 +79,7 @@ async def run_in_nursery(wait: Callable[[], Any]) -> None:
 @pytest.mark.parametrize("path", ["/top", "/top/middle", "/top/middle/leaf"])
 @pytest.mark.parametrize("nested", [False, True])
 async def test_handler_cannot_wait_for_the_end_of_itself_or_an_ancestor(method: str, path: str, nested: bool) -> None:
-    """It gets the error at once, instead of waiting until the grace period is over."""
+    """It gets the error immediately, instead of waiting until the grace period is over."""
     async with checked_system() as system:
         errors: Log = []
 

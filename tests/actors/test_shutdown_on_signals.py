@@ -77,7 +77,7 @@ async def test_first_signal_runs_all_phases_of_the_shutdown(loop_name: str, numb
 
 
 @pytest.mark.slow
-async def test_second_sigterm_ends_the_process_at_once(loop_name: str) -> None:
+async def test_second_sigterm_ends_the_process_immediately(loop_name: str) -> None:
     async with running_program(4.5, loop_name) as (process, output):
         process.send_signal(signal.SIGTERM)
         assert [await output.line(), await output.line()] == ["SIGTERM", "leaving"]
@@ -166,7 +166,7 @@ async def test_exception_of_the_body_is_raised_unchanged() -> None:
 
 
 async def test_misuse_raises_an_error() -> None:
-    """Use before the system has started, twice at once, and with invalid arguments."""
+    """Use before the system has started, twice concurrently, and with invalid arguments."""
     system = ActorSystem()
     with pytest.raises(SystemClosedError):
         await shutdown_on_signals(system).__aenter__()

@@ -48,7 +48,7 @@ async def test_slow_handler_is_logged_with_its_actor_and_its_line(
     assert warnings(caplog) == [f"app: /worker has been handling one message for 10 s ({place}): 2 messages wait"]
 
 
-async def test_slow_handler_that_began_in_the_task_of_an_asker_is_logged(
+async def test_slow_handler_that_started_in_the_task_of_an_asker_is_logged(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     def receive(ctx: ActorContext[ActorRef[int]], reply_to: ActorRef[int]) -> Any:

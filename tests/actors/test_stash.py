@@ -28,7 +28,7 @@ pytestmark = pytest.mark.anyio
 
 
 def stashing_actor(log: Log, *, waits: bool = False) -> Behavior[Any]:
-    """Stashes all messages until "open" arrives, then handles them. Exceptions and "stop" take effect at once."""
+    """Stashes all messages until "open" arrives, then handles them. Exceptions and "stop" take effect immediately."""
 
     def stash(ctx: Ctx, message: Any) -> Any:
         if isinstance(message, Exception):
@@ -80,26 +80,26 @@ async def test_unstashed_messages_come_in_order_before_newer_ones(waits: bool, c
 async def test_stashed_asks_keep_their_deadlines(autojump_clock: MockClock) -> None:
     """L5: asks that have timed out are skipped."""
     log: Log = []
-    answers: list[Any] = []
+    replies: list[Any] = []
     async with checked_system() as system:
         ref = system.spawn(stashing_actor(log))
 
         async def ask(tag: str, timeout: float) -> None:
-            answers.append(await system.ask_or_none(ref, lambda reply_to: Get(reply_to, tag), timeout=timeout))
+            replies.append(await system.ask_or_none(ref, lambda reply_to: Get(reply_to, tag), timeout=timeout))
 
         async with anyio.create_task_group() as nursery:
             nursery.start_soon(ask, "short", 1)
             nursery.start_soon(ask, "long", 100)
             await anyio.sleep(2)
-            assert answers == [None]
+            assert replies == [None]
             ref.tell("open")
-        assert answers == [None, ("long", 100.0)]
+        assert replies == [None, ("long", 100.0)]
         assert log == ["long"]
 
 
 @pytest.mark.parametrize("end", ["stop", "system.stop", Boom("end")])
 async def test_stashed_messages_become_dead_letters_at_the_end(end: Any) -> None:
-    """L4, L5: in the order in which they would have been handled; stashed asks fail at once."""
+    """L4, L5: in the order in which they would have been handled; stashed asks fail immediately."""
     async with checked_system() as system:
         dead_letters = collect_events(system, DeadLetter)
         ref = system.spawn(stashing_actor([]))
@@ -181,17 +181,17 @@ async def test_ask_fails_if_its_handler_stashes_it_and_raises() -> None:
 
 
 @pytest.mark.parametrize("waits", [False, True])
-@pytest.mark.parametrize("answers_first", [False, True])
-async def test_message_that_is_answered_and_stashed_is_handled_again(answers_first: bool, waits: bool) -> None:
+@pytest.mark.parametrize("replies_first", [False, True])
+async def test_message_that_is_replied_to_and_stashed_is_handled_again(replies_first: bool, waits: bool) -> None:
     """L4: the asker no longer waits, so the message is like one without an ask."""
     log: Log = []
 
     def receive(ctx: Ctx, message: Any) -> Behavior[Any]:
-        if answers_first:
+        if replies_first:
             message.reply_to.tell("accepted")
         ctx.stash.add(message)
         ctx.stash.unstash_all()
-        if not answers_first:
+        if not replies_first:
             message.reply_to.tell("accepted")
         return Behaviors.receive(lambda ctx, message: log.append(message.tag))
 
@@ -206,7 +206,7 @@ async def test_message_that_is_answered_and_stashed_is_handled_again(answers_fir
         assert log == ["again"]
 
 
-async def test_message_to_an_adapter_that_is_stashed_and_answered_is_handled_again() -> None:
+async def test_message_to_an_adapter_that_is_stashed_and_replied_to_is_handled_again() -> None:
     """L4."""
     log: Log = []
     adapters: list[Any] = []

@@ -169,7 +169,7 @@ async def test_children_share_the_grace_of_their_parent(
 
     async with ActorSystem() as system:
         ref = system.spawn(Behaviors.receive(receive), "top")
-        ref.tell("begin")
+        ref.tell("start")
         await wait_all_tasks_blocked()
         start = anyio.current_time()
         await system.stop(ref)
@@ -179,12 +179,12 @@ async def test_children_share_the_grace_of_their_parent(
 @pytest.mark.parametrize("asks_before_the_stop", [True, False])
 async def test_stopping_actor_keeps_no_asker_waiting(asks_before_the_stop: bool, autojump_clock: MockClock) -> None:
     """L5: it handles no more messages, but waits for its children. Here, one of them asks it."""
-    gated, waits_for_child, answers = Gated(), anyio.Event(), list[Any]()
+    gated, waits_for_child, replies = Gated(), anyio.Event(), list[Any]()
 
     async def ask_parent(ctx: Ctx, message: Any) -> None:
         if not asks_before_the_stop:
             await waits_for_child.wait()
-        await ask_into(answers, system, parent)
+        await ask_into(replies, system, parent)
 
     def setup(ctx: Ctx) -> Behavior[Any]:
         ctx.spawn(Behaviors.receive(ask_parent)).tell("ask")
@@ -200,26 +200,26 @@ async def test_stopping_actor_keeps_no_asker_waiting(asks_before_the_stop: bool,
         await wait_all_tasks_blocked()
         waits_for_child.set()
         await system.wait_stopped(parent)
-        assert isinstance(answers[0], ActorStoppedError)
+        assert isinstance(replies[0], ActorStoppedError)
         assert anyio.current_time() == 0
         assert_no_message_lost(system)
 
 
 async def test_ask_whose_handler_is_cancelled_does_not_wait_for_the_hooks(autojump_clock: MockClock) -> None:
     """L5."""
-    answers: list[Any] = []
+    replies: list[Any] = []
 
     async def close(ctx: Ctx) -> None:
         await anyio.sleep(0.5)
-        assert isinstance(answers[0], ActorStoppedError)
-        answers.append("closed")
+        assert isinstance(replies[0], ActorStoppedError)
+        replies.append("closed")
 
     async with ActorSystem() as system, anyio.create_task_group() as nursery:
         ref = system.spawn(Behaviors.with_lifecycle(hung(), post_stop=close))
-        nursery.start_soon(ask_into, answers, system, ref)
+        nursery.start_soon(ask_into, replies, system, ref)
         await wait_all_tasks_blocked()
         await system.stop(ref, grace=1.0)  # before the ask times out
-    assert answers[1:] == ["closed"]
+    assert replies[1:] == ["closed"]
 
 
 async def test_actor_stops_even_if_the_call_of_stop_is_cancelled() -> None:
@@ -238,7 +238,7 @@ async def test_actor_stops_even_if_the_call_of_stop_is_cancelled() -> None:
 
 
 async def test_ctx_stop_accepts_only_children() -> None:
-    """L9: the caller gets the error at once."""
+    """L9: the caller gets the error immediately."""
     log: list[Any] = []
 
     def setup(ctx: Ctx) -> Behavior[Any]:

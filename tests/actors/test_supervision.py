@@ -72,7 +72,7 @@ async def test_directive_stop_stops_the_actor(make: Any) -> None:
 
 
 @pytest.mark.parametrize("directive", [Directive.restart, Directive.resume, Directive.stop])
-async def test_ask_fails_at_once_if_its_message_fails(directive: Directive) -> None:
+async def test_ask_fails_immediately_if_its_message_fails(directive: Directive) -> None:
     """L5, L8: whatever the strategy decides."""
     async with checked_system() as system:
         ref = system.spawn(Behaviors.supervise(counter(), always(directive)))
@@ -157,7 +157,7 @@ async def test_backoff_reaches_a_maximum_that_is_longer_than_the_window(autojump
 
 
 @pytest.mark.parametrize(("within", "maximum"), [(10.0, 100.0), (100.0, 10.0)])
-async def test_backoff_begins_again_when_the_actor_has_run_as_long_as_the_shorter_limit(
+async def test_backoff_starts_again_when_the_actor_has_run_as_long_as_the_shorter_limit(
     autojump_clock: MockClock, within: float, maximum: float
 ) -> None:
     """L8: the delay itself does not count."""
@@ -503,13 +503,13 @@ async def test_strategy_returned_with_each_behaviour_keeps_its_restart_count() -
 async def test_restart_does_not_wait_for_a_child_that_asks_its_parent(
     asks_before_the_failure: bool, autojump_clock: MockClock
 ) -> None:
-    """L5, L10: the ask fails at once, because the parent starts again when its children have ended."""
-    fails, restarts, answers = anyio.Event(), anyio.Event(), list[Any]()
+    """L5, L10: the ask fails immediately, because the parent starts again when its children have ended."""
+    fails, restarts, replies = anyio.Event(), anyio.Event(), list[Any]()
 
     async def ask_parent(ctx: Ctx, message: Any) -> None:
         if not asks_before_the_failure:
             await restarts.wait()
-        await ask_into(answers, system, parent, timeout=50)
+        await ask_into(replies, system, parent, timeout=50)
 
     async def receive(ctx: Ctx, message: Any) -> None:
         if isinstance(message, Get):
@@ -529,4 +529,4 @@ async def test_restart_does_not_wait_for_a_child_that_asks_its_parent(
         reply: str = await system.ask(parent, Get)
         assert reply == "restarted"
         assert anyio.current_time() == 0
-    assert isinstance(answers[0], ActorStoppedError)
+    assert isinstance(replies[0], ActorStoppedError)

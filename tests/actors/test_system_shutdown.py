@@ -168,7 +168,7 @@ async def test_hook_is_cancelled_at_its_deadline(loop_name: str, autojump_clock:
 
 
 async def test_hooks_keep_their_time_limit_in_a_cancelled_block(autojump_clock: MockClock) -> None:
-    """L3: the actors are cancelled at once."""
+    """L3: the actors are cancelled immediately."""
     with anyio.move_on_after(1) as scope:
         async with ActorSystem() as system:
             system.on_shutdown("leave", anyio.sleep_forever, timeout=3.0)
@@ -200,7 +200,7 @@ async def test_hooks_can_add_hooks_only_to_later_phases() -> None:
         system.on_shutdown("drain", partial(log.append, "second"))
         cancelled.cancel()
         running.cancel()
-        with pytest.raises(SystemClosedError, match="its phase 'before-leave' has begun"):
+        with pytest.raises(SystemClosedError, match="its phase 'before-leave' has started"):
             system.on_shutdown("before-leave", first)
 
     running = system.on_shutdown("before-leave", first)

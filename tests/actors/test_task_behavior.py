@@ -46,7 +46,7 @@ def scripted(log: Log, on_terminated: Callable[[Terminated], Any] | None = None)
     """Raises the error of `Fail`, replies to `Get`, sleeps for floats, calls functions, and logs all other messages."""
 
     async def run(ctx: Ctx, mailbox: Channel) -> None:
-        log.append("begin")
+        log.append("start")
         async for message in mailbox:
             if isinstance(message, Fail):
                 raise message.error
@@ -83,7 +83,7 @@ async def test_function_receives_in_order_until_the_actor_is_asked_to_stop(log: 
         assert await system.ask(ref, lambda reply_to: Get(reply_to, "busy")) == "busy"
         await wait_all_tasks_blocked()
         assert await system.ask(ref, lambda reply_to: Get(reply_to, "idle")) == "idle"
-    assert log == ["begin", 1, 2, "end"]
+    assert log == ["start", 1, 2, "end"]
 
 
 async def test_actor_stops_when_the_function_returns() -> None:
@@ -164,7 +164,7 @@ async def test_setup_and_handler_may_return_a_task(log: Log) -> None:
         await wait_all_tasks_blocked()
         tell_all(system.spawn(Behaviors.receive(lambda ctx, _: scripted(log))), "switch", 2)
         await wait_all_tasks_blocked()
-        assert log == ["begin", 1, "begin", 2]
+        assert log == ["start", 1, "start", 2]
 
 
 async def test_hooks_run_around_the_function_and_observers_see_its_messages(log: Log) -> None:
@@ -174,7 +174,7 @@ async def test_hooks_run_around_the_function_and_observers_see_its_messages(log:
     )
     async with checked_system() as system:
         system.spawn(Behaviors.spy(behavior, system.spawn(recorder(seen)))).tell(1)
-    assert log == ["pre_start", "begin", 1, "end", "post_stop"]
+    assert log == ["pre_start", "start", 1, "end", "post_stop"]
     assert [event.event for event in seen] == [1]
 
 
@@ -187,7 +187,7 @@ async def test_function_is_called_again_with_the_rest_of_the_mailbox(strategy: O
     async with checked_system() as system:
         tell_all(system.spawn(Behaviors.supervise(scripted(log), strategy)), 1, Fail(ValueError()), 2)
         await anyio.sleep(10)
-        assert log == ["begin", 1, "begin", 2]
+        assert log == ["start", 1, "start", 2]
 
 
 async def test_closed_channel_does_not_affect_the_next_call(log: Log) -> None:
@@ -219,7 +219,7 @@ async def test_function_that_fails_before_it_receives_is_not_resumed(good_calls:
 
 
 @pytest.mark.parametrize(
-    ("strategy", "expected"), [(OneForOneStrategy(), ["begin", "end", "begin", 1]), (RESUME, ["begin", 1])]
+    ("strategy", "expected"), [(OneForOneStrategy(), ["start", "end", "start", 1]), (RESUME, ["start", 1])]
 )
 async def test_failed_background_task_ends_the_channel_unless_the_actor_resumes(
     strategy: OneForOneStrategy, expected: Log, log: Log
@@ -320,12 +320,12 @@ async def test_ask_is_not_circular_while_a_task_of_the_function_receives(is_dire
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(ask, ctx)
             async for message in mailbox:
-                message.reply_to.tell("answered")
+                message.reply_to.tell("replied")
 
     async with checked_system() as system:
         ref = system.spawn(Behaviors.task(run))
         await anyio.sleep(2)
-    assert log == ["answered"]
+    assert log == ["replied"]
 
 
 # --- The context ------------------------------------------------------------------------------------------------------
@@ -336,15 +336,15 @@ async def test_timers_adapters_and_piped_results_are_messages(log: Log) -> None:
         await anyio.sleep(1)
         return "piped"
 
-    def begin(ctx: Ctx) -> None:
+    def start(ctx: Ctx) -> None:
         ctx.timers.once("timer", 2.0, "timer")
         ctx.pipe_to_self(result())
         ctx.adapter(str.upper).tell("adapted")
 
     async with checked_system() as system:
-        system.spawn(scripted(log)).tell(begin)
+        system.spawn(scripted(log)).tell(start)
         await anyio.sleep(3)
-        assert log == ["begin", "ADAPTED", "piped", "timer"]
+        assert log == ["start", "ADAPTED", "piped", "timer"]
 
 
 async def test_stashed_ask_is_received_again() -> None:
@@ -359,16 +359,16 @@ async def test_stashed_ask_is_received_again() -> None:
         assert await system.ask(system.spawn(Behaviors.task(run)), Get, timeout=3.0) == 3.0
 
 
-@pytest.mark.parametrize("is_answered", [False, True])
-async def test_earlier_messages_in_the_stash_do_not_end_with_the_last_ask(is_answered: bool, log: Log) -> None:
+@pytest.mark.parametrize("has_reply", [False, True])
+async def test_earlier_messages_in_the_stash_do_not_end_with_the_last_ask(has_reply: bool, log: Log) -> None:
     """L17."""
 
     async def run(ctx: Ctx, mailbox: Channel) -> None:
         *earlier, last = [await mailbox.receive() for _ in range(3)]
         for message in earlier:
             ctx.stash.add(message)
-        if is_answered:
-            last.reply_to.tell("answer")
+        if has_reply:
+            last.reply_to.tell("reply")
         await anyio.sleep(2)
         ctx.stash.unstash_all()
         log.extend([message async for message in mailbox])
@@ -387,7 +387,7 @@ async def test_end_of_a_watched_actor_becomes_a_message(log: Log) -> None:
         watched = system.spawn(silent())
         system.spawn(scripted(log, lambda signal: ("ended", signal.ref))).tell(lambda ctx: ctx.watch(watched))
         await system.stop(watched)
-    assert log == ["begin", ("ended", watched), "end"]
+    assert log == ["start", ("ended", watched), "end"]
 
 
 async def test_end_of_a_watched_actor_is_a_failure_without_on_terminated(log: Log) -> None:

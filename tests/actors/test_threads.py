@@ -277,12 +277,12 @@ async def test_use_of_refs_to_a_client_from_another_thread_raises_an_error(run: 
 
 async def test_durable_actor_of_another_thread_cannot_send_to_an_entity(run: Run) -> None:
     """Otherwise it would keep the message in its own store, where the entity never looks."""
-    texts = list[str]()
+    errors = list[str]()
 
     def on_command(ctx: ActorContext[ActorRef[int]], state: int, message: ActorRef[int]) -> int:
         with pytest.raises(UsageError) as caught:
             message.tell(1)
-        texts.append(str(caught.value))
+        errors.append(str(caught.value))
         return state + 1
 
     async def run_other_system(entity: ActorRef[int]) -> None:
@@ -294,7 +294,7 @@ async def test_durable_actor_of_another_thread_cannot_send_to_an_entity(run: Run
     async with ClusteredActorSystem("shop", "127.0.0.1", 0, "n1") as node:
         node.spawn(Behaviors.sharded(adding_entity, num_shards=4), "adder")
         await anyio.to_thread.run_sync(run, run_other_system, node.entity_ref("adder", "a"))
-    assert [ERROR_TEXT in text for text in texts] == [True]
+    assert [ERROR_TEXT in text for text in errors] == [True]
 
 
 def adding_entity(entity_id: str) -> Behavior[int | ActorRef[int]]:

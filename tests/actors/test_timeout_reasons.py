@@ -59,16 +59,16 @@ async def test_timeout_in_the_mailbox_counts_only_earlier_messages(ahead: int) -
 
 
 async def test_asks_that_time_out_together_have_their_own_positions() -> None:
-    texts: set[str] = set()
+    errors: set[str] = set()
 
     async def ask() -> None:
-        texts.add(str(await timeout_of(system, ref)))
+        errors.add(str(await timeout_of(system, ref)))
 
     async with ActorSystem("app") as system, anyio.create_task_group() as tasks:
         ref = system.spawn(Behaviors.receive(hang), "a")
         for _ in range(100):
             tasks.start_soon(ask)
-    assert len(texts) == 100
+    assert len(errors) == 100
 
 
 async def start_for_ever(ctx: ActorContext[Work]) -> Behavior[Work]:

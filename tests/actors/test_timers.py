@@ -135,7 +135,7 @@ async def test_periodic_timer_queues_one_message_at_most(autojump_clock: MockClo
 
 
 async def test_periodic_timer_skips_ticks_missed_by_a_stalled_process(mock_clock: MockClock) -> None:
-    """L13: one tick comes at once, and the next one at its usual time."""
+    """L13: one tick comes immediately, and the next one at its usual time."""
     log = TimedLog()
     async with checked_system() as system:
         ref = system.spawn(scripted_actor(log))

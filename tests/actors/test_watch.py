@@ -73,7 +73,7 @@ async def test_watcher_gets_one_terminated_per_actor(waits: bool, times: int) ->
 
 
 @pytest.mark.parametrize("failed", [False, True])
-async def test_watch_of_a_stopped_actor_ends_at_once(failed: bool) -> None:
+async def test_watch_of_a_stopped_actor_ends_immediately(failed: bool) -> None:
     """L6: with the text of its failure."""
     log: Log = []
     async with checked_system() as system:
@@ -122,7 +122,7 @@ async def test_full_mailbox_does_not_drop_terminated(overflow: Any) -> None:
         targets = [system.spawn(counter()) for _ in range(5)]
 
         async def receive(ctx: Ctx, message: Any) -> None:
-            if message == "begin":
+            if message == "start":
                 for target in targets:
                     ctx.watch(target)
                 gated.started.set()
@@ -133,7 +133,7 @@ async def test_full_mailbox_does_not_drop_terminated(overflow: Any) -> None:
             lambda ctx, signal: log.append(signal.ref),
         )
         watcher = system.spawn(behavior, mailbox=Mailbox(1, overflow=overflow))
-        watcher.tell("begin")
+        watcher.tell("start")
         await gated.started.wait()
         for target in targets:
             with suppress(*[MailboxFullError] if overflow == "reject" else []):
@@ -309,7 +309,7 @@ async def test_restart_does_not_end_a_watch() -> None:
 
 
 async def test_watch_of_an_adapter_ends_when_its_actor_restarts() -> None:
-    """L6: and at once if the actor has restarted before. It makes new adapters when it starts."""
+    """L6: and immediately if the actor has restarted before. It makes new adapters when it starts."""
     log: Log = []
     adapters: list[Any] = []
     async with checked_system() as system:
@@ -519,12 +519,12 @@ async def test_watch_refuses_invalid_refs() -> None:
                     ctx.watch(make_ref(ctx))
                 message.reply_to.tell("refused")
 
-            answer: str = await system.ask(system.spawn(Behaviors.receive(receive)), Get)
-            assert answer == "refused"
+            reply: str = await system.ask(system.spawn(Behaviors.receive(receive)), Get)
+            assert reply == "refused"
 
 
 async def test_terminated_contains_the_exception_of_the_actor() -> None:
-    """L6, L8: the same object, if the watch began before the failure."""
+    """L6, L8: the same object, if the watch started before the failure."""
     log: Log = []
     async with checked_system() as system:
         failures = collect_events(system, ActorFailed)

@@ -213,7 +213,7 @@ def test_ref_to_one_entity_needs_a_valid_id() -> None:
     async def scenario(sim: Simulation, node: Node, client: ClusterClient, carts: Carts) -> None:
         wrong_ids: list[Any] = ["", 5, "\ud800"]
         for wrong in wrong_ids:
-            with pytest.raises(UsageError, match="an entity id is a text that is not empty"):
+            with pytest.raises(UsageError, match="an entity id is a string that is not empty"):
                 client.entity_ref("cart", wrong)
 
     run_node_and_client(scenario)

@@ -282,7 +282,7 @@ async def test_timers_tasks_and_messages_wait_for_the_commit() -> None:
 
 
 @pytest.mark.parametrize("answers_first", [True, False])
-async def test_message_that_is_answered_and_stashed_is_handled_again(answers_first: bool) -> None:
+async def test_message_that_is_replied_to_and_stashed_is_handled_again(answers_first: bool) -> None:
     """L4: the reply has not left yet when the message is stashed."""
     handled: list[str] = []
 

@@ -926,7 +926,7 @@ def test_wrongly_addressed_message_raises_in_the_handler() -> None:
 
     simulate(scenario, 1)
     assert errors == [
-        "/diary: an entity id is a text that is not empty, not ''",
+        "/diary: an entity id is a string that is not empty, not ''",
         "/diary/bob is one entity: tell it the message itself; a ShardEnvelope is for /diary",
     ]
 

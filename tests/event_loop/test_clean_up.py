@@ -55,13 +55,13 @@ class Job:
             self.started.set()
             await anyio.sleep_forever()
         finally:
-            began = anyio.current_time()
+            started_at = anyio.current_time()
             try:
                 await anyio.sleep(self._seconds / 2)
                 await anyio.sleep(self._seconds / 2)
                 self.is_clean = True
             finally:
-                self.cleaned_for = anyio.current_time() - began
+                self.cleaned_for = anyio.current_time() - started_at
 
 
 def in_handler(work: Work) -> Behavior[Any]:
@@ -243,11 +243,11 @@ async def test_actor_that_has_swallowed_the_end_of_its_system_does_not_wait_for_
         with suppress(asyncio.CancelledError):
             await job.run()
 
-    began = anyio.current_time()
+    started_at = anyio.current_time()
     with anyio.CancelScope() as scope:
         async with running(in_handler(work), job):
             scope.cancel()
-    assert anyio.current_time() == began
+    assert anyio.current_time() == started_at
 
 
 @only_on_asyncio

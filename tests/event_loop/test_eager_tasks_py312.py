@@ -59,7 +59,7 @@ async def test_client_asks_an_actor_of_a_node() -> None:
 
 
 async def test_task_that_a_handler_starts_can_ask_its_actor() -> None:
-    """The task asks before the handler has returned, and gets its answer afterwards."""
+    """The task asks before the handler has returned, and gets its reply afterwards."""
     asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
     asks: list[asyncio.Future[str]] = []
 

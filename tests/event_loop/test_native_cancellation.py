@@ -22,7 +22,7 @@ ESCALATE = OneForOneStrategy(decider=lambda error: Directive.escalate)
 
 
 def replying(work: Callable[[Ctx], Awaitable[object]]) -> Behavior[Get]:
-    """An actor that answers with the result of some work."""
+    """An actor that replies with the result of some work."""
 
     async def receive(ctx: Ctx, message: Any) -> None:
         message.reply_to.tell(await work(ctx))
@@ -172,7 +172,7 @@ async def task_group(calls: list[Any]) -> list[Any]:
 
 
 @pytest.mark.parametrize("together", [gather, task_group])
-async def test_handler_asks_several_actors_at_once(together: Any) -> None:
+async def test_handler_asks_several_actors_concurrently(together: Any) -> None:
     async with ActorSystem() as system:
         slow = [system.spawn(replying(lambda ctx: asyncio.sleep(1, "done"))) for _ in range(3)]
         ref = system.spawn(replying(lambda ctx: together([ctx.ask(each, Get) for each in slow])))
@@ -189,7 +189,7 @@ async def test_stop_cancels_the_tasks_of_a_handler(together: Any) -> None:
         assert anyio.current_time() == 1
 
 
-async def test_ask_of_the_own_actor_in_gather_fails_at_once() -> None:
+async def test_ask_of_the_own_actor_in_gather_fails_immediately() -> None:
     """L5"""
     async with ActorSystem() as system:
         ref = system.spawn(replying(lambda ctx: asyncio.gather(ctx.ask(ctx.self, Get), return_exceptions=True)))

@@ -111,7 +111,7 @@ def test_parallel_limits_moves_at_one_time() -> None:
     assert len(ExplicitShards({}, otherwise=LeastShards(), parallel=2).rebalance(hosts, 0)) == 2
 
 
-def test_moves_begin_on_all_hosts_in_turn() -> None:
+def test_moves_start_on_all_hosts_in_turn() -> None:
     hosts = [ShardHost("a", 1, (0, 1)), ShardHost("b", 2, (2, 3)), ShardHost("c", 3)]
     moves = ExplicitShards(dict.fromkeys(range(4), "c"), parallel=2).rebalance(hosts, 0)
     assert {next(host.node_id for host in hosts if shard in host.shards) for shard in moves} == {"a", "b"}

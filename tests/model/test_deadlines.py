@@ -87,7 +87,7 @@ TestHeap = HeapMachine.TestCase
 
 
 def test_due_call_can_close_the_next_one() -> None:
-    """The heap returns both calls at once, and the first one cancels the second."""
+    """The heap returns both calls together, and the first one cancels the second."""
     heap: DeadlineHeap[ScheduledCall] = DeadlineHeap()
     executed = list[str]()
 

@@ -67,7 +67,7 @@ MUTANTS = [
     _mutant(
         "L5",
         "an ask does not fail when the handler fails",
-        "actors/test_supervision.py::test_ask_fails_at_once_if_its_message_fails",
+        "actors/test_supervision.py::test_ask_fails_immediately_if_its_message_fails",
         ("CurrentMessage.fail_ask", "....fail(failed)", "None"),
     ),
     _mutant(
@@ -160,7 +160,7 @@ MUTANTS = [
     _mutant(
         "L13-tasks",
         "background tasks continue after the end of their actor",
-        "actors/test_background_tasks.py::test_stop_and_restart_cancel_tasks_at_once",
+        "actors/test_background_tasks.py::test_stop_and_restart_cancel_tasks_immediately",
         ("Children.tell_stop", "....scope.cancel()", "None"),
     ),
     _mutant(

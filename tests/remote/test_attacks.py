@@ -90,7 +90,7 @@ EXPECTED_LOGS: dict[str, list[str]] = {
     "silent_connections": ["crowded: newer connections took its place"],
     "tiny_frames": [
         "connection to tiny_frames-13 ended: protocol error: a second SUBSCRIBE",
-        "a message for /x/ from tiny_frames-32 is refused: an entity id is a text",
+        "a message for /x/ from tiny_frames-32 is refused: an entity id is a string",
     ],
     "deep_nesting": ["an offer is malformed", "EntityFrame is malformed"],
     "unknown_types": ["os:system"],

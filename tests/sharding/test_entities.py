@@ -127,11 +127,11 @@ def test_invalid_entity_id_raises_at_the_sender(on_node: Runner, entity_id: Any)
     """The call starts no entity and counts no message."""
 
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
-        with pytest.raises(UsageError, match="entity id is a text"):
+        with pytest.raises(UsageError, match="entity id is a string"):
             carts.tell(ShardEnvelope(entity_id, Put(1)))
-        with pytest.raises(UsageError, match="entity id is a text"):
+        with pytest.raises(UsageError, match="entity id is a string"):
             await node.ask(carts, entity_request(entity_id, GetAll))
-        with pytest.raises(UsageError, match="entity id is a text"):
+        with pytest.raises(UsageError, match="entity id is a string"):
             node.entity_home("cart", entity_id)
         with pytest.raises(UsageError, match="ShardEnvelope"):
             carts.tell(Put(1))  # type: ignore[arg-type]

@@ -124,8 +124,8 @@ def test_client_sends_envelopes_to_a_type_with_extract_functions() -> None:
         ({"extract_entity_id": lambda message: message.name}, r"extract_entity_id failed on a Add: AttributeError.*'name'"),
         ({"extract_entity_id": lambda message: None}, r"extract_entity_id returned None for a Add"),
         ({"extract_entity_id": lambda message: ""}, r"extract_entity_id returned '' for a Add"),
-        ({"extract_entity_id": lambda message: 17}, r"extract_entity_id returned 17 for a Add: an entity id is a text"),
-        ({"extract_entity_id": lambda _: "\ud800"}, r"an entity id is a text"),
+        ({"extract_entity_id": lambda message: 17}, r"extract_entity_id returned 17 for a Add: an entity id is a string"),
+        ({"extract_entity_id": lambda _: "\ud800"}, r"an entity id is a string"),
         (
             {"extract_entity_id": account_of, "extract_message": lambda message: message.content},
             r"extract_message failed on a Add: AttributeError",

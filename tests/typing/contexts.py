@@ -19,7 +19,7 @@ from casty_trio.events import ActorFailed, DeadLetter
 from tests.typing.messages import Add, Get, Message, counter
 
 ADDER: ServiceKey[Add] = ServiceKey("adder")
-TEXTS: ServiceKey[str] = ServiceKey("texts")
+STRINGS: ServiceKey[str] = ServiceKey("strings")
 NEWS: Topic[Add] = Topic("news")
 
 
@@ -69,14 +69,14 @@ def signals() -> None:
     print(by_lambda)
 
 
-def subscribed(ctx: ActorContext[Message | ActorFailed | DeadLetter], texts: ActorRef[str]) -> None:
+def subscribed(ctx: ActorContext[Message | ActorFailed | DeadLetter], strings: ActorRef[str]) -> None:
     ctx.system.pubsub.subscribe(NEWS, ctx.self)
     ctx.system.pubsub.publish(NEWS, Add(ctx.system.data.counter("news").value))
     ctx.system.event_stream.subscribe(ctx.self, ActorFailed)
     ctx.system.event_stream.subscribe(ctx.self, (ActorFailed, DeadLetter))
 
-    ctx.system.pubsub.subscribe(NEWS, texts)  # type: ignore[misc] # pyright: ignore[reportArgumentType]
-    ctx.system.event_stream.subscribe(texts, ActorFailed)  # type: ignore[misc] # pyright: ignore[reportArgumentType, reportCallIssue]
+    ctx.system.pubsub.subscribe(NEWS, strings)  # type: ignore[misc] # pyright: ignore[reportArgumentType]
+    ctx.system.event_stream.subscribe(strings, ActorFailed)  # type: ignore[misc] # pyright: ignore[reportArgumentType, reportCallIssue]
 
 
 async def found(ctx: ActorContext[Message]) -> None:
@@ -88,7 +88,7 @@ def discoverable(narrow: Behavior[Add], wide: ServiceKey[Add | Get]) -> None:
     """An actor may take more messages than its service."""
     Behaviors.discoverable(counter(), key=ADDER)
 
-    Behaviors.discoverable(counter(), key=TEXTS)  # type: ignore[misc] # pyright: ignore[reportArgumentType]
+    Behaviors.discoverable(counter(), key=STRINGS)  # type: ignore[misc] # pyright: ignore[reportArgumentType]
     Behaviors.discoverable(narrow, key=wide)  # type: ignore[misc] # pyright: ignore[reportArgumentType]
 
 

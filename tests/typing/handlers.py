@@ -32,14 +32,14 @@ def handlers() -> None:
     print(wide, by_lambda)
 
 
-def begin(ctx: ActorContext[Message]) -> Behavior[Message]:
+def setup(ctx: ActorContext[Message]) -> Behavior[Message]:
     child = ctx.spawn(counter())
     assert_type(child, ActorRef[Message])
     ctx.stop(child)
     return counter()
 
 
-async def begin_later(ctx: ActorContext[Message]) -> Behavior[Message]:
+async def async_setup(ctx: ActorContext[Message]) -> Behavior[Message]:
     total: int = await ctx.ask(ctx.spawn(counter()), lambda r: _get(r))
     return counter(total)
 
@@ -49,8 +49,8 @@ def _get(reply_to: ActorRef[int]) -> Message:
 
 
 def factories() -> None:
-    assert_type(Behaviors.setup(begin), Behavior[Message])
-    assert_type(Behaviors.setup(begin_later), Behavior[Message])
+    assert_type(Behaviors.setup(setup), Behavior[Message])
+    assert_type(Behaviors.setup(async_setup), Behavior[Message])
 
 
 def no_result(ctx: ActorContext[Message], message: Message) -> int:

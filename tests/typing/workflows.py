@@ -63,8 +63,8 @@ class Checkout(Workflow[Order, str]):
         await self.ctx.sleep(datetime(2040, 1, 1, tzinfo=UTC))
         assert_type(await self.ctx.receive(Approval), Approval)
         assert_type(await self.ctx.receive(Approval, timeout=60), Approval | None)
-        answer: Approval | Rejection | None = await self.ctx.receive(Approval, Rejection, timeout=timedelta(days=1))
-        print(answer)
+        decision: Approval | Rejection | None = await self.ctx.receive(Approval, Rejection, timeout=timedelta(days=1))
+        print(decision)
         assert_type(self.ctx.now(), datetime)
         assert_type(self.ctx.random(), float)
         assert_type(self.ctx.uuid(), UUID)
@@ -75,8 +75,8 @@ class Checkout(Workflow[Order, str]):
         self.charge(1)  # type: ignore[unused-coroutine] # pyright: ignore[reportUnusedCoroutine]
         self.ctx.sleep(1)  # type: ignore[unused-coroutine] # pyright: ignore[reportUnusedCoroutine]
         await self.ctx.sleep("long")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
-        answer = await self.ctx.receive(Approval, timeout=60)
-        print(answer.by)  # type: ignore[union-attr] # pyright: ignore[reportOptionalMemberAccess]
+        decision = await self.ctx.receive(Approval, timeout=60)
+        print(decision.by)  # type: ignore[union-attr] # pyright: ignore[reportOptionalMemberAccess]
 
 
 class WrongResult(Workflow[Order, str]):
